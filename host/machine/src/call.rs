@@ -61,7 +61,7 @@ impl Core {
             limits.sql_steps = self.own_limit(batch.meta());
         }
         let mut restart_reach = None;
-        let (guest, answer) = loop {
+        let (mut guest, answer) = loop {
             let guest = match reused.take() {
                 Some(guest) => guest,
                 None => {
@@ -81,7 +81,7 @@ impl Core {
         }
         let worn = was_reused && (guest.fuel_used() > limits.fuel / 2 || guest.was_refused_growth());
         let died = was_reused && guest.is_dead();
-        if kept && !guest.is_dead() {
+        if kept && !guest.is_dead() && self.compiler().may_keep(&mut guest) {
             batch.keep_instance(guest);
         }
         Ok(Called { answer, worn, died })

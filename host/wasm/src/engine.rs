@@ -33,9 +33,12 @@ pub const PROCESSOR: &str = std::env::consts::ARCH;
 /// Version of this crate's results. Raised with every change that could change a result; a part of the engine's name.
 pub const SETTINGS: u32 = 3;
 
-/// Maximum number of guest instances in one engine at a time. Reads take at most [`QUERY_INSTANCES_MAX`] of them, so
-/// that applying entries and inspecting uploads always find one.
-pub(crate) const INSTANCES_MAX: u32 = 64;
+/// Maximum number of guest instances in one engine at a time. Reads take at most [`QUERY_INSTANCES_MAX`] of them, and
+/// at most [`KEPT_INSTANCES_MAX`] are kept, so that applying entries and inspecting uploads always find one.
+pub(crate) const INSTANCES_MAX: u32 = 128;
+
+/// Maximum number of guest instances that machines keep for reuse. Further machines get fresh ones.
+pub(crate) const KEPT_INSTANCES_MAX: u32 = 64;
 
 /// Maximum number of guest instances for reads in one engine at a time.
 pub(crate) const QUERY_INSTANCES_MAX: u32 = 40;
@@ -172,7 +175,8 @@ fn pool() -> PoolingAllocationConfig {
     pool.max_memory_size(usize::try_from(MEMORY_BYTES_MAX).unwrap_or(usize::MAX));
     pool.linear_memory_keep_resident(256 << 10);
     pool.table_keep_resident(4 << 10);
-    pool.pagemap_scan(Enabled::Auto);
+    // Asking the kernel which pages were written takes longer than resetting all pages of a small memory.
+    pool.pagemap_scan(Enabled::No);
     pool.max_unused_warm_slots(INSTANCES_MAX);
     pool
 }

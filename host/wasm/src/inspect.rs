@@ -17,7 +17,7 @@ use wasmtime::{
 pub const WORLD: &str = "telegraft:machine/state-machine@0.1.0";
 
 /// The interface a module must export.
-const MACHINE_INTERFACE: &str = "telegraft:machine/machine@0.1.0";
+pub(crate) const MACHINE_INTERFACE: &str = "telegraft:machine/machine@0.1.0";
 
 /// The interface that a module may export in addition.
 pub(crate) const DOWNGRADE_INTERFACE: &str = "telegraft:machine/downgrade@0.1.0";

@@ -5,14 +5,18 @@ use std::{mem, sync::Arc, time::Duration};
 use bytes::Bytes;
 use telegraft_ports::{Cause, Ended, MachineFault, cause::Limit};
 use telegraft_sqlite::{Database, Stamp};
-use wasmtime::{PoolConcurrencyLimitError, Store, Trap, component::Instance};
+use wasmtime::{
+    PoolConcurrencyLimitError, Store, Trap,
+    component::{ComponentExportIndex, Instance, TypedFunc},
+};
 
 use crate::{
     bindings::{StateMachine, exports::telegraft::machine::machine, telegraft::machine::types},
     engine::{INSPECTION_FUEL, INSTANTIATION_FUEL},
     inspect::{BadModule, DOWNGRADE_INTERFACE, Description, Service, check_description, label},
     limits::{HOSTCALL_BYTES_MAX, InstanceLimits},
-    prepared::Prepared,
+    prepared::{Functions, Prepared},
+    slots::{KeptSlot, KeptSlots},
     state::{Call, GuestState},
     traps::{self, engine_fault, refused, trapped},
 };
@@ -45,10 +49,38 @@ impl From<Context> for machine::Context {
 /// An instance of a module. After a call that ended with an error it must not be called again; see [`Guest::is_dead`].
 pub struct Guest {
     store: Store<GuestState>,
-    bindings: StateMachine,
-    instance: Instance,
+    exports: Exports,
     dead: bool,
     refused_growth: bool,
+    /// Set if the instance may be kept between calls. Dropped after the store.
+    kept: Option<KeptSlot>,
+}
+
+/// What `apply` and `query` return.
+type Answer = Result<Vec<u8>, types::Failure>;
+
+/// The exports of an instance. Most instances get one call, so only the type of that function is checked again.
+struct Exports {
+    instance: Instance,
+    functions: Arc<Functions>,
+}
+
+impl Exports {
+    /// Calls `apply` or `query`.
+    fn call(
+        &self,
+        store: &mut Store<GuestState>,
+        function: &ComponentExportIndex,
+        arguments: (machine::Context, &str, &[u8]),
+    ) -> wasmtime::Result<Answer> {
+        let function: TypedFunc<_, (Answer,)> = self.instance.get_typed_func(&mut *store, function)?;
+        function.call(store, arguments).map(|(answer,)| answer)
+    }
+
+    /// All functions of the interface `machine`.
+    fn all(&self, store: &mut Store<GuestState>) -> wasmtime::Result<StateMachine> {
+        self.functions.all.load(store, &self.instance)
+    }
 }
 
 /// The cost of a guest's call.
@@ -98,18 +130,17 @@ impl Guest {
         module: Arc<str>,
         fuel: Option<u64>,
     ) -> Result<Guest, Ended> {
-        let Prepared { pre, indices, .. } = prepared;
+        let Prepared { pre, functions, .. } = prepared;
         let state = GuestState::new(limits, module);
         let mut store = Store::new(pre.engine(), state);
         store.limiter(|state| state);
         store.set_hostcall_fuel(HOSTCALL_BYTES_MAX);
         store.set_fuel(fuel.unwrap_or(INSTANTIATION_FUEL)).map_err(engine_fault)?;
-        let instantiated = pre.instance_pre().instantiate(&mut store).and_then(|instance| {
-            let bindings = indices.load(&mut store, &instance)?;
-            Ok((instance, bindings))
-        });
-        match instantiated {
-            Ok((instance, bindings)) => Ok(Guest { store, bindings, instance, dead: false, refused_growth: false }),
+        match pre.instance_pre().instantiate(&mut store) {
+            Ok(instance) => {
+                let exports = Exports { instance, functions: Arc::clone(functions) };
+                Ok(Guest { store, exports, dead: false, refused_growth: false, kept: None })
+            }
             Err(error) => Err(match mem::take(&mut store.data_mut().call).ended {
                 Some(ended) => ended,
                 None => match error.downcast_ref::<Trap>() {
@@ -121,6 +152,12 @@ impl Guest {
                 },
             }),
         }
+    }
+
+    /// Takes one of `slots`, unless the instance has one. Returns whether it has one now.
+    pub(crate) fn take_slot(&mut self, slots: &KeptSlots) -> bool {
+        self.kept = self.kept.take().or_else(|| slots.take());
+        self.kept.is_some()
     }
 
     /// Whether the instance must not be called again.
@@ -142,7 +179,7 @@ impl Guest {
     /// Calls `describe`. The module has no store meanwhile.
     pub(crate) fn describe(&mut self) -> Result<Description, Ended> {
         let described =
-            self.call(None, |store, bindings, _| bindings.telegraft_machine_machine().call_describe(store)).1?;
+            self.call(None, |store, exports| exports.all(store)?.telegraft_machine_machine().call_describe(store)).1?;
         let machine::Description { name, version, schema, service } = described;
         Ok(Description { name, version, schema, service })
     }
@@ -156,17 +193,17 @@ impl Guest {
     ) -> (Option<Box<Database>>, Result<Bytes, Ended>) {
         let ctx = machine::Context::from(ctx);
         let reply_bytes_max = self.store.data().limits.reply_bytes;
-        let (database, answer) = self.call(Some(database), |store, bindings, instance| {
-            let exports = bindings.telegraft_machine_machine();
-            match *ask {
-                Ask::Apply { method, payload } => exports.call_apply(store, ctx, method, payload),
-                Ask::Query { method, payload } => exports.call_query(store, ctx, method, payload),
-                Ask::Init { from_schema } => {
-                    exports.call_init(store, ctx, from_schema).map(|answer| answer.map(|()| Vec::new()))
-                }
-                Ask::Downgrade { to_schema } => {
-                    call_downgrade(store, instance, ctx, to_schema).map(|answer| answer.map(|()| Vec::new()))
-                }
+        let (database, answer) = self.call(Some(database), |store, exports| match *ask {
+            Ask::Apply { method, payload } => exports.call(store, &exports.functions.apply, (ctx, method, payload)),
+            Ask::Query { method, payload } => exports.call(store, &exports.functions.query, (ctx, method, payload)),
+            Ask::Init { from_schema } => {
+                let all = exports.all(store)?;
+                all.telegraft_machine_machine()
+                    .call_init(store, ctx, from_schema)
+                    .map(|answer| answer.map(|()| Vec::new()))
+            }
+            Ask::Downgrade { to_schema } => {
+                call_downgrade(store, &exports.instance, ctx, to_schema).map(|answer| answer.map(|()| Vec::new()))
             }
         });
         let answer = match answer {
@@ -184,7 +221,7 @@ impl Guest {
     fn call<R>(
         &mut self,
         database: Option<Box<Database>>,
-        run: impl FnOnce(&mut Store<GuestState>, &StateMachine, &Instance) -> wasmtime::Result<R>,
+        run: impl FnOnce(&mut Store<GuestState>, &Exports) -> wasmtime::Result<R>,
     ) -> (Option<Box<Database>>, Result<R, Ended>) {
         let fuel = self.store.data().limits.fuel;
         // Set the fuel here, after instantiation, whose cost does not count toward the limit.
@@ -192,7 +229,7 @@ impl Guest {
             return (database, Err(engine_fault(error).into()));
         }
         self.store.data_mut().call = Call { database, ..Call::default() };
-        let result = run(&mut self.store, &self.bindings, &self.instance);
+        let result = run(&mut self.store, &self.exports);
         let Call { database, ended, refused_growth, .. } = mem::take(&mut self.store.data_mut().call);
         self.refused_growth = refused_growth;
         let result = match (result, ended) {

@@ -2,9 +2,11 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use wasmtime::component::{ComponentExportIndex, InstancePre};
+
 use crate::{
     bindings::{StateMachineIndices, StateMachinePre},
-    inspect::{BadModule, DOWNGRADE_INTERFACE, Description, Service, decode_service},
+    inspect::{BadModule, DOWNGRADE_INTERFACE, Description, MACHINE_INTERFACE, Service, decode_service},
     limits::InstanceLimits,
     state::GuestState,
 };
@@ -13,10 +15,28 @@ use crate::{
 #[derive(Clone)]
 pub struct Prepared {
     pub(crate) pre: StateMachinePre<GuestState>,
-    pub(crate) indices: Arc<StateMachineIndices>,
+    pub(crate) functions: Arc<Functions>,
     pub(crate) imports: Arc<[String]>,
     pub(crate) exports: Arc<[String]>,
     known: Arc<Mutex<Known>>,
+}
+
+/// Where a module's instances have the functions of the interface `machine`.
+pub(crate) struct Functions {
+    pub all: StateMachineIndices,
+    pub apply: ComponentExportIndex,
+    pub query: ComponentExportIndex,
+}
+
+impl Functions {
+    pub(crate) fn of(pre: &InstancePre<GuestState>) -> wasmtime::Result<Self> {
+        let find = |within, name: &str| {
+            let missing = || wasmtime::Error::msg(format!("the component does not export `{name}`"));
+            pre.component().get_export_index(within, name).ok_or_else(missing)
+        };
+        let (all, machine) = (StateMachineIndices::new(pre)?, find(None, MACHINE_INTERFACE)?);
+        Ok(Self { all, apply: find(Some(&machine), "apply")?, query: find(Some(&machine), "query")? })
+    }
 }
 
 /// What the module has said about itself. All machines that run it share this.
@@ -30,11 +50,11 @@ struct Known {
 impl Prepared {
     pub(crate) fn new(
         pre: StateMachinePre<GuestState>,
-        indices: StateMachineIndices,
+        functions: Functions,
         (imports, exports): (Vec<String>, Vec<String>),
     ) -> Self {
-        let (indices, known) = (Arc::new(indices), Arc::default());
-        Self { pre, indices, imports: imports.into(), exports: exports.into(), known }
+        let (functions, known) = (Arc::new(functions), Arc::default());
+        Self { pre, functions, imports: imports.into(), exports: exports.into(), known }
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {

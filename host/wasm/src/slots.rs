@@ -1,8 +1,11 @@
-//! The instance slots for reads. There are few enough of them that applying entries and inspecting modules always find
-//! an instance.
+//! The instance slots for reads, and for instances that are kept for reuse. There are few enough of them that applying
+//! entries and inspecting modules always find an instance.
 
 use std::{
-    sync::{Condvar, Mutex, PoisonError},
+    sync::{
+        Arc, Condvar, Mutex, PoisonError,
+        atomic::{AtomicU32, Ordering::SeqCst},
+    },
     time::Duration,
 };
 
@@ -15,11 +18,13 @@ const CANCELED_LOOK: Duration = Duration::from_millis(20);
 pub(crate) struct Slots {
     free: Mutex<usize>,
     freed: Condvar,
+    /// Number of threads that wait. Notifying is a system call even if there are none.
+    waiting: AtomicU32,
 }
 
 impl Slots {
     pub(crate) fn new(free: usize) -> Self {
-        Slots { free: Mutex::new(free), freed: Condvar::new() }
+        Slots { free: Mutex::new(free), freed: Condvar::new(), waiting: AtomicU32::new(0) }
     }
 
     /// Waits for a slot and takes it; `None` if the read is canceled meanwhile.
@@ -29,7 +34,9 @@ impl Slots {
             if cancellation.is_canceled() {
                 return None;
             }
+            self.waiting.fetch_add(1, SeqCst);
             (free, _) = self.freed.wait_timeout(free, CANCELED_LOOK).unwrap_or_else(PoisonError::into_inner);
+            self.waiting.fetch_sub(1, SeqCst);
         }
         *free -= 1;
         Some(SlotGuard(self))
@@ -42,7 +49,32 @@ pub struct SlotGuard<'a>(&'a Slots);
 impl Drop for SlotGuard<'_> {
     fn drop(&mut self) {
         *self.0.free.lock().unwrap_or_else(PoisonError::into_inner) += 1;
-        self.0.freed.notify_one();
+        if self.0.waiting.load(SeqCst) > 0 {
+            self.0.freed.notify_one();
+        }
+    }
+}
+
+/// The number of free slots for kept instances.
+pub(crate) struct KeptSlots(Arc<AtomicU32>);
+
+/// The slot of a kept instance. It is returned on drop.
+pub(crate) struct KeptSlot(Arc<AtomicU32>);
+
+impl KeptSlots {
+    pub(crate) fn new(free: u32) -> Self {
+        KeptSlots(Arc::new(AtomicU32::new(free)))
+    }
+
+    /// Takes a slot; `None` if none is free.
+    pub(crate) fn take(&self) -> Option<KeptSlot> {
+        self.0.fetch_update(SeqCst, SeqCst, |free| free.checked_sub(1)).ok().map(|_| KeptSlot(Arc::clone(&self.0)))
+    }
+}
+
+impl Drop for KeptSlot {
+    fn drop(&mut self) {
+        self.0.fetch_add(1, SeqCst);
     }
 }
 

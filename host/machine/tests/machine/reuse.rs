@@ -7,8 +7,9 @@ use telegraft_attacks::HOSTILE;
 use telegraft_ports::{Code, Digest, Machine, Outcome};
 use telegraft_proto::internal::{Command, EndReuse, Limits, command::Body};
 use telegraft_raft::Index;
+use telegraft_wasm::{Compiler, CompilerOptions};
 
-use crate::probe::{PROBE, Probe, Rig, call, code, message, number, set};
+use crate::probe::{PROBE, Probe, Rig, activation, call, code, command, entry, message, number, set, whole};
 
 /// Aborts the transaction if there is a row 6.
 const CONFLICT: &str = "INSERT OR ROLLBACK INTO t VALUES (6, 'again')";
@@ -316,4 +317,22 @@ fn a_host_that_was_restarted_compares_its_first_calls_and_they_decide_nothing() 
     assert_eq!(number(&rig.one(call("memory", ""))), 2, "the reused instance's effects count");
     let digest = Digest::of(&PROBE.build()).0.to_vec().into();
     assert_eq!(wishes(&mut rig), [EndReuse { digest, index: rig.next() - 1 }]);
+}
+
+/// An engine has 128 instances. This test has an engine of its own, because it uses up those that may be kept.
+#[test]
+fn more_machines_may_reuse_instances_than_the_engine_has() {
+    let folder = tempfile::tempdir().unwrap();
+    let compiler = Compiler::new(CompilerOptions::new(folder.path().join("cache"))).unwrap();
+    let module = PROBE.build();
+    let bodies = [whole(&module), activation(&module, true), call("q", "SELECT 1"), call("q", "SELECT 2")];
+    let entries: Vec<_> = bodies.into_iter().zip(1..).map(|(body, index)| entry(index, command(index, body))).collect();
+    let mut machines = Vec::new();
+    for name in 0..130 {
+        let dir = folder.path().join(name.to_string());
+        std::fs::create_dir(&dir).unwrap();
+        let (mut machine, _) = telegraft_machine::open(compiler.clone(), &dir).unwrap();
+        assert_eq!(number(&machine.apply(&entries).unwrap()[3]), 2);
+        machines.push(machine);
+    }
 }

@@ -30,14 +30,14 @@ use self::{
     process::Priority,
 };
 use crate::{
-    bindings::{StateMachineIndices, StateMachinePre},
+    bindings::StateMachinePre,
     engine::{self, CompilerError},
     imports,
     inspect::{BadModule, Inspection, WORLD, check_preamble, check_world, source},
-    instance::describe,
+    instance::{Guest, describe},
     limits::InstanceLimits,
-    prepared::Prepared,
-    slots::{SlotGuard, Slots},
+    prepared::{Functions, Prepared},
+    slots::{KeptSlots, SlotGuard, Slots},
     state::GuestState,
 };
 
@@ -79,6 +79,7 @@ struct Inner {
     process: Option<CompilerProcess>,
     modules: Modules<Result<Prepared, BadModule>>,
     query_slots: Slots,
+    kept_slots: KeptSlots,
     inspecting: Mutex<()>,
 }
 
@@ -109,6 +110,7 @@ impl Compiler {
                 process: options.process,
                 modules: Modules::default(),
                 query_slots: Slots::new(engine::QUERY_INSTANCES_MAX as usize),
+                kept_slots: KeptSlots::new(engine::KEPT_INSTANCES_MAX),
                 inspecting: Mutex::default(),
             }),
         })
@@ -242,6 +244,11 @@ impl Compiler {
         self.inner.cache.clear_leftovers();
     }
 
+    /// Whether an instance may be kept for further calls. Only a limited number may, of all machines together.
+    pub fn may_keep(&self, guest: &mut Guest) -> bool {
+        guest.take_slot(&self.inner.kept_slots)
+    }
+
     /// Waits for one of the instance slots that reads may use; `None` if the read is canceled meanwhile.
     pub fn query_slot(&self, cancellation: &Cancellation) -> Option<SlotGuard<'_>> {
         self.inner.query_slots.take(cancellation)
@@ -279,13 +286,13 @@ impl Compiler {
         let (imports, exports) = check_world(&self.inner.engine, component)?;
         let link = || {
             let pre = self.inner.linker.instantiate_pre(component)?;
-            let indices = StateMachineIndices::new(&pre)?;
-            Ok((StateMachinePre::new(pre)?, indices))
+            let functions = Functions::of(&pre)?;
+            Ok((StateMachinePre::new(pre)?, functions))
         };
-        let (pre, indices) = link().map_err(|error: wasmtime::Error| {
+        let (pre, functions) = link().map_err(|error: wasmtime::Error| {
             BadModule::WrongTypes(source(Advised::new(error, "Build it against this host's wit/machine.wit")))
         })?;
-        Ok(Prepared::new(pre, indices, (imports, exports)))
+        Ok(Prepared::new(pre, functions, (imports, exports)))
     }
 }
 
