@@ -1,31 +1,20 @@
 //! Measures the parts of a write's cost: the log's synced write, and the machine's apply with a fresh instance per
-//! entry and with a reused one, each with and without the effect digest, for several batch sizes. Compare only rows of
-//! one run; absolute numbers depend on the computer.
+//! entry and with a reused one, each with and without the effect digest, for several batch sizes and numbers of chats.
+//! Compare only rows of one run; absolute numbers depend on the computer.
+
+mod chat;
+
+use std::cell::RefCell;
 
 use bytes::Bytes;
-use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use prost::Message as _;
+use criterion::{BatchSize, Bencher, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use telegraft_machine::SqliteMachine;
-use telegraft_ports::{Digest, LogWrite, LogWriter, Machine};
-use telegraft_proto::{
-    chat::{CreateChatReply, CreateChatRequest, CreateUserReply, CreateUserRequest, SendMessageRequest},
-    internal::{Activate, Call, Command, ModuleChunk, command::Body},
-};
+use telegraft_ports::{LogWrite, LogWriter, Machine, MachineFault, Outcome};
 use telegraft_raft::{Entry, EntryKind, HardState, Index};
-use telegraft_wasm::{Compiler, CompilerOptions};
+
+use self::chat::Chat;
 
 const BATCHES: [u64; 3] = [1, 32, 256];
-
-fn entry(index: Index, body: Body) -> Entry {
-    let command = Command {
-        time_us: 1_700_000_000_000_000 + index,
-        entropy_high: index,
-        entropy_low: !index,
-        body: Some(body),
-        ..Command::default()
-    };
-    Entry { term: 1, index, kind: EntryKind::Normal, data: command.encode_to_vec().into() }
-}
 
 /// Measures one write of several entries to one group, and of one entry to each of several groups.
 fn log_write(criterion: &mut Criterion) {
@@ -58,73 +47,6 @@ fn append(group: u64, indexes: std::ops::Range<Index>) -> LogWrite {
     LogWrite { group, hard_state, entries, must_sync: true, ..LogWrite::default() }
 }
 
-/// A machine with the chat active, and with one user and one chat.
-struct Chat {
-    machine: SqliteMachine,
-    next: Index,
-    user_id: String,
-    chat_id: String,
-    _folder: tempfile::TempDir,
-}
-
-impl Chat {
-    fn new(reuse: bool) -> Self {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let compiler = Compiler::new(CompilerOptions::new(folder.path().join("modules"))).expect("a compiler");
-        let path = folder.path().join("machine");
-        std::fs::create_dir_all(&path).expect("a folder");
-        let (machine, _reader) = telegraft_machine::open(compiler, &path).expect("a machine");
-        let mut chat = Self { machine, next: 1, user_id: String::new(), chat_id: String::new(), _folder: folder };
-        let digest = Bytes::copy_from_slice(&Digest::of(telegraft_modules::CHAT).0);
-        chat.apply(Body::ModuleChunk(ModuleChunk {
-            digest: digest.clone(),
-            size: telegraft_modules::CHAT.len() as u64,
-            offset: 0,
-            data: Bytes::from_static(telegraft_modules::CHAT),
-            name: "chat".into(),
-            version: "0".into(),
-            schema: 1,
-            stored: false,
-        }));
-        chat.apply(Body::Activate(Activate { digest, reuse, ..Activate::default() }));
-        let user = chat.call("CreateUser", &CreateUserRequest { name: "ada".into() });
-        chat.user_id = CreateUserReply::decode(user).expect("a reply").user_id;
-        let creator_id = chat.user_id.clone();
-        let reply = chat.call("CreateChat", &CreateChatRequest { creator_id, title: "bench".into() });
-        chat.chat_id = CreateChatReply::decode(reply).expect("a reply").chat_id;
-        chat
-    }
-
-    fn call(&mut self, method: &str, request: &impl prost::Message) -> Bytes {
-        let method = format!("chat.v1.Chat/{method}");
-        self.apply(Body::Call(Call { method, payload: request.encode_to_vec().into() }))
-    }
-
-    fn apply(&mut self, body: Body) -> Bytes {
-        let entries = [entry(self.next, body)];
-        self.next += 1;
-        let mut outcomes = self.machine.apply(&entries).expect("no fault");
-        outcomes.remove(0).expect("an accepted command")
-    }
-
-    fn messages(&mut self, count: u64) -> Vec<Entry> {
-        let request = SendMessageRequest {
-            user_id: self.user_id.clone(),
-            chat_id: self.chat_id.clone(),
-            content: "x".repeat(64),
-        };
-        let payload = Bytes::from(request.encode_to_vec());
-        let first = self.next;
-        self.next += count;
-        (first..first + count)
-            .map(|index| {
-                let method = "chat.v1.Chat/SendMessage".into();
-                entry(index, Body::Call(Call { method, payload: payload.clone() }))
-            })
-            .collect()
-    }
-}
-
 fn apply(criterion: &mut Criterion) {
     for (name, reuse, digested) in [
         ("apply_fresh_instance", false, true),
@@ -134,25 +56,48 @@ fn apply(criterion: &mut Criterion) {
     ] {
         let mut group = criterion.benchmark_group(name);
         for batch in BATCHES {
-            let chat = std::cell::RefCell::new(Chat::new(reuse));
+            let chat = RefCell::new(Chat::new(reuse, 1));
             if !digested {
                 chat.borrow_mut().machine.without_effect_digest();
             }
             group.throughput(Throughput::Elements(batch));
             group.bench_function(BenchmarkId::from_parameter(batch), |bencher| {
-                bencher.iter_batched(
-                    || chat.borrow_mut().messages(batch),
-                    |entries| {
-                        let outcomes = chat.borrow_mut().machine.apply(&entries).expect("no fault");
-                        assert!(outcomes.iter().all(Result::is_ok), "a message was refused");
-                    },
-                    BatchSize::SmallInput,
-                );
+                send(bencher, &chat, batch, Machine::apply);
             });
         }
         group.finish();
     }
 }
 
-criterion_group!(benches, log_write, apply);
+/// Measures batches of the size that a busy host has, with writes to many chats: each batch in a transaction of its own, as
+/// between reads, and in one that stays open.
+fn apply_to_chats(criterion: &mut Criterion) {
+    const BATCH: u64 = 25;
+    let ways: [(_, Apply); 2] =
+        [("apply_chats_committed", Machine::apply), ("apply_chats_ahead", Machine::apply_ahead)];
+    for (name, way) in ways {
+        let mut group = criterion.benchmark_group(name);
+        group.throughput(Throughput::Elements(BATCH));
+        for chats in [1, 64, 256] {
+            let chat = RefCell::new(Chat::new(false, chats));
+            group.bench_function(BenchmarkId::from_parameter(chats), |bencher| send(bencher, &chat, BATCH, way));
+        }
+        group.finish();
+    }
+}
+
+type Apply = fn(&mut SqliteMachine, &[Entry]) -> Result<Vec<Outcome>, MachineFault>;
+
+fn send(bencher: &mut Bencher<'_>, chat: &RefCell<Chat>, batch: u64, apply: Apply) {
+    bencher.iter_batched(
+        || chat.borrow_mut().messages(batch),
+        |entries| {
+            let outcomes = apply(&mut chat.borrow_mut().machine, &entries).expect("no fault");
+            assert!(outcomes.iter().all(Result::is_ok), "a message was refused");
+        },
+        BatchSize::SmallInput,
+    );
+}
+
+criterion_group!(benches, log_write, apply, apply_to_chats);
 criterion_main!(benches);

@@ -119,4 +119,6 @@ pub use self::{
         sessions::{CLIENT_ID_BYTES_MAX, REMEMBERED, REPLY_BYTES_KEPT_MAX},
     },
 };
-pub use telegraft_sqlite::{Rows, THREAD_STACK_BYTES, Value, files::free_bytes, return_free_memory};
+pub use telegraft_sqlite::{
+    Rows, THREAD_STACK_BYTES, Value, files::free_bytes, return_free_memory, stop_counting_memory,
+};

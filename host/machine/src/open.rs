@@ -73,7 +73,7 @@ fn open_here(
     let connections = Arc::new(Connections::new(path, options.idle_readers_max));
     let reader =
         MachineReader::new(compiler.clone(), options.clone(), Arc::clone(&connections), Arc::clone(&published));
-    let core = Core::new(compiler, options, dir.to_owned(), database, loaded, published, connections);
+    let mut core = Core::new(compiler, options, dir.to_owned(), database, loaded, published, connections);
     core.remove_old_states()?;
     Ok((SqliteMachine::new(core), reader))
 }

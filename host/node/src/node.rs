@@ -195,6 +195,16 @@ impl<S: Storage, R: Responder> Node<S, R> {
         self.reads.len()
     }
 
+    /// Whether this node leads, and waits for a quorum to store entries.
+    pub fn is_replicating(&self) -> bool {
+        self.leads() && self.raft.commit_index() < self.raft.last_index()
+    }
+
+    /// Whether this node waits for the confirmation of reads.
+    pub fn is_confirming_reads(&self) -> bool {
+        self.reads.is_asking()
+    }
+
     /// Takes the contradictions that were recorded since the last call.
     pub fn take_contradictions(&mut self) -> Vec<Contradiction> {
         self.contradictions.take()

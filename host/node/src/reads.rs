@@ -42,6 +42,11 @@ impl<R: Responder> Reads<R> {
         self.waiting
     }
 
+    /// Whether a request to the leader is not answered yet.
+    pub(crate) fn is_asking(&self) -> bool {
+        !self.asked.is_empty()
+    }
+
     /// Records a request for all `readers`. Returns its token.
     pub(crate) fn ask(&mut self, now: Duration, readers: Vec<R>) -> Bytes {
         self.waiting += readers.len();

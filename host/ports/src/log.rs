@@ -60,4 +60,9 @@ pub trait LogReader: Storage + Clone + Send + Sync + 'static {
     /// The index of the stored configuration. Entries at or below it must not change the
     /// configuration again when they are applied once more after a restart.
     fn conf_index(&self) -> Index;
+
+    /// Whether the entries from `_index` on can be read without waiting for a disk.
+    fn is_cached(&self, _index: Index) -> bool {
+        true
+    }
 }

@@ -52,8 +52,8 @@ impl WaitsFor {
 /// The writing half of a machine: the state that results from committed entries. Owned by one
 /// thread.
 pub trait Machine: Send {
-    /// Index of the newest entry whose effects are in the state. Survives a restart together with
-    /// the effects.
+    /// Index of the newest entry whose effects are in the state. As soon as they are
+    /// [visible](Machine::make_visible), both survive a restart.
     fn applied_index(&self) -> Index;
 
     /// Applies committed entries, consecutive and beginning at `applied_index() + 1`, in one
@@ -66,6 +66,31 @@ pub trait Machine: Send {
     ///
     /// Only for faults of this host. A guest's failure is an outcome.
     fn apply(&mut self, entries: &[Entry]) -> Result<Vec<Outcome>, MachineFault>;
+
+    /// Applies entries like [`Machine::apply`], but may leave their transaction open, so that further entries join it.
+    /// Until [`Machine::make_visible`], reads may not see their effects, and a crash undoes them; the log has the entries.
+    /// The outcomes are final.
+    ///
+    /// # Errors
+    ///
+    /// Only for faults of this host.
+    fn apply_ahead(&mut self, entries: &[Entry]) -> Result<Vec<Outcome>, MachineFault> {
+        self.apply(entries)
+    }
+
+    /// Makes the effects of all applied entries visible to reads.
+    ///
+    /// # Errors
+    ///
+    /// Only for faults of this host.
+    fn make_visible(&mut self) -> Result<(), MachineFault> {
+        Ok(())
+    }
+
+    /// Index of the newest entry whose effects reads see.
+    fn visible_index(&self) -> Index {
+        self.applied_index()
+    }
 
     /// Makes all applied entries survive a power loss, and returns the index of the newest one. The log may be
     /// compacted only up to that index: a power loss may undo newer entries, and then the log must still have them.

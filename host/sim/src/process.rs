@@ -350,6 +350,9 @@ pub const MACHINE_DELAY: Micros = 3_000;
 /// Maximum number of entries in one batch of the machine.
 const ENTRIES_PER_APPLY_MAX: usize = 64;
 
+/// Number of entries after which a machine commits its transaction at the latest.
+const COMMIT_INTERVAL: u64 = 4;
+
 impl Running {
     /// Takes one turn. Returns the work that it requested.
     ///
@@ -381,12 +384,16 @@ impl Running {
         Some(job)
     }
 
-    /// Applies entries. Returns the results for the node.
+    /// Applies entries. Returns the results for the node. As on a host, the transaction often stays open, so that a crash
+    /// undoes entries that were answered.
     ///
     /// # Errors
     /// Returns the machine's fault.
     pub fn apply(&mut self, entries: &[Entry]) -> Result<Vec<AppliedEntry>, MachineFault> {
-        let outcomes = self.machine.apply(entries)?;
+        let outcomes = self.machine.apply_ahead(entries)?;
+        if entries.iter().any(|entry| entry.index.is_multiple_of(COMMIT_INTERVAL)) {
+            self.machine.make_visible()?;
+        }
         if let Some(why) = self.machine.halted() {
             return Err(MachineFault::new(format!("it halted: {why}")));
         }

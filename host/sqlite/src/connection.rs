@@ -23,6 +23,7 @@ use crate::{
     limits::SqlLimits,
     policy::{self, Mode, Policy},
     stamp::Stamp,
+    wal::{self, Wal, checkpoint},
 };
 
 /// Maximum number of compiled statements that are cached per connection.
@@ -31,6 +32,10 @@ const STATEMENTS_CACHED: usize = 256;
 /// Page cache of the writing connection, in KiB. Decides results: it is the memory that a sort has before it writes to
 /// temporary files, which costs steps.
 const CACHE_KIB_WRITER: i32 = 64 << 10;
+
+/// Size of the writer's page cache above which it is emptied after a commit, in bytes. The operating system caches the file
+/// too, and a host may have many machines.
+const CACHE_BYTES_KEPT: i32 = 8 << 20;
 
 /// Page cache of each reading connection, in KiB.
 const CACHE_KIB_READER: i32 = 8 << 10;
@@ -48,6 +53,8 @@ pub struct Database {
     pub(crate) transaction: Transaction,
     /// The call that the connection is lent to.
     pub(crate) call: Option<Call>,
+    /// Set if a thread keeps the WAL short. Dropped after the connection.
+    wal: Option<Wal>,
 }
 
 /// State that lives as long as a transaction.
@@ -133,15 +140,18 @@ impl SchemaSize {
 impl Database {
     /// Opens the writing connection. Creates the file if it does not exist.
     pub fn open_writer(path: &Path) -> Result<Database, MachineFault> {
-        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        let opened = (|| {
-            let conn = Connection::open_with_flags_and_vfs(path, flags, temporary::vfs()?)?;
-            conn.pragma_update(None, "journal_mode", "WAL")?;
-            conn.pragma_update(None, "synchronous", "NORMAL")?;
-            conn.pragma_update(None, "journal_size_limit", 64 << 20)?;
-            Database::set_up(conn, true)
-        })();
+        let opened = Database::open_wal(path, OpenFlags::SQLITE_OPEN_CREATE);
         opened.map_err(|e| fault(&format!("cannot open {}", path.display()), e))
+    }
+
+    /// Opens a connection that can write, in WAL mode.
+    fn open_wal(path: &Path, flags: OpenFlags) -> rusqlite::Result<Database> {
+        let flags = flags | OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+        let conn = Connection::open_with_flags_and_vfs(path, flags, temporary::vfs()?)?;
+        conn.pragma_update(None, "journal_mode", "WAL")?;
+        conn.pragma_update(None, "synchronous", "NORMAL")?;
+        conn.pragma_update(None, "journal_size_limit", 64 << 20)?;
+        Database::set_up(conn, true)
     }
 
     /// Opens a connection to a file that will replace the machine's database. It has no WAL, and each commit is synced.
@@ -196,6 +206,7 @@ impl Database {
             schema: Schema::default(),
             transaction: Transaction::default(),
             call: None,
+            wal: None,
         })
     }
 
@@ -207,8 +218,9 @@ impl Database {
     /// so only this checkpoint makes them durable. If a reader still needs frames of an older state, the WAL checkpoint
     /// does not fail: it ends early, and may not have synced anything. In that case frames are left, and the WAL itself
     /// is synced here. This is sufficient, because SQLite recovers the commits from the WAL after a power loss.
-    pub fn make_durable(&self) -> Result<(), MachineFault> {
-        let (busy, frames, moved) = self.checkpoint("PASSIVE")?;
+    pub fn make_durable(&mut self) -> Result<(), MachineFault> {
+        self.wal.as_mut().map_or(Ok(()), Wal::wait)?;
+        let (busy, frames, moved) = checkpoint(&self.conn, "PASSIVE")?;
         if !busy && frames == moved {
             return Ok(());
         }
@@ -224,8 +236,9 @@ impl Database {
 
     /// Moves all data into the database file, syncs it, and truncates the WAL to zero bytes. No other connection may be
     /// reading.
-    pub fn empty_wal(&self) -> Result<(), MachineFault> {
-        let (busy, frames, moved) = self.checkpoint("TRUNCATE")?;
+    pub fn empty_wal(&mut self) -> Result<(), MachineFault> {
+        self.wal.as_mut().map_or(Ok(()), Wal::wait)?;
+        let (busy, frames, moved) = checkpoint(&self.conn, "TRUNCATE")?;
         if busy || frames != 0 || moved != 0 {
             return Err(MachineFault::new(format!(
                 "the WAL could not be emptied ({moved} of {frames} frames moved): another process uses the file; one \
@@ -253,20 +266,22 @@ impl Database {
         }
     }
 
-    /// Runs a WAL checkpoint. Returns whether it was blocked, the number of frames in the WAL, and how many of them are
-    /// in the database file.
-    fn checkpoint(&self, mode: &str) -> Result<(bool, i64, i64), MachineFault> {
-        let sql = format!("PRAGMA wal_checkpoint({mode}) -- _telegraft_");
-        let row = self.conn.query_row(&sql, [], |row| Ok((row.get::<_, i64>(0)? != 0, row.get(1)?, row.get(2)?)));
-        let (busy, frames, moved) = row.map_err(|e| fault("a WAL checkpoint failed", e))?;
-        if frames < 0 {
-            return Err(MachineFault::new("the database is not in WAL mode; does another process use the file?"));
-        }
-        Ok((busy, frames, moved))
+    /// Call this after a commit to keep the WAL short: a thread copies its pages into the database file, so that later
+    /// commits do not have to.
+    ///
+    /// # Errors
+    ///
+    /// If that failed earlier. The database must not be used any more.
+    pub fn shorten_wal(&mut self) -> Result<(), MachineFault> {
+        // If the file cannot be opened again, for example for lack of descriptors, the writer copies all pages.
+        let copy_file =
+            |path: &Path| Database::open_wal(path, OpenFlags::empty()).map_or(Ok(()), |other| wal::copy(&other.conn));
+        self.wal.get_or_insert_with(|| Wal::watch(&self.conn)).shorten(&self.conn, copy_file)
     }
 
     /// Closes the connection. If it is the last one, SQLite removes the WAL.
-    pub fn close(self) -> Result<(), MachineFault> {
+    pub fn close(mut self) -> Result<(), MachineFault> {
+        self.wal.as_mut().map_or(Ok(()), Wal::wait)?;
         self.conn.close().map_err(|(_, e)| fault("cannot close the database", e))
     }
 
@@ -284,7 +299,11 @@ impl Database {
 
     /// Commits the open transaction.
     pub fn commit(&mut self) -> Result<(), MachineFault> {
-        self.transact("COMMIT -- _telegraft_")
+        self.transact("COMMIT -- _telegraft_")?;
+        if self.status(ffi::SQLITE_DBSTATUS_CACHE_USED).is_some_and(|bytes| bytes > CACHE_BYTES_KEPT) {
+            self.conn.release_memory().map_err(|e| fault("cannot empty the page cache", e))?;
+        }
+        Ok(())
     }
 
     /// Rolls back the open transaction, if an error has not done so already.
@@ -352,21 +371,19 @@ impl Database {
     /// Whether the open entry leaves a deferred foreign key violated. SQLite itself would check
     /// only at the end of the transaction, which is the host's, and fail the whole batch.
     pub fn violates_foreign_keys(&self) -> bool {
+        self.status(ffi::SQLITE_DBSTATUS_DEFERRED_FKS) != Some(0)
+    }
+
+    /// The current value of one of the connection's counters.
+    fn status(&self, counter: i32) -> Option<i32> {
         let (mut current, mut highest) = (0, 0);
         // SAFETY: the handle is that of an open connection, which outlives the call and is used by
         // no other thread; the two numbers are written only during the call.
         // (<https://www.sqlite.org/c3ref/db_status.html>; rusqlite has no safe form of it.)
         #[allow(unsafe_code, reason = "see above")]
-        let answer = unsafe {
-            ffi::sqlite3_db_status(
-                self.conn.handle(),
-                ffi::SQLITE_DBSTATUS_DEFERRED_FKS,
-                &raw mut current,
-                &raw mut highest,
-                0,
-            )
-        };
-        answer != ffi::SQLITE_OK || current != 0
+        let answer =
+            unsafe { ffi::sqlite3_db_status(self.conn.handle(), counter, &raw mut current, &raw mut highest, 0) };
+        (answer == ffi::SQLITE_OK).then_some(current)
     }
 
     /// The changes that the guest's statements have made in this entry.
@@ -399,5 +416,51 @@ impl Database {
     #[must_use]
     pub fn has_changed_schema(&self) -> bool {
         self.transaction.schema_changed
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Commits rows of 400 kB, one at a time.
+    fn write(database: &mut Database, rows: u32) {
+        database.host().execute_batch("CREATE TABLE IF NOT EXISTS _telegraft_t (data)").unwrap();
+        for _ in 0..rows {
+            database.begin().unwrap();
+            database.host().execute("INSERT INTO _telegraft_t VALUES (zeroblob(400000))", []).unwrap();
+            database.commit().unwrap();
+            database.shorten_wal().unwrap();
+        }
+    }
+
+    fn rows(path: &Path) -> u32 {
+        let database = Database::open_reader(path).unwrap();
+        database.host().query_row("SELECT count(*) FROM _telegraft_t", [], |row| row.get(0)).unwrap()
+    }
+
+    #[test]
+    fn the_wal_and_the_page_cache_stay_small_while_the_writer_writes() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("machine.db");
+        let mut database = Database::open_writer(&path).unwrap();
+        write(&mut database, 300);
+        let wal_bytes = std::fs::metadata(with_suffix(&path, "-wal")).unwrap().len();
+        assert!(wal_bytes < 50 << 20, "{wal_bytes}");
+        assert!(database.status(ffi::SQLITE_DBSTATUS_CACHE_USED).unwrap() <= CACHE_BYTES_KEPT);
+        database.close().unwrap();
+        assert_eq!(rows(&path), 300);
+    }
+
+    #[test]
+    fn commits_are_made_durable_while_a_thread_copies_pages() {
+        let folder = tempfile::tempdir().unwrap();
+        let (path, copy) = (folder.path().join("machine.db"), folder.path().join("copy.db"));
+        let mut database = Database::open_writer(&path).unwrap();
+        // The thread begins at 16 MB.
+        write(&mut database, 45);
+        database.make_durable().unwrap();
+        std::fs::copy(&path, &copy).unwrap();
+        assert_eq!(rows(&copy), 45, "the database file alone has all rows");
     }
 }

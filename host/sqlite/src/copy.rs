@@ -1,11 +1,12 @@
 //! Copies a database with SQLite's backup API. It reports errors, while `sqlite3_serialize` returns zeros for a page
 //! that it cannot read. (<https://www.sqlite.org/backup.html>)
 
-use std::{path::Path, thread, time::Duration};
+use std::{fs::File, io, path::Path, thread, time::Duration};
 
 use rusqlite::{
     Connection, OpenFlags,
     backup::{Backup, StepResult},
+    ffi,
 };
 use telegraft_ports::MachineFault;
 
@@ -19,6 +20,8 @@ pub struct CopyOptions<'a> {
     pub pages_per_step: i32,
     /// Pause after each step, because others share the disk and the processor's caches.
     pub pause: Duration,
+    /// Whether each step is synced. One sync of the whole file would keep the disk from the log's syncs for long.
+    pub syncs: bool,
     /// Returns whether the copy must stop.
     pub stop: &'a dyn Fn() -> bool,
 }
@@ -27,12 +30,12 @@ impl<'a> CopyOptions<'a> {
     /// Options for a copy in one step.
     #[must_use]
     pub fn at_once(purpose: &'a str) -> Self {
-        CopyOptions { purpose, pages_per_step: -1, pause: Duration::ZERO, stop: &|| false }
+        CopyOptions { purpose, pages_per_step: -1, pause: Duration::ZERO, syncs: false, stop: &|| false }
     }
 }
 
-/// Copies the database `from` to the file `to`, as of its newest commit or of the read transaction that is open on it.
-/// The file is not synced. Returns false if the copy was stopped; then the file is not a usable database.
+/// Copies the database `from` to the file `path`, as of its newest commit or of the read transaction that is open on it.
+/// The end of the file is not synced. Returns false if the copy was stopped; then the file is not a usable database.
 ///
 /// Without a read transaction the copy restarts on every write, and under load never ends, unless
 /// it is made in one step.
@@ -40,11 +43,11 @@ impl<'a> CopyOptions<'a> {
 /// # Errors
 ///
 /// If a page cannot be read or written, or the database is busy.
-pub fn copy(from: &Database, to: &Path, options: &CopyOptions<'_>) -> Result<bool, MachineFault> {
-    let CopyOptions { purpose, pages_per_step, pause, stop } = *options;
+pub fn copy(from: &Database, path: &Path, options: &CopyOptions<'_>) -> Result<bool, MachineFault> {
+    let CopyOptions { purpose, pages_per_step, pause, syncs, stop } = *options;
     let copy = || -> rusqlite::Result<Option<StepResult>> {
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        let mut to = Connection::open_with_flags(to, flags)?;
+        let mut to = Connection::open_with_flags(path, flags)?;
         // The copy does not have to survive a crash.
         to.pragma_update(None, "journal_mode", "OFF")?;
         to.pragma_update(None, "synchronous", "OFF")?;
@@ -55,7 +58,13 @@ pub fn copy(from: &Database, to: &Path, options: &CopyOptions<'_>) -> Result<boo
                     break None;
                 }
                 match backup.step(pages_per_step)? {
-                    StepResult::More => thread::sleep(pause),
+                    StepResult::More => {
+                        if syncs {
+                            // No other connection uses the file, so it needs none of the locks that closing this descriptor releases.
+                            File::open(path).and_then(|file| file.sync_data()).map_err(unsynced)?;
+                        }
+                        thread::sleep(pause);
+                    }
                     step => break Some(step),
                 }
             }
@@ -71,4 +80,8 @@ pub fn copy(from: &Database, to: &Path, options: &CopyOptions<'_>) -> Result<boo
         }
         Err(error) => Err(fault(&format!("cannot copy the database for {purpose}"), error)),
     }
+}
+
+fn unsynced(error: io::Error) -> rusqlite::Error {
+    rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_IOERR_FSYNC), Some(error.to_string()))
 }

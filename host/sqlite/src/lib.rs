@@ -30,6 +30,7 @@
 //! | `effects` | the rows that an entry has changed, as the pre-update hook sees them |
 //! | `functions` | the SQL functions that a guest may call, and who computes each |
 //! | `policy` | the statements that a guest may run: the authorizer and the other hooks |
+//! | `wal` | copies the write-ahead log into the database file, on a thread of its own |
 //! | `connection` | one connection: how it is opened, and lent to a guest |
 //! | `statement`, [`copy()`] | running a guest's statement; copying a database |
 //!
@@ -59,6 +60,7 @@ mod stamp;
 mod statement;
 mod tables;
 mod value;
+mod wal;
 
 pub use bounds::SQL_BYTES_MAX;
 pub use connection::{CallEnd, Database};
@@ -66,7 +68,7 @@ pub use copy::{CopyOptions, copy};
 pub use cost::{offsets::copy_offsets, temporary::keep_in as keep_temporary_files_in};
 pub use effects::{Effects, TableChanges};
 pub use errors::{REBUILD, SqlEnd, database_lost, fault, is_guests};
-pub use heap::return_free_memory;
+pub use heap::{return_free_memory, stop_counting_memory};
 pub use limits::SqlLimits;
 pub use names::quote;
 pub use stack::{STACK_BYTES, THREAD_STACK_BYTES, on_large_stack};

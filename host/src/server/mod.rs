@@ -89,6 +89,8 @@ use crate::settings::{LogKind, Settings};
 
 /// How long calls under way may take to end when the host is told to stop, after leadership was transferred.
 const STOP_GRACE: Duration = Duration::from_secs(1);
+/// Maximum number of I/O threads.
+const IO_THREADS_MAX: usize = 8;
 /// Interval at which a host that starts or stops checks its progress.
 const INTERVAL: Duration = Duration::from_millis(5);
 
@@ -98,8 +100,9 @@ const INTERVAL: Duration = Duration::from_millis(5);
 ///
 /// Fails if the host cannot start, or if a fault (of the disk, of the machine) stops it.
 pub fn serve(settings: Settings) -> anyhow::Result<()> {
+    telegraft_machine::stop_counting_memory();
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(std::thread::available_parallelism().map_or(2, usize::from).min(4))
+        .worker_threads(io_threads())
         .thread_name("tg-io")
         .enable_all()
         .build()
@@ -107,6 +110,12 @@ pub fn serve(settings: Settings) -> anyhow::Result<()> {
     let result = runtime.block_on(run(settings));
     runtime.shutdown_timeout(STOP_GRACE);
     result
+}
+
+/// Number of threads for connections and for the turns of nodes: one for every two cores, since the machines need the
+/// others. Threads without enough work only wake each other.
+fn io_threads() -> usize {
+    (std::thread::available_parallelism().map_or(1, usize::from) / 2).clamp(1, IO_THREADS_MAX)
 }
 
 /// The listening sockets of a host.

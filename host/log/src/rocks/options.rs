@@ -22,9 +22,9 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         Self {
-            tail_cache_bytes: 16 << 20,
-            memtable_bytes: 16 << 20,
-            wal_bytes_max: 64 << 20,
+            tail_cache_bytes: 4 << 20,
+            memtable_bytes: 4 << 20,
+            wal_bytes_max: 16 << 20,
             block_cache_bytes: 2 << 20,
             open_files_max: 128,
         }

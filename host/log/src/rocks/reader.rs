@@ -176,4 +176,8 @@ impl LogReader for RocksReader {
     fn conf_index(&self) -> Index {
         self.log.view().meta.conf.index
     }
+
+    fn is_cached(&self, index: Index) -> bool {
+        self.log.view().tail.get(index).is_some()
+    }
 }

@@ -7,7 +7,7 @@ use telegraft_raft::{Index, Snapshot};
 use telegraft_sqlite::TableChanges;
 use telegraft_wasm::Cost;
 
-use super::reuse::Reuse;
+use super::{open::Run, reuse::Reuse};
 use crate::{
     core::{Core, Halt},
     snapshots::restore::Step,
@@ -19,11 +19,13 @@ pub struct SqliteMachine {
     pub(super) reuse: Reuse,
     /// The module without which the next entry cannot be applied.
     pub(super) missing: Option<Digest>,
+    /// The transaction that is left open for the next entries.
+    pub(super) open: Option<Run>,
 }
 
 impl SqliteMachine {
     pub(crate) fn new(core: Core) -> SqliteMachine {
-        SqliteMachine { core, reuse: Reuse::default(), missing: None }
+        SqliteMachine { core, reuse: Reuse::default(), missing: None, open: None }
     }
 
     /// The machine's state in this process, read-only.

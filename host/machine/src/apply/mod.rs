@@ -2,17 +2,21 @@
 //!
 //! A batch is one transaction, which also moves the applied index; an entry is a savepoint in it. An entry that fails
 //! is undone alone and its rejection is its outcome. In two cases SQLite rolls back the whole transaction: an
-//! interrupted writing statement, and a guest's ON CONFLICT ROLLBACK. Then the batch's entries so far are applied again
-//! in a new transaction ([`reuse::replay`]), and must have the same outcomes as before. The entry that aborted it is
+//! interrupted writing statement, and a guest's ON CONFLICT ROLLBACK. Then the transaction's entries so far are applied
+//! again in a new one ([`reuse::replay`]), and must have the same outcomes as before. The entry that aborted it is
 //! recorded as failed without being run, and the transaction is committed there. Where batches and transactions end is
 //! never visible in the state. Entries are decoded in [`entry`]; reused instances are compared with fresh ones in
 //! [`reuse::audit`].
+//!
+//! Most pages that an entry changes are changed again by the next ones, so the fewer commits, the less is written.
+//! [`Machine::apply_ahead`] therefore leaves the transaction open for the next batch ([`open`]).
 
 mod checkpoints;
 mod entry;
 mod halt;
 mod limits;
 pub(crate) mod machine;
+mod open;
 mod reuse;
 mod run;
 
@@ -25,6 +29,7 @@ use telegraft_sqlite::on_large_stack;
 use self::{
     entry::{Decoded, begins_a_transaction, replaces_the_data},
     machine::SqliteMachine,
+    open::Run,
     reuse::audit::Applied,
 };
 use crate::{
@@ -35,30 +40,47 @@ use crate::{
 
 impl Machine for SqliteMachine {
     fn applied_index(&self) -> Index {
-        self.core.committed().meta.applied
+        self.open.as_ref().and_then(Run::applied).unwrap_or_else(|| self.visible_index())
     }
 
     fn apply(&mut self, entries: &[Entry]) -> Result<Vec<Outcome>, MachineFault> {
+        let outcomes = self.apply_ahead(entries)?;
+        self.make_visible()?;
+        Ok(outcomes)
+    }
+
+    fn apply_ahead(&mut self, entries: &[Entry]) -> Result<Vec<Outcome>, MachineFault> {
         self.core.sound()?;
         on_large_stack(|| self.core.reopen().and_then(|()| self.apply_batch(entries)))
             .inspect_err(|fault| self.core.poison(fault))
     }
 
-    fn make_durable(&mut self) -> Result<Index, MachineFault> {
+    fn make_visible(&mut self) -> Result<(), MachineFault> {
         self.core.sound()?;
+        let Some(mut run) = self.open.take() else { return Ok(()) };
+        on_large_stack(|| self.end_transaction(&mut run, None)).inspect_err(|fault| self.core.poison(fault))
+    }
+
+    fn visible_index(&self) -> Index {
+        self.core.committed().meta.applied
+    }
+
+    fn make_durable(&mut self) -> Result<Index, MachineFault> {
+        self.make_visible()?;
         // A failed sync is never retried: the pages that it should have written may be lost.
-        let made = self.core.reopen().and_then(|()| self.core.database()?.make_durable());
+        let made = self.core.reopen().and_then(|()| self.core.database_mut()?.make_durable());
         made.inspect_err(|fault| self.core.poison(fault))?;
         Ok(self.applied_index())
     }
 
     fn snapshot(&mut self) -> Result<Bytes, MachineFault> {
-        self.core.sound()?;
+        self.make_visible()?;
         self.core.reopen()?;
         format::take(self.core.database()?, self.applied_index(), self.core.dir())
     }
 
     fn restore(&mut self, snapshot: &Snapshot) -> Result<(), MachineFault> {
+        self.make_visible()?;
         self.missing = None;
         on_large_stack(|| self.restore_watched(snapshot, |_, _| ()))
     }
@@ -84,7 +106,7 @@ impl Machine for SqliteMachine {
     }
 
     fn close(&mut self) -> Result<(), MachineFault> {
-        self.core.sound()?;
+        self.make_visible()?;
         self.core.close().inspect_err(|fault| self.core.poison(fault))
     }
 
@@ -95,28 +117,29 @@ impl Machine for SqliteMachine {
 
 impl SqliteMachine {
     fn apply_batch(&mut self, entries: &[Entry]) -> Result<Vec<Outcome>, MachineFault> {
-        let mut outcomes = Vec::with_capacity(entries.len());
         let applied = self.applied_index();
         let new = entries.iter().position(|e| e.index > applied).unwrap_or(entries.len());
-        let (old, mut rest) = entries.split_at(new);
-        outcomes.extend(old.iter().map(|_| Ok(Bytes::new())));
+        let (old, new) = entries.split_at(new);
+        let mut run = self.open.take().unwrap_or_default();
+        let answered = run.outcomes.len();
+        run.entries.extend_from_slice(new);
         self.missing = None;
-        while !rest.is_empty() && self.core.halted().is_none() && self.missing.is_none() {
-            let done = self.apply_transaction(rest, &mut outcomes)?;
-            rest = rest.get(done..).unwrap_or_default();
+        while run.outcomes.len() < run.entries.len() && self.core.halted().is_none() && self.missing.is_none() {
+            self.apply_transaction(&mut run)?;
         }
+        let outcomes =
+            old.iter().map(|_| Ok(Bytes::new())).chain(run.outcomes_from(answered)?.iter().cloned()).collect();
+        self.open = run.left_open();
         Ok(outcomes)
     }
 
-    /// Applies entries in one transaction, and returns how many. Stops after the last entry, before an entry that must
-    /// begin a transaction, after one that aborted the transaction, and where the machine halts or lacks a module.
-    fn apply_transaction(&mut self, entries: &[Entry], outcomes: &mut Vec<Outcome>) -> Result<usize, MachineFault> {
-        let before = outcomes.len();
-        let mut open: Option<Batch> = None;
+    /// Applies entries in one transaction. It is left open for more if there is no reason to commit: an entry that must
+    /// begin a transaction, one that aborted it, a halt, a module that is missing, or the size of the transaction.
+    fn apply_transaction(&mut self, run: &mut Run) -> Result<(), MachineFault> {
         let mut halting = None;
-        let mut done = 0;
-        while let Some(entry) = entries.get(done) {
-            let now = open.as_ref().map_or(self.core.committed(), Batch::now);
+        let ends = loop {
+            let Some(entry) = run.entries.get(run.outcomes.len()).cloned() else { break run.is_complete() };
+            let now = run.batch.as_ref().map_or(self.core.committed(), Batch::now);
             let expected = now.meta.applied + 1;
             if entry.index != expected {
                 return Err(MachineFault::new(format!(
@@ -124,66 +147,70 @@ impl SqliteMachine {
                     entry.index
                 )));
             }
-            let decoded = Decoded::of(entry);
-            if done > 0 && decoded.body().is_some_and(begins_a_transaction) {
-                break;
+            let decoded = Decoded::of(&entry);
+            if run.batch.is_some() && decoded.body().is_some_and(begins_a_transaction) {
+                break true;
             }
             if let Decoded::Command(command) = &decoded {
                 halting = self.core.halts_at(now, command, &entry.data)?;
                 let body = command.body.as_ref().filter(|_| halting.is_none());
                 self.missing = body.map_or(Ok(None), |body| self.core.missing_for(body))?;
                 if halting.is_some() || self.missing.is_some() {
-                    break;
+                    break true;
                 }
             }
             let replaces = decoded.body().is_some_and(replaces_the_data);
-            let batch = match &mut open {
+            let mut batch = match run.batch.take() {
                 Some(batch) => batch,
                 None => {
                     self.core.bind_foreign_keys(!replaces)?;
-                    open.insert(self.core.begin()?)
+                    self.core.begin()?
                 }
             };
-            let lost = match self.apply_entry(batch, entry, &decoded, None)? {
+            let lost = match self.apply_entry(&mut batch, &entry, &decoded, None)? {
                 Applied::Done(outcome) => {
-                    outcomes.push(outcome);
-                    done += 1;
                     // Commit where reused instances were not trusted with an entry. Commit also after a change of the
                     // schema: in such a transaction SQLite reads the whole schema again after each undone entry.
                     let settled = self.reuse.is_settled_by(entry.index) || batch.is_halting() || replaces;
+                    run.record(batch, &entry, decoded.body(), outcome);
                     if settled || self.core.database()?.has_changed_schema() {
-                        break;
+                        break true;
                     }
                     continue;
                 }
                 lost => lost,
             };
-            let again = entries.get(..done).unwrap_or_default();
-            if !self.replay(batch, again, outcomes.get(before..).unwrap_or_default(), entry.index)? {
-                outcomes.truncate(before);
-                done = 0;
+            let (again, first) = run.since_begin();
+            if !self.replay(&mut batch, again, first, entry.index)? {
+                run.begin_again(batch);
             } else if let Applied::Lost(rejection) = lost {
                 // The entry's instance is lost, as on a replica whose transaction began with this entry.
                 batch.discard_instance();
-                self.apply_entry(batch, entry, &decoded, Some(&rejection))?;
-                outcomes.push(Err(rejection));
-                done += 1;
-                break;
+                self.apply_entry(&mut batch, &entry, &decoded, Some(&rejection))?;
+                run.record(batch, &entry, decoded.body(), Err(rejection));
+                break true;
+            } else {
+                run.batch = Some(batch);
             }
-        }
-        if let Some(batch) = open {
+        };
+        if ends { self.end_transaction(run, halting) } else { Ok(()) }
+    }
+
+    /// Commits the open transaction, if there is one, and halts the machine if it has to.
+    fn end_transaction(&mut self, run: &mut Run, mut halting: Option<Halt>) -> Result<(), MachineFault> {
+        if let Some(batch) = run.end() {
             halting = self.commit(batch)?.map(Halt::from).or(halting);
             self.core.bind_foreign_keys(true)?;
         }
         if let Some(halt) = halting {
             self.halt(halt);
         }
-        Ok(done)
+        Ok(())
     }
 
     /// The machine applies nothing more.
     fn halt(&mut self, halt: Halt) {
-        let index = self.applied_index() + 1;
+        let index = self.visible_index() + 1;
         match &halt.waits_for {
             None => tracing::error!(index, why = halt.why, "the machine has halted"),
             Some(_) => tracing::info!(index, why = halt.why, "the machine waits for a change of the engine"),

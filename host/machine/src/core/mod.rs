@@ -323,6 +323,9 @@ impl Core {
         }
         schema::write_meta(self.conn()?, &now.meta)?;
         self.database_mut()?.commit()?;
+        if self.options.shortens_wal_aside {
+            self.database_mut()?.shorten_wal()?;
+        }
         let states_left = states_left || now.meta.activated != self.loaded.committed.meta.activated;
         self.loaded.committed = now;
         self.open.instance = instance;

@@ -37,10 +37,10 @@ impl Core {
 
     /// Removes the kept states that are no longer needed. The database is made durable first: after a power loss it
     /// could otherwise be in an older state that needs one of them.
-    pub(crate) fn remove_old_states(&self) -> Result<(), MachineFault> {
+    pub(crate) fn remove_old_states(&mut self) -> Result<(), MachineFault> {
         let wanted = kept(self.conn()?)?;
         if kept::has_others(self.dir(), &wanted)? {
-            self.database()?.make_durable()?;
+            self.database_mut()?.make_durable()?;
             kept::remove_others(self.dir(), &wanted)?;
         }
         Ok(())

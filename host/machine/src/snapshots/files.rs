@@ -357,7 +357,8 @@ pub(super) fn copy_state(
         let bytes = bytes.map_err(|e| fault("cannot ask for the size of the database", e))?;
         check_space(to, bytes.unsigned_abs(), left)?;
         let stop = &|| live.is_in_the_way() || stop();
-        let options = CopyOptions { purpose: "a snapshot", pages_per_step: PAGES_PER_STEP, pause: PAUSE, stop };
+        let options =
+            CopyOptions { purpose: "a snapshot", pages_per_step: PAGES_PER_STEP, pause: PAUSE, syncs: true, stop };
         let copied = copy(database, &to.join(DATABASE_FILE), &options)?;
         Ok(copied.then_some((meta.applied, activations::kept(database.host())?)))
     });

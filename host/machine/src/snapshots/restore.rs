@@ -71,7 +71,7 @@ impl Core {
     ) -> Result<(), MachineFault> {
         let connections = Arc::clone(self.connections());
         let _alone = connections.keep_out();
-        let old = self.give_up_database()?;
+        let mut old = self.give_up_database()?;
         old.empty_wal()?;
         watch(Step::Checkpointed, self.dir());
         old.close()?;

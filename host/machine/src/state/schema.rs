@@ -198,7 +198,7 @@ fn create(path: &Path) -> Result<(), MachineFault> {
     let new = with_suffix(path, ".new");
     if EMPTY.get().is_none() {
         remove_database(&new)?;
-        let database = Database::open_writer(&new)?;
+        let mut database = Database::open_writer(&new)?;
         create_tables(database.host()).map_err(|error| fault("cannot create a machine's tables", error))?;
         database.empty_wal()?;
         database.close()?;

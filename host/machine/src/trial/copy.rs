@@ -60,7 +60,7 @@ pub(super) fn open_trial(
 }
 
 fn copy(from: &Database, path: &Path, pause: Duration, stop: Stop<'_>) -> Result<u64, TrialError> {
-    let options = CopyOptions { purpose: "a trial", pages_per_step: PAGES_PER_STEP, pause, stop };
+    let options = CopyOptions { purpose: "a trial", pages_per_step: PAGES_PER_STEP, pause, syncs: false, stop };
     if !sqlite::copy(from, path, &options)? {
         return Err(TrialError::Stopped);
     }

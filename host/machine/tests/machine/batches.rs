@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use telegraft_ports::{Machine as _, Outcome};
 use telegraft_proto::internal::command::Body;
 
-use crate::probe::{PROBE, Rig, call};
+use crate::probe::{PROBE, Rig, call, set};
 
 /// Calls in the order of the log. Some are sent twice: the second time so that the module continues whatever the store
 /// returns.
@@ -85,7 +85,9 @@ struct Run {
 /// What happens after each batch.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Between {
+    /// The transaction stays open.
     Nothing,
+    Commit,
     /// The machine is closed, and the next batch opens it.
     Close,
     /// The process is restarted.
@@ -100,24 +102,25 @@ fn run(before: &[Body], bodies: &[Body], size: usize, reuse: bool, between: Betw
         outcome.unwrap();
     }
     rig.machine.measure(true);
-    let (mut outcomes, mut steps) = (Vec::new(), Vec::new());
+    let (mut outcomes, mut steps) = (Vec::new(), BTreeMap::new());
     for part in bodies.chunks(size) {
-        outcomes.extend(rig.batch(part.to_vec()));
+        outcomes.extend(rig.ahead(part.to_vec()));
         // If an entry ran more than once, its last run counts.
-        let last: BTreeMap<_, _> =
-            rig.machine.take_costs().iter().map(|(index, cost)| (*index, cost.sql_steps)).collect();
-        steps.extend(last.into_values());
+        steps.extend(rig.machine.take_costs().iter().map(|(index, cost)| (*index, cost.sql_steps)));
         match between {
             Between::Nothing => {}
+            Between::Commit => rig.machine.make_visible().unwrap(),
             Between::Close => rig.machine.close().unwrap(),
             Between::Restart => {
+                rig.machine.make_visible().unwrap();
                 rig = rig.reopen();
                 rig.machine.measure(true);
             }
         }
     }
+    rig.machine.make_visible().unwrap();
     let state = (!reuse).then(|| rig.digest());
-    Run { outcomes, steps, effects: rig.reader.effect_digest().1, state }
+    Run { outcomes, steps: steps.into_values().collect(), effects: rig.reader.effect_digest().1, state }
 }
 
 fn assert_equal(runs: &[Run]) {
@@ -136,13 +139,15 @@ fn assert_equal(runs: &[Run]) {
 fn batches_and_restarts_decide_nothing() {
     let bodies = history();
     let ways = [
-        (1, false, Between::Nothing),
-        (3, false, Between::Nothing),
-        (7, true, Between::Nothing),
-        (bodies.len(), false, Between::Nothing),
+        (1, false, Between::Commit),
+        (3, false, Between::Commit),
+        (7, true, Between::Commit),
+        (bodies.len(), false, Between::Commit),
         (1, false, Between::Restart),
         (1, false, Between::Close),
         (5, true, Between::Close),
+        (1, false, Between::Nothing),
+        (2, true, Between::Nothing),
     ];
     let runs = ways.map(|(size, reuse, between)| run(&[], &bodies, size, reuse, between));
     let succeeded = runs[0].outcomes.iter().filter(|outcome| outcome.is_ok()).count();
@@ -171,11 +176,12 @@ fn a_schema_that_must_be_loaded_again_costs_nothing() {
     ];
     let bodies: Vec<Body> = changes.iter().flat_map(|(method, sql, _)| [call(method, sql), call("q", count)]).collect();
     let ways = [
-        (1, Between::Nothing),
-        (3, Between::Nothing),
-        (bodies.len(), Between::Nothing),
+        (1, Between::Commit),
+        (3, Between::Commit),
+        (bodies.len(), Between::Commit),
         (1, Between::Restart),
         (1, Between::Close),
+        (1, Between::Nothing),
     ];
     let runs = ways.map(|(size, between)| run(&before, &bodies, size, false, between));
     let succeeded: Vec<bool> = runs[0].outcomes.iter().map(Result::is_ok).collect();
@@ -183,4 +189,41 @@ fn a_schema_that_must_be_loaded_again_costs_nothing() {
     assert_equal(&runs);
     let counts: Vec<u64> = runs[0].steps.iter().copied().skip(1).step_by(2).collect();
     assert_eq!(counts, [counts[0]; 5], "{:?}", runs[0].steps);
+}
+
+const ROWS: &str = "SELECT count(*) FROM t";
+
+fn insert(key: u32) -> Body {
+    call("exec", format!("INSERT OR ROLLBACK INTO t VALUES ({key}, 'v{key}')"))
+}
+
+#[test]
+fn a_crash_undoes_the_open_transaction_and_its_entries_get_the_same_outcomes_again() {
+    let mut rig = Rig::probe();
+    let answered = [rig.ahead([insert(1)]), rig.ahead([insert(2)])].concat();
+    assert_eq!((rig.machine.applied_index(), rig.machine.visible_index(), rig.number(ROWS)), (4, 2, 0));
+    let mut rig = rig.reopen();
+    assert_eq!(rig.machine.applied_index(), 2);
+    assert_eq!(rig.batch([insert(1), insert(2)]), answered);
+    assert_eq!((rig.machine.visible_index(), rig.number(ROWS)), (4, 2));
+}
+
+#[test]
+fn an_entry_that_aborts_the_open_transaction_loses_no_earlier_batch() {
+    let mut rig = Rig::probe();
+    rig.ahead([insert(1)]);
+    rig.ahead([insert(2)]);
+    let outcomes = rig.ahead([insert(3), insert(1), insert(4)]);
+    assert_eq!(outcomes.iter().map(Result::is_ok).collect::<Vec<_>>(), [true, false, true]);
+    assert_eq!(rig.machine.make_durable().unwrap(), 7);
+    assert_eq!(rig.number(ROWS), 4);
+}
+
+#[test]
+fn a_transaction_stays_open_only_for_a_limited_number_of_writes() {
+    let mut rig = Rig::probe();
+    rig.ahead([insert(0), set(Default::default())]);
+    assert_eq!(rig.number(ROWS), 1, "the limits are not a client's write");
+    (1..5_000).for_each(|key| drop(rig.ahead([insert(key)])));
+    assert_eq!(rig.number(ROWS), 1 + 4_096);
 }

@@ -160,9 +160,16 @@ impl Rig {
 
     /// Applies an entry for each body, as one batch.
     pub fn batch(&mut self, bodies: impl IntoIterator<Item = Body>) -> Vec<Outcome> {
-        let first = self.next();
-        let entries: Vec<Entry> = bodies.into_iter().zip(first..).map(|(body, i)| entry(i, command(i, body))).collect();
-        self.machine.apply(&entries).expect("apply")
+        self.machine.apply(&self.entries(bodies)).expect("apply")
+    }
+
+    /// The same, but the transaction may stay open.
+    pub fn ahead(&mut self, bodies: impl IntoIterator<Item = Body>) -> Vec<Outcome> {
+        self.machine.apply_ahead(&self.entries(bodies)).expect("apply")
+    }
+
+    fn entries(&self, bodies: impl IntoIterator<Item = Body>) -> Vec<Entry> {
+        bodies.into_iter().zip(self.next()..).map(|(body, i)| entry(i, command(i, body))).collect()
     }
 
     pub fn one(&mut self, body: Body) -> Outcome {

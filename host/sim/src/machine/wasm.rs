@@ -195,6 +195,18 @@ impl Machine for WasmMachine {
         self.machine.apply(entries)
     }
 
+    fn apply_ahead(&mut self, entries: &[Entry]) -> Result<Vec<Outcome>, MachineFault> {
+        self.machine.apply_ahead(entries)
+    }
+
+    fn make_visible(&mut self) -> Result<(), MachineFault> {
+        self.machine.make_visible()
+    }
+
+    fn visible_index(&self) -> Index {
+        self.machine.visible_index()
+    }
+
     fn make_durable(&mut self) -> Result<Index, MachineFault> {
         self.machine.make_durable()
     }
@@ -228,10 +240,12 @@ impl Machine for WasmMachine {
 
 impl RunningMachine for WasmMachine {
     fn query(&mut self, method: &str, payload: &[u8]) -> Result<(Index, Outcome), MachineFault> {
+        self.machine.make_visible()?;
         self.reader.query(method, payload)
     }
 
     fn state_digest(&mut self) -> Result<(Index, String), MachineFault> {
+        self.machine.make_visible()?;
         self.reader.state_digest()
     }
 

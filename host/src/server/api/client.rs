@@ -88,9 +88,8 @@ impl Calls {
     /// Waits until this host has applied `index`, so that it can answer from its own machine. Returns early at the
     /// deadline, or when the machine halts.
     pub async fn wait_for(&self, index: Index, deadline: Instant) {
-        let mut applied = self.group.applied.subscribe();
         tokio::select! {
-            _ = tokio::time::timeout_at(deadline.into(), applied.wait_for(|applied| *applied >= index)) => {}
+            _ = self.group.until_visible(index, deadline) => {}
             _ = self.group.until_halted() => {}
         }
     }
@@ -134,11 +133,11 @@ impl Calls {
 impl Telegraft for ClientService {
     async fn client_request(&self, request: Request<WriteCall>) -> Result<Response<CallReply>, Status> {
         let (timeout, call) = (timeout(request.metadata()), request.into_inner());
-        Ok(Response::new(Calls(self.0.named(&call.machine).await?).write(call, timeout).await?))
+        Ok(Response::new(Calls(self.0.named_for_calls(&call.machine).await?).write(call, timeout).await?))
     }
 
     async fn client_query(&self, request: Request<ReadCall>) -> Result<Response<CallReply>, Status> {
         let (timeout, call) = (timeout(request.metadata()), request.into_inner());
-        Ok(Response::new(Calls(self.0.named(&call.machine).await?).read(call, timeout).await?))
+        Ok(Response::new(Calls(self.0.named_for_calls(&call.machine).await?).read(call, timeout).await?))
     }
 }

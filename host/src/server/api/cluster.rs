@@ -49,7 +49,9 @@ impl Cluster for ClusterService {
     async fn status(&self, request: Request<GetStatus>) -> Result<Response<HostStatus>, Status> {
         let host = &self.host;
         let mut machines = Vec::new();
-        for machine in self.machines.all() {
+        let all = self.machines.all();
+        futures::future::join_all(all.iter().map(|machine| machine.group.refresh())).await;
+        for machine in all {
             let digest = if request.get_ref().digest { Some(state_digest(&machine).await?) } else { None };
             machines.push(self.machine_status(&machine, digest));
         }

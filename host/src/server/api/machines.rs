@@ -30,7 +30,7 @@ use super::{
     client::Calls,
     modules::store_in_directory,
     replacing,
-    request::timeout,
+    request::{read_blocking, timeout},
     select,
 };
 use crate::server::{
@@ -117,7 +117,7 @@ struct Template {
 
 impl Template {
     fn of(machine: &Machine) -> Result<Self, Refusal> {
-        let (_, limits, _) = machine.reader.limits().map_err(Refusal::unread)?;
+        let (_, limits, _) = read_blocking(|| machine.reader.limits())?;
         let module = machine.reader.active().map(|active| active.record.clone());
         Ok(Self { limits, module, reader: machine.reader.clone() })
     }
@@ -144,7 +144,7 @@ impl Template {
             schema: record.schema,
             ..ModuleChunk::default()
         };
-        let bytes = || self.reader.module_bytes(&record.digest).map(Bytes::from).map_err(Refusal::unread);
+        let bytes = || read_blocking(|| self.reader.module_bytes(&record.digest)).map(Bytes::from);
         calls.replicate_module(&service.directory, &head, bytes, timeout).await?;
         calls.activate_module(record.digest, record.reuse, timeout).await.map(drop)
     }
@@ -163,7 +163,7 @@ impl Template {
         let set = service.introduced(SetMachineLimits { machine: name.to_owned(), limits }, timeout);
         MachinesClient::new(channel.clone()).set_limits(set).await?;
         let Some(record) = self.module else { return Ok(()) };
-        let bytes = self.reader.module_bytes(&record.digest).map_err(Refusal::unread)?;
+        let bytes = read_blocking(|| self.reader.module_bytes(&record.digest))?;
         let parts: Vec<_> = bytes.chunks(UPLOAD_BYTES).map(|part| part.to_vec().into()).collect();
         let parts = parts.into_iter().map({
             let machine = name.to_owned();
@@ -249,7 +249,7 @@ impl MachinesApi for MachinesService {
 
     async fn limits(&self, request: Request<GetLimits>) -> Result<Response<MachineLimits>, Status> {
         let machine = self.machines.named(&request.get_ref().machine).await?;
-        let (index, limits, used) = machine.reader.limits().map_err(Refusal::unread)?;
+        let (index, limits, used) = read_blocking(|| machine.reader.limits())?;
         Ok(Response::new(answer(index, limits, used)))
     }
 
@@ -266,7 +266,7 @@ impl MachinesApi for MachinesService {
         let (index, reply) = calls.writes.submit(command, deadline).await?;
         let in_force = internal::Limits::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
         calls.wait_for(index, deadline).await;
-        let (_, _, used) = calls.reader.limits().map_err(Refusal::unread)?;
+        let (_, _, used) = read_blocking(|| calls.reader.limits())?;
         Ok(Response::new(answer(index, Limits::from(&in_force), used)))
     }
 
@@ -274,7 +274,7 @@ impl MachinesApi for MachinesService {
         let GetHistory { machine, limit } = request.into_inner();
         let machine = self.machines.named(&machine).await?;
         let limit = if limit == 0 { usize::MAX } else { usize::try_from(limit).unwrap_or(usize::MAX) };
-        let entries = machine.reader.history(limit).map_err(Refusal::unread)?.into_iter().map(entry).collect();
+        let entries = read_blocking(|| machine.reader.history(limit))?.into_iter().map(entry).collect();
         Ok(Response::new(MachineHistory { entries }))
     }
 

@@ -3,6 +3,7 @@
 //!
 //! | file | owns |
 //! |---|---|
+//! | `front` | the first step of every call on the client port |
 //! | `client`, `native` | calls to a machine: by method name and bytes, and through its module's own service |
 //! | `modules`, `upload`, `trial_report` | modules: upload, activation, rollback, trials |
 //! | `machines`, `replacing`, `backup`, `select`, `cluster` | machines, their limits, history, backups and data; status, hosts and leadership |
@@ -18,6 +19,7 @@ mod backup;
 mod client;
 mod cluster;
 mod forwarded;
+mod front;
 mod health;
 mod machines;
 mod modules;
@@ -51,7 +53,7 @@ use tonic_health::pb::health_server::HealthServer;
 
 pub use self::relay::ForOthers;
 use self::{
-    client::ClientService, cluster::ClusterService, machines::MachinesService, modules::ModulesService,
+    client::ClientService, cluster::ClusterService, front::Front, machines::MachinesService, modules::ModulesService,
     native::NativeService, peer::PeerService, reflection::Reflection, request::taking_compressed,
 };
 use super::{
@@ -90,7 +92,7 @@ pub struct Services {
 
 impl Services {
     /// Routes for the client port. Also starts the task that updates the health service.
-    pub fn for_clients(&self, faults: &Faults) -> Routes {
+    pub fn for_clients(&self, faults: &Faults) -> Front {
         let (reporter, health) = health::Reporter::new(self.machines.clone());
         spawn_task("health", faults.clone(), reporter.run());
         let machines = &self.machines;
@@ -112,12 +114,13 @@ impl Services {
         .add_service(taking_compressed!(HealthServer::new(health)))
         .add_service(Reflection::<false>::new(machines.clone()))
         .add_service(Reflection::<true>::new(machines.clone()));
-        let router = own.into_axum_router().fallback_service(NativeService { machines: machines.clone() });
-        let router = router.layer(axum::middleware::map_response(request::explain_oversize));
+        let native = NativeService { machines: machines.clone() };
+        let explain = axum::middleware::map_response(request::explain_oversize::<axum::body::Body>);
+        let router = own.into_axum_router().layer(explain).fallback_service(native.clone());
         let forward = axum::middleware::from_fn_with_state(machines.clone(), relay::forward);
         let routes = Routes::from(router.layer(forward)).prepare();
         self.for_others.open(routes.clone());
-        routes
+        Front { routes, native }
     }
 
     /// Routes for the peer port.

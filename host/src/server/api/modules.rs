@@ -30,7 +30,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{
     client::Calls,
     record::module_info,
-    request::timeout,
+    request::{read_blocking, timeout},
     trial_report::{dry_run_report, rehearsal_message},
     upload,
 };
@@ -168,7 +168,7 @@ impl Modules for ModulesService {
         }
         let remove = Remove { digest: Bytes::new(), keep, rollbacks, name };
         if dry_run {
-            return Ok(Response::new(of.reader.unneeded_modules(&remove).map_err(Refusal::unread)?));
+            return Ok(Response::new(read_blocking(|| of.reader.unneeded_modules(&remove))?));
         }
         let deadline = of.writes.deadline(timeout);
         let mut all = RemovedModules::default();
@@ -299,7 +299,7 @@ impl Calls {
         let state = self.host.directory.borrow().clone();
         if state.level >= MODULES_LEVEL {
             // The directory does not know the machine's limit.
-            let max = self.reader.limits().map_err(Refusal::unread)?.1.module_bytes;
+            let max = read_blocking(|| self.reader.limits())?.1.module_bytes;
             if head.size > max {
                 let cause = Rejected::LimitReached { limit: Limit::ModuleBytes, max, actual: Some(head.size) };
                 return Err(Refusal::rejected(cause.into()));
@@ -406,7 +406,7 @@ impl Calls {
 
     /// The module that a rollback from `from` would activate, according to what this host has applied.
     fn module_before(&self, from: Option<Digest>) -> Result<Digest, Refusal> {
-        let found = self.reader.module_before().map_err(Refusal::unread)?;
+        let found = read_blocking(|| self.reader.module_before())?;
         found.map(|record| record.digest).ok_or_else(|| {
             let active = self.reader.active();
             let message = nothing_before(active.as_ref().map(|active| &active.record), from);
@@ -415,7 +415,7 @@ impl Calls {
     }
 
     fn records(&self) -> Result<Vec<ModuleRecord>, Refusal> {
-        self.reader.modules().map_err(Refusal::unread)
+        read_blocking(|| self.reader.modules())
     }
 
     fn info(&self, record: &ModuleRecord) -> ModuleInfo {

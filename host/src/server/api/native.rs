@@ -18,14 +18,14 @@ use telegraft_proto::{
 use tonic::{
     Request, Response, Status,
     body::Body,
-    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
+    codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
     metadata::MetadataMap,
     server::{Grpc, UnaryService},
 };
 
 use super::{
     client::Calls,
-    request::{message_bytes_max, taking_compressed, timeout},
+    request::{explain_oversize, message_bytes_max, taking_compressed, timeout},
 };
 use crate::server::{
     machines::Machines,
@@ -70,7 +70,7 @@ where
             let mut grpc = taking_compressed!(Grpc::new(BytesCodec))
                 .max_decoding_message_size(limit)
                 .max_encoding_message_size(usize::MAX);
-            Ok(grpc.unary(call, request).await)
+            Ok(explain_oversize(grpc.unary(call, request).await).await)
         })
     }
 }
@@ -94,7 +94,9 @@ impl UnaryService<Bytes> for NativeCall {
 impl NativeService {
     async fn answer(&self, method: String, request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
         let timeout = timeout(request.metadata());
-        let calls = Calls(self.machines.named(text(request.metadata(), MACHINE_METADATA)?.unwrap_or_default()).await?);
+        let calls = Calls(
+            self.machines.named_for_calls(text(request.metadata(), MACHINE_METADATA)?.unwrap_or_default()).await?,
+        );
         let reply = if is_query(&calls, &method)? {
             let (consistency, min_index) = consistency(request.metadata())?;
             let call = ReadCall {
@@ -181,6 +183,11 @@ fn consistency(metadata: &MetadataMap) -> Result<(Consistency, u64), Refusal> {
 /// A codec that passes messages as bytes: the host does not decode the messages of a module's clients.
 struct BytesCodec;
 
+/// Buffers for one small message. They grow for a larger one.
+fn small_buffers() -> BufferSettings {
+    BufferSettings::new(512, 32 << 10)
+}
+
 impl Codec for BytesCodec {
     type Encode = Bytes;
     type Decode = Bytes;
@@ -204,6 +211,10 @@ impl Encoder for BytesCodec {
         buffer.put(item);
         Ok(())
     }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        small_buffers()
+    }
 }
 
 impl Decoder for BytesCodec {
@@ -212,6 +223,10 @@ impl Decoder for BytesCodec {
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
         Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        small_buffers()
     }
 }
 

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use telegraft_ports::MachineFault;
 use tonic::{Code, Status, metadata::MetadataMap};
 
 use crate::{server::state::refusal::Refusal, settings::Settings};
@@ -27,7 +28,7 @@ pub fn message_bytes_max(settings: &Settings) -> usize {
 
 /// Replaces the transport's error for an oversized message. The transport reports OUT_OF_RANGE, or RESOURCE_EXHAUSTED
 /// for a compressed message; clients of Telegraft expect INVALID_ARGUMENT.
-pub async fn explain_oversize(response: axum::response::Response) -> axum::response::Response {
+pub async fn explain_oversize<B: Default>(response: http::Response<B>) -> http::Response<B> {
     // A module may refuse a call with the same code. Its refusal has details, the transport's error has none.
     let unread = |status: Status| {
         matches!(status.code(), Code::OutOfRange | Code::ResourceExhausted) && status.details().is_empty()
@@ -39,6 +40,15 @@ pub async fn explain_oversize(response: axum::response::Response) -> axum::respo
         "the message is far larger than this host accepts (requests.payload_bytes_max), and was not read",
     );
     Status::from(refusal).into_http()
+}
+
+/// Reads a machine's database for a request. Another thread takes over this one's tasks meanwhile, which include Raft's.
+///
+/// # Errors
+///
+/// Returns the refusal to send to the client if the database cannot be read.
+pub fn read_blocking<T>(read: impl FnOnce() -> Result<T, MachineFault>) -> Result<T, Refusal> {
+    tokio::task::block_in_place(read).map_err(Refusal::unread)
 }
 
 /// The client's `grpc-timeout` (gRPC over HTTP/2, "Timeout"): up to eight digits and a unit. `None` if it is absent or

@@ -14,7 +14,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use crossbeam_channel::{Receiver, Sender};
 use telegraft_node::ReadOutcome;
 use telegraft_ports::{Cancellation, FaultKind, MachineFault, Queries, chain};
 use telegraft_proto::{internal::ReadRequest, v1::Consistency};
@@ -29,6 +28,7 @@ use crate::{
             faults::{self, Faults},
             group::{GroupState, Leadership},
             host::HostState,
+            queue::Queue,
             refusal::{Cause, Refusal},
         },
     },
@@ -90,11 +90,11 @@ impl<T> Drop for CancelOnDrop<T> {
     }
 }
 
-/// The threads that answer the reads of all machines. They end when the last clone is dropped.
+/// The threads that answer the reads of all machines. They live as long as the process.
 #[derive(Clone)]
 pub struct ReadThreads {
     // Bounded by the reads whose callers wait, which are counted.
-    jobs: Sender<Run>,
+    jobs: Arc<Queue<Run>>,
     /// Number of requests that wait for a thread.
     waiting: Arc<AtomicUsize>,
 }
@@ -106,21 +106,19 @@ impl ReadThreads {
     ///
     /// Returns the operating system's error if a thread cannot be started.
     pub fn start(host: &Arc<HostState>, faults: &Faults) -> std::io::Result<Self> {
-        let (jobs, inbox) = crossbeam_channel::unbounded::<Run>();
+        let jobs = Arc::<Queue<Run>>::default();
         for number in 0..host.settings.machine.query_threads.max(1) {
-            let (inbox, host) = (inbox.clone(), host.clone());
-            faults::spawn(format!("read-{number}"), faults.clone(), move || {
-                run(&inbox, &host);
-                Ok(())
-            })?;
+            let (inbox, host) = (jobs.clone(), host.clone());
+            faults::spawn(format!("read-{number}"), faults.clone(), move || run(&inbox, &host))?;
         }
         Ok(Self { jobs, waiting: Arc::default() })
     }
 }
 
-/// Answers reads until all callers are gone. A machine whose data is damaged is rebuilt.
-fn run(jobs: &Receiver<Run>, host: &HostState) {
-    for run in jobs {
+/// Answers reads. A machine whose data is damaged is rebuilt.
+fn run(jobs: &Queue<Run>, host: &HostState) -> ! {
+    loop {
+        let run = jobs.pop();
         if let Some((group, fault)) = run() {
             group.report_damage(host, &fault);
         }
@@ -225,7 +223,7 @@ impl Reads {
         self.check_member()?;
         let answer = async {
             match consistency {
-                Consistency::Unspecified | Consistency::Local => {}
+                Consistency::Unspecified | Consistency::Local => self.group.refresh().await,
                 Consistency::AtLeast => self.wait_for(min_index, deadline).await?,
                 Consistency::Linearizable => {
                     until_linearizable(&self.host, &self.group, &self.node, deadline).await?;
@@ -272,9 +270,7 @@ impl Reads {
         }
         let (group, begun_at) = (self.group.clone(), begun.clone());
         let job = Job { group, request, deadline, cancellation, begun: begun_at, answer };
-        if self.threads.jobs.send(Box::new(|| job.answer())).is_err() {
-            return Err(stopping());
-        }
+        self.threads.jobs.push(Box::new(|| job.answer()));
         let settings = &self.host.settings;
         loop {
             let now = Instant::now();
@@ -301,20 +297,20 @@ impl Reads {
                 "AT_LEAST needs `min_index`, the index of a reply that the client has received",
             ));
         }
-        let mut applied = self.group.applied.subscribe();
-        let reached = tokio::time::timeout_at(deadline.into(), applied.wait_for(|applied| *applied >= index)).await;
-        match reached {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) => Err(stopping()),
-            Err(_) => Err(Refusal::new(
-                Cause::NotCaughtUp,
-                format!(
-                    "this host has applied up to index {}, and did not reach {index} before the deadline: ask another host",
-                    self.group.applied_index()
-                ),
-            )),
-        }
+        until_visible(&self.group, index, deadline).await
     }
+}
+
+/// Waits until reads see the entry at `index`.
+async fn until_visible(group: &GroupState, index: Index, deadline: Instant) -> Result<(), Refusal> {
+    if group.until_visible(index, deadline).await {
+        return Ok(());
+    }
+    let applied = group.applied_index();
+    let message = format!(
+        "this host has applied up to index {applied}, and did not reach {index} before the deadline: ask another host"
+    );
+    Err(Refusal::new(Cause::NotCaughtUp, message))
 }
 
 /// Waits until a read of this host's replica reflects every write that any host had acknowledged before this call.
@@ -340,7 +336,7 @@ pub async fn until_linearizable(
             Err(Refused::Stopped) => return Err(stopping()),
         };
         match answer {
-            Ok(Ok(Answer::Outcome(ReadOutcome::At { .. }))) => return Ok(()),
+            Ok(Ok(Answer::Outcome(ReadOutcome::At { index }))) => return until_visible(group, index, deadline).await,
             Ok(Ok(Answer::Outcome(ReadOutcome::Overloaded))) => return Err(overloaded()),
             Ok(Ok(Answer::Outcome(ReadOutcome::NoLeader))) => {
                 let pause = deadline.min(Instant::now() + PAUSE);

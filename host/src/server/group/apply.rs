@@ -1,8 +1,10 @@
-//! Passes committed entries to a group's machine, all waiting entries in one transaction, and publishes the results to
-//! the rest of the host.
+//! Passes committed entries to a group's machine, all waiting entries at once, and publishes the results to the rest of
+//! the host. Writes are answered when they are applied. Their transaction is committed when a read needs it, or a moment
+//! later, together with further writes.
 
 use std::{
     mem,
+    pin::Pin,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -11,12 +13,13 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures::future::OptionFuture;
 use prost::Message as _;
 use telegraft_node::AppliedEntry;
 use telegraft_ports::Machine;
 use telegraft_proto::internal::{Command, command::Body};
 use telegraft_raft::{Entry, EntryKind, Snapshot};
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, time::Sleep};
 
 use super::{
     inbox::{Done, DoneSender, MachineWork},
@@ -30,6 +33,9 @@ const ENTRIES_PER_APPLY_MAX: usize = 1_024;
 /// Maximum size, in bytes, of a command that is decoded to see whether it is a checkpoint or a digest report. These
 /// have about 60 bytes.
 const VERIFICATION_BYTES_MAX: usize = 128;
+
+/// Maximum time for which applied entries are not committed. A crash only makes the host apply them again.
+const AHEAD_MAX: Duration = Duration::from_millis(250);
 
 /// Pause before a machine that lacks a module tries the next entry again. The directory, which has the modules, is applied
 /// independently of the machine's group.
@@ -49,7 +55,8 @@ pub async fn apply_loop(
     (open, place): (OpenMachines, Option<Place>),
 ) -> Result<(), Fault> {
     let (held, replacement) = (Vec::new(), None);
-    let mut applier = Applier { machine, done, group: group.clone(), proposals, open, place, held, replacement };
+    let mut applier =
+        Applier { machine, done, group: group.clone(), proposals, open, place, held, replacement, commit_due: None };
     let mut waiting = None;
     loop {
         let work = match waiting.take() {
@@ -64,12 +71,20 @@ pub async fn apply_loop(
                     applier.replacement = Some(snapshot);
                     MachineWork::Apply(Vec::new())
                 }
+                () = group.ahead.wanted(), if applier.commit_due.is_some() => {
+                    applier.show()?;
+                    continue;
+                }
+                Some(()) = OptionFuture::from(applier.commit_due.as_mut()) => {
+                    applier.show()?;
+                    continue;
+                }
                 () = tokio::time::sleep(MODULE_PAUSE), if applier.machine.missing().is_some() => {
                     MachineWork::Apply(Vec::new())
                 }
                 work = inbox.recv() => match work {
                     Some(work) => work,
-                    None => return Ok(()),
+                    None => return applier.show(),
                 },
             },
         };
@@ -109,12 +124,15 @@ struct Applier {
     held: Vec<Entry>,
     /// Another host's state that replaces the machine's, as soon as the core has handed out its newest entry.
     replacement: Option<Snapshot>,
+    /// Ends when the open transaction is to be committed, although no read needs it. `None` if none is open.
+    commit_due: Option<Pin<Box<Sleep>>>,
 }
 
 impl Applier {
     async fn serve(&mut self, asked: Asked) -> Result<(), Fault> {
         match asked {
             Asked::Close => {
+                self.show()?;
                 self.machine.close()?;
                 self.place = None;
             }
@@ -126,6 +144,7 @@ impl Applier {
             Asked::Open => {}
             Asked::Save => {
                 self.enter().await;
+                self.show()?;
                 self.group.positions.durable.store(self.machine.make_durable()?, Relaxed);
             }
         }
@@ -148,9 +167,27 @@ impl Applier {
         }
         let applied = apply(self.machine.as_mut(), entries, &self.group)?;
         let count = applied.len();
+        if self.group.ahead.applied(self.machine.applied_index()) {
+            self.machine.make_visible()?;
+        }
+        self.publish();
         if count > 0 {
             self.done.send(Done::Applied(applied));
         }
+        Ok(count)
+    }
+
+    /// Publishes the machine's condition and the newest entry that reads can see, and passes on the machine's proposals.
+    fn publish(&mut self) {
+        // Publish a halt before the index: a read that waits for the index must not see an untrusted state.
+        self.group.observe(self.machine.as_ref());
+        let visible = self.machine.visible_index();
+        if self.group.applied.send_if_modified(|now| mem::replace(now, visible) != visible) {
+            self.commit_due = None;
+        }
+        let is_open = visible < self.machine.applied_index();
+        let due = self.commit_due.take();
+        self.commit_due = is_open.then(|| due.unwrap_or_else(|| Box::pin(tokio::time::sleep(AHEAD_MAX))));
         // If the queue has no room for all proposals, the newest are sent: only the last answer to a checkpoint counts. If
         // that one is lost too, the next checkpoint asks for it again.
         let asked = self.machine.take_proposals();
@@ -158,7 +195,15 @@ impl Applier {
         for proposal in asked.into_iter().skip(without_room) {
             let _ = self.proposals.try_send(proposal);
         }
-        Ok(count)
+    }
+
+    /// Makes all applied entries visible to reads.
+    fn show(&mut self) -> Result<(), Fault> {
+        if self.commit_due.is_some() {
+            self.machine.make_visible()?;
+            self.publish();
+        }
+        Ok(())
     }
 
     /// Keeps the entries after the first `applied` if the machine can apply them later.
@@ -208,16 +253,16 @@ impl Applier {
         let Self { machine, group, .. } = self;
         machine.restore(snapshot)?;
         tracing::info!(index = snapshot.meta.index, "the machine was restored from another host's snapshot");
-        // A machine that had halted may be able to continue from the new state.
-        group.observe(machine.as_ref());
         group.positions.work.fetch_max(snapshot.meta.index, Relaxed);
-        group.applied.send_replace(machine.applied_index());
+        group.ahead.applied(machine.applied_index());
+        // A machine that had halted may be able to continue from the new state.
+        self.publish();
         Ok(())
     }
 }
 
 fn apply(machine: &mut dyn Machine, entries: &[Entry], group: &GroupState) -> Result<Vec<AppliedEntry>, Fault> {
-    let outcomes = machine.apply(entries)?;
+    let outcomes = machine.apply_ahead(entries)?;
     let waits = machine.halted().is_some() || machine.missing().is_some();
     if outcomes.len() > entries.len() || (outcomes.len() < entries.len() && !waits) {
         return Err(Fault::Unanswered { answered: outcomes.len(), entries: entries.len() });
@@ -227,9 +272,6 @@ fn apply(machine: &mut dyn Machine, entries: &[Entry], group: &GroupState) -> Re
     let bytes = entries.iter().take(outcomes.len()).map(|entry| entry.data.len() as u64).sum();
     count(&group.positions.applied_bytes, bytes);
     entries.iter().take(outcomes.len()).for_each(|entry| note(entry, group));
-    // Publish the halt before the index: a caller that waits for the index must not read an untrusted state.
-    group.observe(machine);
-    group.applied.send_replace(machine.applied_index());
     let applied = entries.iter().zip(outcomes);
     Ok(applied.map(|(entry, outcome)| AppliedEntry { index: entry.index, term: entry.term, outcome }).collect())
 }

@@ -3,12 +3,15 @@
 
 use std::{
     io,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::Ordering::Relaxed,
+        mpsc::{Receiver, Sender, channel},
+    },
     thread::JoinHandle,
 };
 
 use anyhow::Context as _;
-use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
 use telegraft_ports::{LogWrite, LogWriter};
 use telegraft_raft::Index;
 
@@ -51,7 +54,7 @@ impl LogThread {
     ///
     /// Returns the operating system's error if the thread cannot be started.
     pub fn start(writer: Box<dyn LogWriter>, faults: Faults) -> io::Result<(Self, JoinHandle<()>)> {
-        let (jobs, inbox) = unbounded();
+        let (jobs, inbox) = channel();
         let thread = spawn("log", faults, move || run(writer, &inbox))?;
         Ok((Self { jobs }, thread))
     }
@@ -76,7 +79,7 @@ impl LogThread {
     /// Removes the log of a group that has stopped, and waits until it is gone. Returns whether it is: it is not if the log
     /// thread has stopped. Then the host stops too, and removes the log at its next start.
     pub fn remove(&self, group: u64) -> bool {
-        let (done, told) = bounded(1);
+        let (done, told) = channel();
         self.jobs.send(Job::Remove(group, done)).is_ok() && told.recv().is_ok()
     }
 
@@ -180,7 +183,7 @@ mod tests {
     #[test]
     fn one_write_takes_in_what_all_groups_append_and_tells_each() {
         let batches = Arc::<Mutex<Vec<Vec<u64>>>>::default();
-        let (jobs, inbox) = unbounded();
+        let (jobs, inbox) = channel();
         let log = LogThread { jobs };
         let told: Vec<_> = [3, 5]
             .into_iter()

@@ -1,21 +1,24 @@
-//! A thread pool for the tasks of all groups. A task occupies a thread only while it has work. Tasks run in the order
+//! A thread pool for the machines of all groups. A task occupies a thread only while it has work. Tasks run in the order
 //! in which they became ready; a long-running task leaves the others one thread less.
 
-use std::{convert::Infallible, io, panic::AssertUnwindSafe};
+use std::{convert::Infallible, io, panic::AssertUnwindSafe, sync::Arc};
 
-use async_task::Runnable;
-use crossbeam_channel::{Receiver, Sender, bounded, unbounded};
+use async_task::{Runnable, ScheduleInfo, WithInfo};
+use crossbeam_channel::{Receiver, bounded};
 use futures::FutureExt as _;
 use tokio::runtime::Handle;
 
-use crate::server::state::faults::{Fault, Faults, spawn};
+use crate::server::state::{
+    faults::{Fault, Faults, spawn},
+    queue::Queue,
+};
 
 /// A thread pool for tasks. Cheap to clone.
 #[derive(Clone)]
 pub struct Pool {
     name: &'static str,
     // Each task is in the queue at most once.
-    ready: Sender<Runnable>,
+    ready: Arc<Queue<Runnable>>,
     faults: Faults,
 }
 
@@ -27,16 +30,15 @@ impl Pool {
     ///
     /// Returns the operating system's error if a thread cannot be started.
     pub fn start(name: &'static str, threads: usize, faults: &Faults) -> io::Result<Self> {
-        let (ready, queue) = unbounded::<Runnable>();
+        let ready = Arc::<Queue<Runnable>>::default();
         let runtime = Handle::try_current().ok();
         for _ in 0..threads {
-            let (queue, runtime) = (queue.clone(), runtime.clone());
+            let (queue, runtime) = (ready.clone(), runtime.clone());
             spawn(name, faults.clone(), move || {
                 let _entered = runtime.as_ref().map(Handle::enter);
-                for task in queue {
-                    task.run();
+                loop {
+                    queue.pop().run();
                 }
-                Ok(())
             })?;
         }
         Ok(Self { name, ready, faults: faults.clone() })
@@ -44,21 +46,16 @@ impl Pool {
 
     /// Runs a task to its end. If the task fails or panics, the host stops.
     pub fn run(&self, body: impl Future<Output = Result<(), Fault>> + Send + 'static) -> Task {
-        let (ends, ended) = bounded::<Infallible>(0);
-        let (name, faults, ready) = (self.name, self.faults.clone(), self.ready.clone());
-        let body = async move {
-            let fault = match AssertUnwindSafe(body).catch_unwind().await {
-                Ok(Ok(())) => None,
-                Ok(Err(fault)) => Some(fault),
-                Err(_) => Some(Fault::Panic(format!("{name} task of a group"))),
-            };
-            fault.into_iter().for_each(|fault| drop(faults.send(fault)));
-            drop(ends);
+        let (task, body) = Task::watch(self.name, self.faults.clone(), Box::pin(body));
+        let ready = self.ready.clone();
+        let schedule = move |runnable, info: ScheduleInfo| match info.woken_while_running {
+            true => ready.push_own(runnable),
+            false => ready.push(runnable),
         };
-        let (runnable, task) = async_task::spawn(body, move |runnable| drop(ready.send(runnable)));
+        let (runnable, handle) = async_task::spawn(body, WithInfo(schedule));
         runnable.schedule();
-        task.detach();
-        Task { ended }
+        handle.detach();
+        task
     }
 }
 
@@ -68,7 +65,26 @@ pub struct Task {
 }
 
 impl Task {
-    /// Waits until the task has ended.
+    /// Wraps the body of a task, so that the host stops if it fails or panics. The caller runs the returned future.
+    pub fn watch(
+        name: &'static str,
+        faults: Faults,
+        body: impl Future<Output = Result<(), Fault>>,
+    ) -> (Self, impl Future<Output = ()>) {
+        let (ends, ended) = bounded::<Infallible>(0);
+        let watched = async move {
+            let fault = match AssertUnwindSafe(body).catch_unwind().await {
+                Ok(Ok(())) => None,
+                Ok(Err(fault)) => Some(fault),
+                Err(_) => Some(Fault::Panic(format!("{name} task of a group"))),
+            };
+            fault.into_iter().for_each(|fault| drop(faults.send(fault)));
+            drop(ends);
+        };
+        (Self { ended }, watched)
+    }
+
+    /// Waits until the task has ended. Must not be called on an I/O thread.
     pub fn join(self) {
         // Nothing is ever sent: the channel closes when the task ends.
         let _ = self.ended.recv();

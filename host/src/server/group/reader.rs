@@ -28,7 +28,9 @@ impl<S: LogReader> Storage for GroupReader<S> {
     }
 
     fn entries(&self, low: Index, high: Index, max_bytes: u64) -> Result<Vec<Entry>, StorageError> {
-        self.log.entries(low, high, max_bytes)
+        let read = || self.log.entries(low, high, max_bytes);
+        // Turns run on the I/O threads. While this one waits for the disk, another thread takes over its tasks.
+        if self.log.is_cached(low) { read() } else { tokio::task::block_in_place(read) }
     }
 
     fn term(&self, index: Index) -> Result<Term, StorageError> {
@@ -51,5 +53,9 @@ impl<S: LogReader> Storage for GroupReader<S> {
 impl<S: LogReader> LogReader for GroupReader<S> {
     fn conf_index(&self) -> Index {
         self.log.conf_index()
+    }
+
+    fn is_cached(&self, index: Index) -> bool {
+        self.log.is_cached(index)
     }
 }

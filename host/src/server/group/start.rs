@@ -29,7 +29,7 @@ pub const MACHINES_FOLDER: &str = "machines";
 
 /// Number of heartbeats without any request after which a group becomes quiescent. The first two tell followers the
 /// commit index.
-const QUIESCE_AFTER_HEARTBEATS: u32 = 10;
+const QUIESCE_AFTER_HEARTBEATS: u32 = 3;
 
 /// Removes the data that an earlier run with an in-memory log has left: no state may outlive the log it came from.
 ///

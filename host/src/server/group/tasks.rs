@@ -6,8 +6,9 @@
 //! done ───────────▶ ┘   (node.turn)   └─▶ peers' streams (see `peers`)
 //! ```
 //!
-//! Both tasks have a thread only while there is work: all groups share two pools of threads, so that a machine that
-//! computes for long delays no group's consensus. [`inbox`](super::inbox) owns the queues into the turn,
+//! Both tasks have a thread only while there is work: turns run on the I/O threads, which also have their
+//! messages, and machines on a pool of their own, so that one that computes for long delays no group's consensus.
+//! [`inbox`](super::inbox) owns the queues into the turn,
 //! [`turn`](super::turn) what a turn does, [`apply`](super::apply) how entries get to the machine, [`log`](super::log)
 //! the log thread.
 
@@ -42,16 +43,16 @@ use crate::server::state::{
     host::HostState,
 };
 
-/// Maximum number of threads in each pool. More threads would only compete for the cores.
+/// Maximum number of threads for machines. More threads would only compete for the cores.
 const THREADS_MAX: usize = 4;
-/// Minimum number of threads in each pool: even on one core, a machine that computes for long must not delay all
+/// Minimum number of threads for machines: even on one core, a machine that computes for long must not delay all
 /// others.
 const THREADS_MIN: usize = 2;
 
-/// The two thread pools that all groups share.
+/// The threads and the clock that all groups share.
 #[derive(Clone)]
 pub struct Pools {
-    turns: Pool,
+    faults: Faults,
     machines: Pool,
     clock: Clock,
     /// The machines whose files are open.
@@ -68,9 +69,9 @@ impl Pools {
         let cores = thread::available_parallelism().map_or(THREADS_MIN, usize::from);
         let threads = cores.clamp(THREADS_MIN, THREADS_MAX);
         Ok(Self {
-            turns: Pool::start("turn", threads, faults)?,
+            faults: faults.clone(),
             machines: Pool::start("apply", threads, faults)?,
-            clock: Clock::start(tick, faults)?,
+            clock: Clock::start(tick, faults),
             open: OpenMachines::new(open_max),
         })
     }
@@ -115,7 +116,7 @@ pub struct Tasks {
 }
 
 impl Tasks {
-    /// Starts the tasks. A fault in any of them stops the host.
+    /// Starts the tasks. A fault in any of them stops the host. Must be called within the runtime.
     pub fn start<S: LogReader>(
         parts: Parts<S>,
         pools: &Pools,
@@ -147,7 +148,8 @@ impl Tasks {
             members_since: None,
         };
         pools.clock.wake(&turn.group, &bell);
-        let turn = pools.turns.run(turn.run());
+        let (turn, turns) = Task::watch("turn", pools.faults.clone(), Box::pin(turn.run()));
+        tokio::spawn(turns);
         (Self { stop, bell, turn, apply }, handle)
     }
 

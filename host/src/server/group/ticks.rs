@@ -1,13 +1,13 @@
-//! The clock of all groups: one thread that starts a turn of each awake node when a tick may be due. The turn itself
+//! The clock of all groups: one task that starts a turn of each awake node when a tick may be due. The turn itself
 //! finds out how many ticks have passed. A quiescent node costs nothing here.
 
-use std::{collections::BTreeMap, io, sync::Arc, thread, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use crossbeam_channel::{Receiver, Sender, unbounded};
+use tokio::sync::mpsc;
 
 use super::inbox::Bell;
 use crate::server::state::{
-    faults::{Faults, spawn},
+    faults::{Faults, spawn_task},
     group::GroupState,
 };
 
@@ -21,19 +21,15 @@ struct Awake {
 #[derive(Clone)]
 pub struct Clock {
     // Has at most one message for each change of a node from quiescent to awake.
-    woken: Sender<Awake>,
+    woken: mpsc::UnboundedSender<Awake>,
 }
 
 impl Clock {
-    /// Starts the thread, which lives as long as the process.
-    ///
-    /// # Errors
-    ///
-    /// Returns the operating system's error if the thread cannot be started.
-    pub fn start(tick: Duration, faults: &Faults) -> io::Result<Self> {
-        let (woken, newly_awake) = unbounded();
-        drop(spawn("tick", faults.clone(), move || run(tick, &newly_awake))?);
-        Ok(Self { woken })
+    /// Starts the task. Must be called within the runtime.
+    pub fn start(tick: Duration, faults: &Faults) -> Self {
+        let (woken, newly_awake) = mpsc::unbounded_channel();
+        spawn_task("tick", faults.clone(), run(tick, newly_awake));
+        Self { woken }
     }
 
     /// Lets time pass for a node until it is quiescent.
@@ -42,12 +38,14 @@ impl Clock {
     }
 }
 
-fn run<T>(tick: Duration, newly_awake: &Receiver<Awake>) -> T {
-    let mut awake = BTreeMap::new();
-    loop {
-        thread::sleep(tick);
-        awake.extend(newly_awake.try_iter().map(|node| (node.group.id, node)));
-        awake.retain(|_, node| !node.group.is_quiescent() && node.bell.is_heard());
-        awake.values().for_each(|node| node.bell.ring());
+async fn run(tick: Duration, mut newly_awake: mpsc::UnboundedReceiver<Awake>) {
+    while let Some(first) = newly_awake.recv().await {
+        let mut awake = BTreeMap::from([(first.group.id, first)]);
+        while !awake.is_empty() {
+            tokio::time::sleep(tick).await;
+            awake.extend(std::iter::from_fn(|| newly_awake.try_recv().ok()).map(|node| (node.group.id, node)));
+            awake.retain(|_, node| !node.group.is_quiescent() && node.bell.is_heard());
+            awake.values().for_each(|node| node.bell.ring());
+        }
     }
 }

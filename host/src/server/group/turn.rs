@@ -2,8 +2,9 @@
 //! requests.
 //!
 //! A turn takes completed work first, then peers' messages, then clients' reads and writes: under load,
-//! what is under way ends before something new begins. Batches form by themselves: whatever arrived
-//! while the log synced is the next batch.
+//! what is under way ends before something new begins. Batches form by themselves: the writes that arrive
+//! while a batch is replicated are the next batch, and likewise the reads that arrive while others are
+//! confirmed. They wait at most until the next tick, so a slow network has several batches under way.
 //!
 //! Ticks stand for time that the process could use: no more than two come in one turn, after the
 //! messages that have arrived, and what was due beyond them is dropped. So of the ticks that follow
@@ -44,6 +45,8 @@ use crate::server::state::{
 
 /// Maximum number of clients' writes in one turn.
 const WRITES_PER_TURN_MAX: usize = 2_048;
+/// Number of waiting writes that are proposed although earlier ones are not committed yet.
+const WRITES_HELD_MAX: usize = 256;
 /// Maximum number of clients' reads in one turn.
 const READS_PER_TURN_MAX: usize = 4_096;
 /// Maximum number of ticks that are made up for after a pause of the process. With more, a paused leader would step
@@ -196,6 +199,8 @@ impl<S: LogReader> Turn<S> {
                 next_progress = now + PROGRESS_INTERVAL;
                 self.publish_progress();
             }
+            // Other tasks may be waiting for this thread.
+            tokio::task::coop::consume_budget().await;
         }
         Ok(())
     }
@@ -226,19 +231,20 @@ impl<S: LogReader> Turn<S> {
     }
 
     fn collect_of_clients(&mut self, now: Instant) {
+        let has_ticked = matches!(self.inbox.last(), Some(Input::Tick));
         while let Ok(order) = self.inboxes.transfers.try_recv() {
             self.hand_over(order);
         }
-        for _ in 0..READS_PER_TURN_MAX {
-            match self.inboxes.reads.try_recv() {
-                Ok(read) => self.take_read(read, now),
-                Err(_) => break,
+        if has_ticked || !self.node.is_confirming_reads() {
+            for _ in 0..READS_PER_TURN_MAX {
+                let Ok(read) = self.inboxes.reads.try_recv() else { break };
+                self.take_read(read, now);
             }
         }
-        for _ in 0..WRITES_PER_TURN_MAX {
-            match self.inboxes.writes.try_recv() {
-                Ok(write) => self.take_write(write, now),
-                Err(_) => break,
+        if has_ticked || !self.node.is_replicating() || self.inboxes.writes.len() >= WRITES_HELD_MAX {
+            for _ in 0..WRITES_PER_TURN_MAX {
+                let Ok(write) = self.inboxes.writes.try_recv() else { break };
+                self.take_write(write, now);
             }
         }
     }

@@ -3,12 +3,13 @@
 
 mod incoming;
 
-use std::{net::SocketAddr, time::Duration};
+use std::{convert::Infallible, net::SocketAddr, time::Duration};
 
 use anyhow::Context as _;
 use axum::Router;
 use tokio::{net::TcpListener, sync::watch};
-use tonic::{service::Routes, transport::Server};
+use tonic::{body::Body, service::Routes, transport::Server};
+use tower::Service;
 
 pub use self::incoming::{Incoming, Silence};
 
@@ -50,14 +51,17 @@ pub async fn bind(address: SocketAddr, key: &str) -> anyhow::Result<TcpListener>
 /// # Errors
 ///
 /// Fails if the socket fails.
-pub async fn serve_clients(incoming: Incoming, routes: Routes, stopped: Stopped) -> anyhow::Result<()> {
+pub async fn serve_clients<S>(incoming: Incoming, services: S, stopped: Stopped) -> anyhow::Result<()>
+where
+    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible> + Clone + Send + 'static,
+    S::Future: Send,
+{
     Server::builder()
         // A client that vanished without closing its connection must not hold it forever.
         .http2_keepalive_interval(Some(CLIENT_KEEP_ALIVE))
         .http2_keepalive_timeout(Some(CLIENT_KEEP_ALIVE))
         .http2_max_pending_accept_reset_streams(Some(CANCELED_CALLS_MAX))
-        .add_routes(routes)
-        .serve_with_incoming_shutdown(incoming.into_stream(), until(stopped))
+        .serve_with_incoming_shutdown(services, incoming.into_stream(), until(stopped))
         .await
         .context("the client API failed")
 }

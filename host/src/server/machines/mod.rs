@@ -230,6 +230,7 @@ impl Machines {
         }
         let options = MachineOptions {
             idle_readers_max: connections::idle_readers(&host.settings.machine),
+            shortens_wal_aside: true,
             modules: Some(self.modules.clone()),
             ..MachineOptions::default()
         };
@@ -405,13 +406,25 @@ impl Machines {
         machine.snapshots.accept(&machine.reader, info, files)
     }
 
+    /// Like [`Self::named_for_calls`], for a caller that uses the machine's reader itself: it sees the writes that this host
+    /// has applied.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no machine has this name, or if it cannot be started on this host.
+    pub async fn named(&self, name: &str) -> Result<Arc<Machine>, Refusal> {
+        let machine = self.named_for_calls(name).await?;
+        machine.group.refresh().await;
+        Ok(machine)
+    }
+
     /// The machine with this name; an empty name stands for `main`. After a start of the host, waits until the machine
     /// runs here.
     ///
     /// # Errors
     ///
     /// Fails if no machine has this name, or if it cannot be started on this host.
-    pub async fn named(&self, name: &str) -> Result<Arc<Machine>, Refusal> {
+    pub async fn named_for_calls(&self, name: &str) -> Result<Arc<Machine>, Refusal> {
         let state = self.shared.host.directory.borrow().clone();
         let Some(record) = state.machine(name) else {
             return Err(Refusal::new(Cause::NoSuchTarget, state.unknown_machine(name)));

@@ -31,6 +31,10 @@ const SAVE_PATIENCE: Duration = Duration::from_secs(5);
 const SAVE_INTERVAL: Duration = Duration::from_millis(20);
 /// Number of attempts to take a snapshot that a client has asked for.
 const ATTEMPTS_MAX: usize = 3;
+/// Bytes of a database for each of which `snapshots.entries` entries are applied between two snapshots.
+const SMALL_DATABASE_BYTES: u64 = 32 << 20;
+/// Maximum factor by which a large database stretches `snapshots.entries`. A restart reads the whole log.
+const STRETCH_MAX: u64 = 10;
 /// Number of snapshots that are kept of each machine, if there is disk space.
 const KEPT: usize = 2;
 
@@ -51,14 +55,14 @@ pub async fn keep_logs_short(machines: Arc<Machines>) {
                 tracing::warn!(group, error = %chain(&error), "the machine's snapshots cannot be read");
             }
             let forgets = machine.group.snapshots.takes_forget();
-            if !(forgets || is_due(&machine)) || failed.contains_key(&group) {
+            if !(forgets || is_due(&machines, &machine)) || failed.contains_key(&group) {
                 continue;
             }
             let _turn = machines.snapshot_turn.lock().await;
             // A client may have asked for one meanwhile.
             let taken = match forgets {
                 true => forget_modules(&machines, &machine).await,
-                false if is_due(&machine) => take_and_compact(&machines, &machine).await.map(drop),
+                false if is_due(&machines, &machine) => take_and_compact(&machines, &machine).await.map(drop),
                 false => Ok(()),
             };
             if let Err(error) = taken {
@@ -151,7 +155,7 @@ async fn publish_newest(machine: &Machine) -> Result<(), MachineFault> {
     Ok(())
 }
 
-fn is_due(machine: &Machine) -> bool {
+fn is_due(machines: &Machines, machine: &Machine) -> bool {
     let (host, group) = (&machine.host, &machine.group);
     // Hosts of the next engine continue from the last state of this one.
     if let Some(WaitsFor::Named(_)) = group.waits_for() {
@@ -166,7 +170,15 @@ fn is_due(machine: &Machine) -> bool {
     // A host that got its state from another one has a log without the beginning.
     let first = group.positions.first.load(Relaxed);
     let is_missing = first > 1 && snapshots.index() + 1 < first;
-    snapshots.is_wanted() || is_missing || entries >= settings.entries || (entries > 0 && bytes >= settings.log_bytes)
+    let has_many =
+        entries >= settings.entries && entries >= entries_due(settings.entries, machines.database_bytes(group.id));
+    snapshots.is_wanted() || is_missing || has_many || (entries > 0 && bytes >= settings.log_bytes)
+}
+
+/// Number of entries after which a snapshot of a database of this size is due. A snapshot copies all data, so with a fixed
+/// number each write would cost more as the data grows.
+fn entries_due(configured: u64, database_bytes: u64) -> u64 {
+    configured.saturating_mul((database_bytes / SMALL_DATABASE_BYTES).clamp(1, STRETCH_MAX))
 }
 
 /// Whether the machine's state is sound, and all hosts can fetch snapshots.
@@ -258,4 +270,14 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T, MachineFault> {
     let ended = spawn_blocking(run).await;
     ended.map_err(|error| MachineFault::new("the thread for a snapshot has ended").caused_by(error))?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn snapshots_of_larger_databases_are_rarer_up_to_a_limit() {
+        assert_eq!([0, 63, 64, 100_000].map(|mebibytes| entries_due(50, mebibytes << 20)), [50, 50, 100, 500]);
+    }
 }

@@ -21,7 +21,7 @@ use crate::server::{
 
 /// Time limit for one host's answer. Hosts that do not answer are not waited for.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Interval at which the other hosts are asked.
+/// Longest interval at which the other hosts are asked. It is shorter at first: they often have the module already.
 const INTERVAL: Duration = Duration::from_millis(50);
 /// How long to wait for other hosts if the caller sets no timeout.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -48,13 +48,15 @@ impl Readiness {
         let until = Instant::now() + timeout.map_or(PATIENCE, |timeout| timeout / 2).min(PATIENCE_MAX);
         // The upload is complete at this index. A host that has applied it has begun to compile the module.
         let applied = self.group.applied_index();
+        let mut pause = INTERVAL / 16;
         while Instant::now() < until {
             let others = self.host.channels().into_iter().map(|(_, channel)| self.is_ready(channel, digest, applied));
             let others = futures::future::join_all(others).await;
             if !self.compiler.is_compiling(&digest) && others.into_iter().all(|ready| ready) {
                 return;
             }
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(pause).await;
+            pause = INTERVAL.min(pause * 2);
         }
         tracing::info!(%digest, "activating a module that a host may still be compiling");
     }

@@ -1,6 +1,7 @@
 //! The other hosts: connections to them, Raft messages, snapshots that they offer, and the refusals that they send.
 
 pub mod fetch;
+mod frame;
 pub mod identity;
 pub mod join;
 mod modules;

@@ -18,6 +18,7 @@ use tonic::{Request, Status, transport::Channel};
 
 use super::{
     fetch::Fetches,
+    frame,
     identity::{introduce, removed},
     refusals, wire,
 };
@@ -115,6 +116,10 @@ impl Sender {
             if count == 0 {
                 return Lost::new();
             }
+            if frame::can_wait(&messages) {
+                let _ = tokio::time::timeout(frame::HOLD, more_urgent(outbox, &mut messages)).await;
+            }
+            frame::drop_repeated(&mut messages);
             let is_snapshot = |(group, message): &Outgoing| (message.kind == MessageKind::Snapshot).then_some(*group);
             let snapshots: Lost = messages.iter().filter_map(is_snapshot).collect();
             tokio::select! {
@@ -165,6 +170,16 @@ impl Sender {
                 // A node that has stopped does not need the report.
                 let _ = node.peer(Input::SnapshotSent { to: self.id(), arrived: false }).await;
             }
+        }
+    }
+}
+
+/// Adds messages to a frame until one cannot wait, or the frame is full.
+async fn more_urgent(outbox: &mut mpsc::Receiver<Outgoing>, messages: &mut Vec<Outgoing>) {
+    while frame::can_wait(messages) {
+        let room = FRAME_MESSAGES_MAX - messages.len();
+        if outbox.recv_many(messages, room).await == 0 {
+            return;
         }
     }
 }

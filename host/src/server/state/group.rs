@@ -25,6 +25,7 @@ use super::{
     host::HostState,
     refusal::{Cause, Refusal},
     snapshots::{Replacement, Snapshots},
+    visible::Ahead,
 };
 
 /// Number of committed entries that may wait to be applied while the host still reports itself ready.
@@ -32,6 +33,9 @@ const READY_LAG_MAX: u64 = 10_000;
 
 /// Time after which a machine that waits for a module is reported. Usually the module arrives at the same moment.
 const MODULE_PATIENCE: Duration = Duration::from_secs(5);
+
+/// How long a read that may be stale waits for the machine's open transaction.
+const REFRESH_PATIENCE: Duration = Duration::from_millis(250);
 
 /// The group's leadership, as this host sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,7 +75,7 @@ pub struct Positions {
     pub applied_bytes: AtomicU64,
     /// Index up to which the machine's state survives a power loss, as far as this was needed since the start.
     pub durable: AtomicU64,
-    /// Number of the machine's transactions since the start.
+    /// Number of batches in which the machine applied them.
     pub apply_batches: AtomicU64,
     /// Number of synced writes of the log since the start.
     pub log_writes: AtomicU64,
@@ -90,8 +94,10 @@ pub struct GroupState {
     pub id: u64,
     /// The group's leadership.
     pub leadership: watch::Sender<Leadership>,
-    /// Index of the newest applied entry.
+    /// Index of the newest applied entry that reads can see.
     pub applied: watch::Sender<Index>,
+    /// The newer entries, which the machine has applied but not committed.
+    pub ahead: Ahead,
     /// Why the machine has halted, and what to do about it; `None` while it runs.
     pub halted: watch::Sender<Option<Arc<str>>>,
     /// What the machine waits for. Then it is halted too.
@@ -138,6 +144,7 @@ impl GroupState {
             id,
             leadership: watch::Sender::new(Leadership { role: Role::Follower, leader: 0, term: 0 }),
             applied: watch::Sender::new(applied),
+            ahead: Ahead::default(),
             halted: watch::Sender::new(None),
             waits_for: Mutex::default(),
             missing: Mutex::default(),
@@ -210,12 +217,22 @@ impl GroupState {
         self.match_indexes.lock().unwrap_or_else(PoisonError::into_inner).get(&peer).copied().unwrap_or(0)
     }
 
-    /// Index of the newest applied entry.
+    /// Index of the newest applied entry that reads can see.
     pub fn applied_index(&self) -> Index {
         *self.applied.borrow()
     }
 
-    /// Number of committed entries that are not applied yet.
+    /// Waits until reads see the entry at `index`. Returns whether they do at the deadline.
+    pub async fn until_visible(&self, index: Index, deadline: Instant) -> bool {
+        self.ahead.until_visible(index, &self.applied, deadline).await
+    }
+
+    /// Waits until reads see all entries that are applied now, unless the machine is busy with a long write.
+    pub async fn refresh(&self) {
+        self.until_visible(self.ahead.index(), Instant::now() + REFRESH_PATIENCE).await;
+    }
+
+    /// Number of committed entries that reads cannot see yet.
     pub fn apply_lag(&self) -> u64 {
         self.positions.commit.load(Relaxed).saturating_sub(self.applied_index())
     }

@@ -1,0 +1,95 @@
+//! [`Run`]: entries that are applied one after the other, with the transaction that is open meanwhile.
+
+use std::mem;
+
+use telegraft_ports::{MachineFault, Outcome};
+use telegraft_proto::internal::command::Body;
+use telegraft_raft::{Entry, Index};
+
+use crate::core::batch::Batch;
+
+/// Maximum number of entries in a transaction that is left open. If SQLite aborts it, all of them are applied again.
+const OPEN_ENTRIES_MAX: usize = 4_096;
+
+/// Maximum size of these entries, in bytes. They are kept until the commit.
+const OPEN_BYTES_MAX: usize = 4 << 20;
+
+/// Entries to apply. After a batch, the part that an open transaction has applied is kept for the next batch.
+#[derive(Default)]
+pub(super) struct Run {
+    /// The open transaction.
+    pub batch: Option<Batch>,
+    /// The entries, in the order of the log.
+    pub entries: Vec<Entry>,
+    /// The outcomes of those that are applied.
+    pub outcomes: Vec<Outcome>,
+    /// The position of the open transaction's first entry.
+    begun: usize,
+    /// Size of the open transaction's entries, in bytes.
+    bytes: usize,
+    /// Whether the open transaction must be committed at the end of the batch, because it has an entry that is
+    /// not a client's write. The host acts on the effects of these.
+    must_commit: bool,
+}
+
+impl Run {
+    /// Index of the newest entry that the open transaction has applied.
+    pub fn applied(&self) -> Option<Index> {
+        self.batch.as_ref().map(|batch| batch.meta().applied)
+    }
+
+    /// Records the outcome of the next entry, which was applied in this transaction.
+    pub fn record(&mut self, batch: Batch, entry: &Entry, body: Option<&Body>, outcome: Outcome) {
+        self.batch = Some(batch);
+        self.outcomes.push(outcome);
+        self.bytes += entry.data.len();
+        self.must_commit |= !matches!(body, Some(Body::Call(_)));
+    }
+
+    /// Whether the open transaction is to be committed although more entries could join it.
+    pub fn is_complete(&self) -> bool {
+        self.must_commit || self.outcomes.len() - self.begun >= OPEN_ENTRIES_MAX || self.bytes >= OPEN_BYTES_MAX
+    }
+
+    /// The entries that the open transaction has applied, and their outcomes.
+    pub fn since_begin(&self) -> (&[Entry], &[Outcome]) {
+        let applied = self.begun..self.outcomes.len();
+        (self.entries.get(applied.clone()).unwrap_or_default(), self.outcomes.get(applied).unwrap_or_default())
+    }
+
+    /// Has the transaction's entries applied again in this one, which is empty.
+    pub fn begin_again(&mut self, batch: Batch) {
+        self.batch = Some(batch);
+        self.outcomes.truncate(self.begun);
+        self.bytes = 0;
+    }
+
+    /// Takes the open transaction to be committed. The next entry begins another one.
+    pub fn end(&mut self) -> Option<Batch> {
+        (self.begun, self.bytes, self.must_commit) = (self.outcomes.len(), 0, false);
+        self.batch.take()
+    }
+
+    /// The outcomes from a position on.
+    ///
+    /// # Errors
+    ///
+    /// If the machine has stopped before that position: these entries were applied and answered earlier.
+    pub fn outcomes_from(&self, position: usize) -> Result<&[Outcome], MachineFault> {
+        self.outcomes.get(position..).ok_or_else(|| {
+            MachineFault::new(
+                "entries that were applied before cannot be applied again: the module is not deterministic",
+            )
+        })
+    }
+
+    /// What the next batch needs: the open transaction and its entries. `None` if none is open.
+    pub fn left_open(mut self) -> Option<Run> {
+        self.batch.as_ref()?;
+        self.entries.truncate(self.outcomes.len());
+        self.entries.drain(..mem::take(&mut self.begun));
+        let applied = self.entries.len();
+        self.outcomes.drain(..self.outcomes.len() - applied);
+        Some(self)
+    }
+}

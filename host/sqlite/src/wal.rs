@@ -1,0 +1,171 @@
+//! Keeps the write-ahead log (WAL) short while the writer hardly waits for the disk: a thread with a connection of its own
+//! copies the pages of the WAL into the database file and syncs both. The writer copies only the pages that it has added
+//! meanwhile, and can then begin the WAL from its start. Without this, SQLite does all of it on the writing thread, after a
+//! commit, each time the WAL has 1,000 pages.
+
+use std::{
+    ffi::{c_char, c_int, c_void},
+    path::{Path, PathBuf},
+    ptr,
+    sync::{
+        Arc,
+        atomic::{AtomicI32, AtomicUsize, Ordering::Relaxed},
+    },
+    thread::{self, JoinHandle},
+};
+
+use rusqlite::{Connection, Error as SqlError, ffi};
+use telegraft_ports::MachineFault;
+
+use crate::{errors::fault, stack::THREAD_STACK_BYTES};
+
+/// Number of new pages (of 4 KiB) in the WAL at which a thread copies them.
+const PAGES: i32 = 4_000;
+
+/// Number of new pages at which the writer waits until they are copied.
+const PAGES_MAX: i32 = 12_000;
+
+/// Maximum number of threads of this process that copy pages. Each has two open files.
+const THREADS_MAX: usize = 4;
+
+/// Number of threads that copy pages.
+static THREADS: AtomicUsize = AtomicUsize::new(0);
+
+/// Counts a thread until it is dropped.
+struct Counted;
+
+impl Counted {
+    fn new() -> Option<Counted> {
+        THREADS.fetch_update(Relaxed, Relaxed, |now| (now < THREADS_MAX).then_some(now + 1)).ok().map(|_| Counted)
+    }
+}
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        THREADS.fetch_sub(1, Relaxed);
+    }
+}
+
+/// Opens another connection to a database file, and calls [`copy`] with it.
+pub(crate) type CopyFile = fn(&Path) -> Result<(), MachineFault>;
+
+/// Watches the WAL of a writing connection.
+pub(crate) struct Wal {
+    /// Number of pages in the WAL after the last commit. SQLite writes it through a pointer.
+    pages: Arc<AtomicI32>,
+    /// Number of pages at the last attempt to copy all of them. They stay while a reader needs an older state.
+    tried: i32,
+    /// The thread that copies pages.
+    copying: Option<JoinHandle<Result<(), MachineFault>>>,
+}
+
+impl Wal {
+    /// Turns off SQLite's own checkpoints on this connection. The result must live until the connection is closed.
+    pub(crate) fn watch(conn: &Connection) -> Wal {
+        let pages = Arc::<AtomicI32>::default();
+        let context = Arc::as_ptr(&pages).cast_mut().cast::<c_void>();
+        // SAFETY: the handle is that of an open connection, and the context outlives it (see above).
+        // (<https://www.sqlite.org/c3ref/wal_hook.html>)
+        #[allow(unsafe_code, reason = "rusqlite's form of it has no context")]
+        unsafe {
+            ffi::sqlite3_wal_hook(conn.handle(), Some(count), context);
+        }
+        Wal { pages, tried: 0, copying: None }
+    }
+
+    /// Called after a commit. Starts to copy the pages if there are many, and copies the last ones itself. Waits for the
+    /// thread if there are far too many.
+    ///
+    /// # Errors
+    ///
+    /// If an earlier attempt failed: what it should have synced may be lost.
+    pub(crate) fn shorten(&mut self, conn: &Connection, copy_file: CopyFile) -> Result<(), MachineFault> {
+        let pages = self.pages.load(Relaxed);
+        if pages <= self.tried {
+            // The WAL has begun from its start.
+            self.tried = 0;
+        }
+        let new = pages - self.tried;
+        if new >= PAGES_MAX || self.copying.as_ref().is_some_and(JoinHandle::is_finished) {
+            self.wait()?;
+            self.tried = pages;
+            return checkpoint(conn, "PASSIVE").map(drop);
+        }
+        if new >= PAGES
+            && self.copying.is_none()
+            && let (Some(path), Some(counted)) = (conn.path().map(PathBuf::from), Counted::new())
+        {
+            // The connection reads the guest's schema, which needs a large stack.
+            let thread = thread::Builder::new().name("tg-checkpoint".to_owned()).stack_size(THREAD_STACK_BYTES);
+            let copying = move || {
+                let _counted = counted;
+                copy_file(&path)
+            };
+            // Without a thread, the writer copies the pages at the limit.
+            self.copying = thread.spawn(copying).ok();
+        }
+        Ok(())
+    }
+
+    /// Waits until no pages are being copied. SQLite runs only one WAL checkpoint at a time.
+    pub(crate) fn wait(&mut self) -> Result<(), MachineFault> {
+        let Some(thread) = self.copying.take() else { return Ok(()) };
+        thread
+            .join()
+            .unwrap_or_else(|_| Err(MachineFault::new("the thread that shortens the write-ahead log panicked")))
+    }
+}
+
+impl Drop for Wal {
+    fn drop(&mut self) {
+        // The file may be replaced next.
+        let _ = self.wait();
+    }
+}
+
+/// Stores the number of pages in the WAL. SQLite calls it after each commit.
+#[allow(unsafe_code, reason = "SQLite calls it with the context from `Wal::watch`")]
+unsafe extern "C" fn count(context: *mut c_void, _: *mut ffi::sqlite3, _: *const c_char, pages: c_int) -> c_int {
+    // SAFETY: the context points to the counter, which outlives the connection.
+    unsafe { (*context.cast::<AtomicI32>()).store(pages, Relaxed) };
+    ffi::SQLITE_OK
+}
+
+/// Copies the pages that the WAL has now, and syncs them. SQLite leaves the sync to the next WAL checkpoint, the writer's,
+/// if there was a commit meanwhile.
+pub(crate) fn copy(conn: &Connection) -> Result<(), MachineFault> {
+    checkpoint(conn, "PASSIVE")?;
+    sync(conn).map_err(|e| fault("cannot sync the database file", e))
+}
+
+/// Syncs the database file through SQLite's descriptor. Closing another one would release SQLite's locks.
+#[allow(unsafe_code, reason = "rusqlite has no safe form of it")]
+fn sync(conn: &Connection) -> rusqlite::Result<()> {
+    let mut file: *mut ffi::sqlite3_file = ptr::null_mut();
+    // SAFETY: the handle is that of an open connection, which no other thread uses. SQLite writes a pointer to its open
+    // file, which lives as long as the connection, and the file is passed to its own method.
+    // (<https://www.sqlite.org/c3ref/c_fcntl_begin_atomic_write.html#sqlitefcntlfilepointer>)
+    let code = unsafe {
+        ffi::sqlite3_file_control(
+            conn.handle(),
+            c"main".as_ptr(),
+            ffi::SQLITE_FCNTL_FILE_POINTER,
+            (&raw mut file).cast(),
+        );
+        let sync = file.as_ref().and_then(|file| file.pMethods.as_ref()?.xSync);
+        sync.map_or(ffi::SQLITE_MISUSE, |sync| sync(file, ffi::SQLITE_SYNC_NORMAL))
+    };
+    if code == ffi::SQLITE_OK { Ok(()) } else { Err(SqlError::SqliteFailure(ffi::Error::new(code), None)) }
+}
+
+/// Runs a WAL checkpoint. Returns whether it was blocked, the number of frames in the WAL, and how many of them are in the
+/// database file.
+pub(crate) fn checkpoint(conn: &Connection, mode: &str) -> Result<(bool, i64, i64), MachineFault> {
+    let sql = format!("PRAGMA wal_checkpoint({mode}) -- _telegraft_");
+    let row = conn.query_row(&sql, [], |row| Ok((row.get::<_, i64>(0)? != 0, row.get(1)?, row.get(2)?)));
+    let (busy, frames, moved) = row.map_err(|e| fault("a WAL checkpoint failed", e))?;
+    if frames < 0 {
+        return Err(MachineFault::new("the database is not in WAL mode; does another process use the file?"));
+    }
+    Ok((busy, frames, moved))
+}

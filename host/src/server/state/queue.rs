@@ -1,0 +1,87 @@
+//! The queue of work for a pool of threads. Work is taken in the order of its arrival, by the thread that has worked last:
+//! its caches are warm, and the others stay asleep. Idle threads do not spin, because other threads need the cores.
+
+use std::{
+    collections::VecDeque,
+    sync::{Mutex, MutexGuard, PoisonError},
+    thread::{self, Thread},
+};
+
+/// A queue for threads that live as long as the process. Its users bound its length.
+pub struct Queue<T>(Mutex<State<T>>);
+
+struct State<T> {
+    items: VecDeque<T>,
+    /// The threads that wait for an item, the one that has worked last at the end.
+    idle: Vec<Thread>,
+}
+
+impl<T> Default for Queue<T> {
+    fn default() -> Self {
+        Self(Mutex::new(State { items: VecDeque::new(), idle: Vec::new() }))
+    }
+}
+
+impl<T> Queue<T> {
+    /// Adds an item, and wakes a thread for it.
+    pub fn push(&self, item: T) {
+        let mut state = self.lock();
+        state.items.push_back(item);
+        let idle = state.idle.pop();
+        drop(state);
+        if let Some(thread) = idle {
+            thread.unpark();
+        }
+    }
+
+    /// Adds an item without waking a thread. Only for a thread that calls [`Self::pop`] next.
+    pub fn push_own(&self, item: T) {
+        self.lock().items.push_back(item);
+    }
+
+    /// Waits for the next item.
+    pub fn pop(&self) -> T {
+        let mut state = self.lock();
+        loop {
+            if let Some(item) = state.items.pop_front() {
+                return item;
+            }
+            let me = thread::current();
+            state.idle.push(me.clone());
+            drop(state);
+            thread::park();
+            state = self.lock();
+            // A thread may wake without a reason.
+            state.idle.retain(|thread| thread.id() != me.id());
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State<T>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_thread_that_became_idle_last_gets_the_next_item() {
+        let queue = Queue::default();
+        thread::scope(|scope| {
+            let [first, second] = [1, 2].map(|count| {
+                let waiting = scope.spawn(|| queue.pop());
+                while queue.lock().idle.len() < count {
+                    thread::yield_now();
+                }
+                waiting
+            });
+            queue.push("early");
+            while !first.is_finished() && !second.is_finished() {
+                thread::yield_now();
+            }
+            queue.push("late");
+            assert_eq!((first.join().unwrap(), second.join().unwrap()), ("late", "early"));
+        });
+    }
+}
