@@ -5,6 +5,8 @@
 
 use std::{
     ffi::{c_char, c_int, c_void},
+    fs::File,
+    io,
     path::{Path, PathBuf},
     ptr,
     sync::{
@@ -17,7 +19,11 @@ use std::{
 use rusqlite::{Connection, Error as SqlError, ffi};
 use telegraft_ports::MachineFault;
 
-use crate::{errors::fault, stack::THREAD_STACK_BYTES};
+use crate::{
+    errors::fault,
+    files::{file_fault, with_suffix},
+    stack::THREAD_STACK_BYTES,
+};
 
 /// Number of new pages (of 4 KiB) in the WAL at which a thread copies them.
 const PAGES: i32 = 4_000;
@@ -25,7 +31,7 @@ const PAGES: i32 = 4_000;
 /// Number of new pages at which the writer waits until they are copied.
 const PAGES_MAX: i32 = 12_000;
 
-/// Maximum number of threads of this process that copy pages. Each has two open files.
+/// Maximum number of threads of this process that copy pages. Each has three open files.
 const THREADS_MAX: usize = 4;
 
 /// Number of threads that copy pages.
@@ -134,8 +140,40 @@ unsafe extern "C" fn count(context: *mut c_void, _: *mut ffi::sqlite3, _: *const
 /// Copies the pages that the WAL has now, and syncs them. SQLite leaves the sync to the next WAL checkpoint, the writer's,
 /// if there was a commit meanwhile.
 pub(crate) fn copy(conn: &Connection) -> Result<(), MachineFault> {
+    // Closing this descriptor releases no locks: SQLite has none on the WAL.
+    if let Some(wal) = conn.path().map(|path| with_suffix(Path::new(path), "-wal"))
+        && let Ok(file) = File::open(&wal)
+    {
+        write_back(&file).map_err(|e| file_fault("write", &wal, e))?;
+    }
     checkpoint(conn, "PASSIVE")?;
     sync(conn).map_err(|e| fault("cannot sync the database file", e))
+}
+
+/// Writes a file's changed pages to the disk in small steps. Its sync would queue all of them at once, and the syncs of the
+/// Raft log would wait behind them.
+#[cfg(target_os = "linux")]
+#[allow(unsafe_code, reason = "neither the standard library nor nix has sync_file_range")]
+fn write_back(file: &File) -> io::Result<()> {
+    use std::os::fd::AsRawFd as _;
+
+    const STEP_BYTES: u32 = 256 << 10;
+    const FLAGS: u32 = libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    for offset in (0..file.metadata()?.len().cast_signed()).step_by(STEP_BYTES as usize) {
+        // SAFETY: the descriptor is open, and the call takes no pointers.
+        if unsafe { libc::sync_file_range(file.as_raw_fd(), offset, STEP_BYTES.into(), FLAGS) } != 0 {
+            let error = io::Error::last_os_error();
+            // Some sandboxes do not have the call.
+            let is_missing = matches!(error.kind(), io::ErrorKind::Unsupported | io::ErrorKind::PermissionDenied);
+            return if is_missing { Ok(()) } else { Err(error) };
+        }
+    }
+    Ok(())
+}
+
+#[cfg(not(target_os = "linux"))]
+fn write_back(_: &File) -> io::Result<()> {
+    Ok(())
 }
 
 /// Syncs the database file through SQLite's descriptor. Closing another one would release SQLite's locks.

@@ -185,6 +185,8 @@ impl<S: LogReader> Turn<S> {
             }
             if self.inbox.is_empty() {
                 self.inboxes.bell.rung().await;
+                // Let the other tasks add what has arrived with this input.
+                tokio::task::yield_now().await;
                 continue;
             }
 
@@ -241,12 +243,18 @@ impl<S: LogReader> Turn<S> {
                 self.take_read(read, now);
             }
         }
-        if has_ticked || !self.node.is_replicating() || self.inboxes.writes.len() >= WRITES_HELD_MAX {
+        if has_ticked || self.is_batch_due() {
             for _ in 0..WRITES_PER_TURN_MAX {
                 let Ok(write) = self.inboxes.writes.try_recv() else { break };
                 self.take_write(write, now);
             }
         }
+    }
+
+    /// Whether the waiting writes are to be proposed. A few of them gain nothing while the machine is busy with many.
+    fn is_batch_due(&self) -> bool {
+        let waiting = self.inboxes.writes.len();
+        waiting >= WRITES_HELD_MAX || (!self.node.is_replicating() && waiting >= self.node.pending_writes())
     }
 
     fn take_write(&mut self, write: QueuedWrite, now: Instant) {
