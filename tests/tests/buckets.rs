@@ -160,6 +160,22 @@ async fn a_refusal_raises_an_alarm_until_it_ends(store: &Store, cluster: &Cluste
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_point_is_restored_from_a_bucket() -> Result<()> {
+    let store = Store::start().await?;
+    let tables = format!("[backups]\nfolder = {PLACE:?}\nlog_interval = \"200ms\"\n");
+    let mut cluster = Cluster::start_with(Plan { hosts: 1, tables, ..Plan::default() }).await?;
+    until("the first backup", PATIENCE, async || store.backups("main")?.pop().context("there is none")).await?;
+    cluster.install(telegraft_modules::CHAT).await?;
+    let alice = chat::user_in_chat(cluster.clients(), "alice").await?;
+    let index = chat::send(cluster.clients(), 0, &alice, "archived").await?.index.to_string();
+    let (host, main) = (cluster.client(1)?, format!("{PLACE}/main"));
+    let restore = ["restore", &main, "--at", &index, "--into", "copy"];
+    until("the restoration", PATIENCE, async || expect(at(host, &restore), 0, "restored the state").await).await?;
+    expect(at(host, &["--machine", "copy", "sql", "SELECT content FROM messages"]), 0, "archived").await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_upload_of_a_host_that_was_killed_is_aborted() -> Result<()> {
     let store = Store::start().await?;
     store.server.accept_parts(false);

@@ -1,4 +1,5 @@
-//! Backups: archives with any entries and fitting or wrong checksums, and machines that continue from them.
+//! Backups: archives with any entries and fitting or wrong checksums, and machines that continue from them. Segments of
+//! the archived log.
 #![no_main]
 
 use std::sync::LazyLock;
@@ -7,7 +8,7 @@ use arbitrary::Arbitrary;
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use telegraft_fuzz::{Damage, damaged, folder, machine, probe::compiler};
-use telegraft_machine::{BackupFile, BackupInfo, engine_name, found, inspect_backup, open, read_backup};
+use telegraft_machine::{BackupFile, BackupInfo, Segment, engine_name, found, inspect_backup, open, read_backup};
 use telegraft_ports::{Digest, Machine as _, Queries as _};
 
 #[derive(Arbitrary, Debug)]
@@ -96,6 +97,19 @@ fn archive(index: Option<u64>, files: &[File<'_>]) -> Vec<u8> {
     archive.into_inner().expect("memory for an archive")
 }
 
+/// Reads bytes as a segment, and as the content of one whose head and checksum fit.
+fn read_as_segment(bytes: &[u8]) {
+    let mut sealed = b"TGLOGSEG\0\0\0\x01\0\0\0\0".to_vec();
+    sealed.extend_from_slice(bytes);
+    sealed.extend(Digest::of(&sealed).0);
+    for file in [bytes, sealed.as_slice()] {
+        if let Ok(segment) = Segment::read(file, "") {
+            let _ = (segment.indexes(), segment.time_us(), segment.engine_change());
+            assert_eq!(segment.encode(""), file);
+        }
+    }
+}
+
 fuzz_target!(|input: Input<'_>| {
     let backup = match input {
         Input::Archive { index, files, damage } => {
@@ -103,7 +117,10 @@ fuzz_target!(|input: Input<'_>| {
             damage.iter().for_each(|damage| damage.apply(&mut archive));
             archive
         }
-        Input::Any(bytes) => bytes.to_vec(),
+        Input::Any(bytes) => {
+            read_as_segment(bytes);
+            bytes.to_vec()
+        }
     };
     let _ = inspect_backup(&*backup);
     let folder = folder();

@@ -28,7 +28,7 @@
 //! | `call` | calls of the module for an entry |
 //! | `modules` | upload, activation, rollback and removal of modules |
 //! | `read`, `load` | reads, which run concurrently with apply; loading a machine's state at its start |
-//! | `snapshots` | the whole state as bytes, and its replacement |
+//! | `snapshots` | the whole state as bytes, and its replacement; backups, and segments of the log |
 //! | `apply` | entries, transactions, halting; in `apply/reuse`, the audit of reused instances and replays |
 //! | `open` | opening a machine |
 //! | [`trial`] | trials of another module on copies of the state |
@@ -109,6 +109,7 @@ pub use self::{
     snapshots::{
         backup::{BackupFile, BackupInfo, BadBackup, back_up, found, inspect as inspect_backup, read_backup},
         files::{SnapshotFolder, file_digest, files_of, in_files},
+        segment::{BadSegment, Segment},
     },
     state::{
         active::ActiveModule,

@@ -2,7 +2,9 @@
 
 use std::{
     env,
-    io::{self, Write},
+    fs::{File, Permissions},
+    io::{self, BufWriter, Write},
+    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
     time::Duration,
@@ -14,13 +16,17 @@ use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
 use serde_json::json;
 use telegraft_machine::{BackupInfo, BadBackup, inspect_backup, read_backup};
 use telegraft_ports::chain;
-use telegraft_proto::v1::{BackupMachine, MachineInfo, RestoreMachine};
+use telegraft_proto::v1::{BackupMachine, GetLimits, MachineInfo, RestoreMachine};
+use tokio::task::spawn_blocking;
 
 use super::{
     connect::{Connection, Target},
     failure::{Failure, Kind},
     machines::{self, print, replicas},
+    module::temporary_compiler,
     output::{Output, grouped, quoted},
+    points::{self, Moment, Point},
+    replay::Replay,
 };
 use crate::location::{Content, Location, Reader};
 
@@ -47,6 +53,11 @@ enum BackupCommand {
         /// The backup, a file or s3://BUCKET/NAME
         file: PathBuf,
     },
+    /// Show the indexes and times that `restore --at` can restore
+    List {
+        /// A machine's folder in `backups.folder`, also s3://BUCKET/PREFIX/MACHINE
+        folder: PathBuf,
+    },
     /// Read a whole backup, and check that it is complete and undamaged
     Verify {
         /// The backup, a file or s3://BUCKET/NAME
@@ -57,8 +68,14 @@ enum BackupCommand {
 /// `telegraft restore`
 #[derive(Args, Debug)]
 pub struct RestoreArgs {
-    /// The backup, a file or s3://BUCKET/NAME
+    /// The backup, a file or s3://BUCKET/NAME; with --at, a machine's folder in `backups.folder`
     file: PathBuf,
+    /// Restore the state at a log index, at a time in UTC (2026-01-31T14:05:00Z), or the `latest` that is archived
+    #[arg(long, value_name = "INDEX|TIME")]
+    at: Option<Point>,
+    /// Which machine to restore, if several have had its name; `telegraft backup list` shows them
+    #[arg(long, requires = "at")]
+    origin: Option<String>,
     /// Name of the new machine
     #[arg(long, value_name = "NAME")]
     into: String,
@@ -81,6 +98,7 @@ pub struct RestoreArgs {
 pub async fn backup(target: &Target, args: &BackupArgs, output: Output) -> Result<(), Failure> {
     match (&args.command, &args.file) {
         (Some(BackupCommand::Inspect { file }), _) => show(&read(file, inspect_backup).await?, "", output),
+        (Some(BackupCommand::List { folder }), _) => points::list(folder, output).await,
         (Some(BackupCommand::Verify { file }), _) => {
             let info = read(file, |backup| read_backup(backup, None)).await?;
             show(&info, "complete and undamaged: ", output)
@@ -143,17 +161,67 @@ async fn receive(target: &Target, mut to: impl Write) -> Result<(), Failure> {
 ///
 /// Returns the cluster's refusal, or why the file cannot be used.
 pub async fn restore(target: &Target, args: &RestoreArgs, output: Output) -> Result<(), Failure> {
-    let RestoreArgs { file, into, replicas, replace, yes } = args;
-    read(file, inspect_backup).await?;
-    if *replace && !*yes {
-        machines::confirm_replacement(into)?;
+    let replay = match args.at {
+        Some(point) => Some(Replay::plan(&args.file, args.origin.as_deref(), point).await?),
+        None if args.file.is_dir() => {
+            return Err(Failure::usage(format!("{} is a folder: name a backup, or add --at", args.file.display())));
+        }
+        None => read(&args.file, inspect_backup).await.map(|_| None)?,
+    };
+    if args.replace && !args.yes {
+        machines::confirm_replacement(&args.into)?;
     }
     let connection = target.connect().await?;
-    let restored = match replace {
-        true => replace_by(&connection, file, into, *replicas).await?,
-        false => send(&connection, file, into, *replicas).await?,
+    let Some(replay) = replay else { return print(&[create(&connection, &args.file, args).await?], output) };
+    // The replay may take long.
+    if !args.replace && machines::find(&connection, &args.into).await?.is_some() {
+        return Err(Failure::refused(format!("the machine {:?} already exists: name another one", args.into)));
+    }
+    tokio::select! {
+        restored = restore_point(&connection, replay, args, output) => restored,
+        // So that the temporary copies of the data are removed.
+        Ok(()) = tokio::signal::ctrl_c() => Err(Failure::refused("interrupted")),
+    }
+}
+
+/// Makes a backup of the state at a point, and restores that.
+async fn restore_point(
+    connection: &Connection,
+    replay: Replay,
+    args: &RestoreArgs,
+    output: Output,
+) -> Result<(), Failure> {
+    let failed = |why: &(dyn std::error::Error + 'static)| {
+        Failure::refused(format!("cannot write the state in {}: {}", env::temp_dir().display(), chain(why)))
     };
+    let folder = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
+    let (folder, (_cache, compiler)) = (folder.map_err(|e| failed(&e))?, temporary_compiler()?);
+    // Clients may hold the indexes of the entries that are left out. Their reads must not wait for these.
+    let mut newest = replay.newest_index();
+    let state = replay.run(compiler, folder.path()).await?;
+    if args.replace {
+        // A machine may be replaced because it no longer answers.
+        let limits = connection.machines().limits(connection.request(GetLimits { machine: args.into.clone() })).await;
+        newest = newest.max(limits.map_or(0, |limits| limits.get_ref().index));
+    }
+    let (at, file) = (Moment { index: state.index(), time_us: state.time_us() }, folder.path().join("point.tar"));
+    let to = BufWriter::with_capacity(PART_BYTES, File::create(&file).map_err(|e| failed(&e))?);
+    let written = spawn_blocking(move || state.finish(newest, to)).await.map_err(|e| failed(&e))?;
+    let index = written.map_err(|e| failed(&e))?.index;
+    let restored = create(connection, &file, args).await?;
+    if output.json {
+        return output.json(&json!({ "machines": [machines::json_of(&restored)], "at": at.json(), "index": index }));
+    }
+    output.line(&format!("restored the state at {at}; the log continues after index {index}"));
     print(&[restored], output)
+}
+
+/// Creates or replaces the machine that `args` name, from a backup.
+async fn create(connection: &Connection, file: &Path, args: &RestoreArgs) -> Result<MachineInfo, Failure> {
+    match args.replace {
+        true => replace_by(connection, file, &args.into, args.replicas).await,
+        false => send(connection, file, &args.into, args.replicas).await,
+    }
 }
 
 /// Checks a whole backup.

@@ -203,7 +203,7 @@ pub(super) async fn replace(connection: &Connection, name: &str, to: &str) -> Re
 }
 
 /// Finds a machine by its name.
-async fn find(connection: &Connection, name: &str) -> Result<Option<MachineInfo>, Failure> {
+pub(super) async fn find(connection: &Connection, name: &str) -> Result<Option<MachineInfo>, Failure> {
     let request = ListMachines { prefix: name.to_owned(), limit: 1, page_token: String::new() };
     let page = connection.machines().list(connection.request(request)).await;
     let page = page.map_err(|status| Failure::of_status("looking for the machine", &status))?.into_inner();
@@ -310,13 +310,7 @@ pub(super) fn confirmed(question: &str, expected: &str) -> bool {
 
 pub(super) fn print(machines: &[MachineInfo], output: Output) -> Result<(), Failure> {
     if output.json {
-        let machines: Vec<Value> = machines
-            .iter()
-            .map(|machine| {
-                let MachineInfo { name, group, replicas, voters } = machine;
-                json!({ "name": name, "group": group, "replicas": replicas, "voters": voters })
-            })
-            .collect();
+        let machines: Vec<Value> = machines.iter().map(json_of).collect();
         return output.json(&json!({ "machines": machines }));
     }
     let mut table = output.table(&["machine", "replicas", "hosts"]);
@@ -326,4 +320,9 @@ pub(super) fn print(machines: &[MachineInfo], output: Output) -> Result<(), Fail
     }
     output.print_table(&table);
     Ok(())
+}
+
+/// A machine for programs.
+pub(super) fn json_of(MachineInfo { name, group, replicas, voters }: &MachineInfo) -> Value {
+    json!({ "name": name, "group": group, "replicas": replicas, "voters": voters })
 }

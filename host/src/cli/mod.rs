@@ -17,7 +17,9 @@ mod module_remove;
 mod module_test;
 mod module_trial;
 mod output;
+mod points;
 mod recover;
+mod replay;
 mod serve;
 mod sql;
 mod status;
@@ -117,6 +119,7 @@ Examples:
   telegraft backup main.tar
   telegraft backup --machine orders - | ssh backups 'cat > orders.tar'
   telegraft backup verify main.tar
+  telegraft backup list /mnt/backups/telegraft/main
 
 The machine keeps running. A backup has its data, modules, limits and history, as of one log index.")]
     Backup(backup::BackupArgs),
@@ -124,7 +127,8 @@ The machine keeps running. A backup has its data, modules, limits and history, a
     #[command(after_help = "\
 Examples:
   telegraft restore main.tar --into main-copy
-  telegraft restore main.tar --into main --replace       drops the data that `main` has now")]
+  telegraft restore main.tar --into main --replace       drops the data that `main` has now
+  telegraft restore /mnt/backups/telegraft/main --at 2026-01-31T14:05:00Z --into main-copy")]
     Restore(backup::RestoreArgs),
     /// Send a write through the log
     #[command(

@@ -425,16 +425,22 @@ fn print_list(modules: &[ModuleInfo], output: Output) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Inspects a component's file, with the same checks as an upload.
-fn inspect(file: &Path, output: Output) -> Result<(), Failure> {
-    let bytes = read(file)?;
-    // The compiled module is not needed afterwards.
+/// A compiler with a host's default limits, and the folder of its compiled modules, which is removed on drop.
+pub(super) fn temporary_compiler() -> Result<(tempfile::TempDir, Compiler), Failure> {
     let cache = tempfile::tempdir()
         .map_err(|error| Failure::refused(format!("cannot create a folder for the compiled module: {error}")))?;
     let process = Settings::default().machine.compiler_process();
     let process = process.map_err(|error| Failure::refused(format!("cannot find this program: {error}")))?;
     let compiler = Compiler::new(CompilerOptions { process: Some(process), ..CompilerOptions::new(cache.path()) })
         .map_err(|error| Failure::refused(format!("cannot start the Wasm engine: {}", chain(&error))))?;
+    Ok((cache, compiler))
+}
+
+/// Inspects a component's file, with the same checks as an upload.
+fn inspect(file: &Path, output: Output) -> Result<(), Failure> {
+    let bytes = read(file)?;
+    // The compiled module is not needed afterwards.
+    let (_cache, compiler) = temporary_compiler()?;
     // Compiling takes most of the time: minutes for an interpreter on a slow computer.
     let bar = author::spinner("compiling", output);
     let seen = compiler.inspect(&bytes);

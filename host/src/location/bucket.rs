@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::StatusCode;
 use object_store::{
-    ClientConfigKey, GetOptions, GetRange, ObjectStore as _, ObjectStoreExt as _, RetryConfig,
+    ClientConfigKey, GetOptions, GetRange, ObjectMeta, ObjectStore as _, ObjectStoreExt as _, RetryConfig,
     aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey},
     multipart::{MultipartStore as _, PartId},
     path::Path,
@@ -44,6 +44,12 @@ pub struct Listed {
     pub name: String,
     /// When it was written.
     pub modified: SystemTime,
+}
+
+impl Listed {
+    fn of(object: &ObjectMeta) -> Option<Self> {
+        Some(Self { name: object.location.filename()?.to_owned(), modified: object.last_modified.into() })
+    }
 }
 
 /// A bucket, or what is below a prefix in it. Cheap to clone.
@@ -139,13 +145,17 @@ impl Bucket {
                 return Err(self.failed("list", &self.prefix, &error));
             }
         };
-        let name = |key: &Path| key.filename().map(str::to_owned);
-        let objects = listed.objects.into_iter();
-        Ok(objects
-            .filter_map(|object| {
-                Some(Listed { name: name(&object.location)?, modified: SystemTime::from(object.last_modified) })
-            })
-            .collect())
+        Ok(listed.objects.iter().filter_map(Listed::of).collect())
+    }
+
+    /// The objects whose keys sort after that of `name`.
+    ///
+    /// # Errors
+    ///
+    /// If the store refuses it or cannot be reached.
+    pub async fn list_after(&self, name: &str) -> anyhow::Result<Vec<Listed>> {
+        let objects = self.store.list_with_offset(Some(&self.prefix), &self.key(name)).try_collect::<Vec<_>>().await;
+        Ok(objects.map_err(|e| self.failed("list", &self.prefix, &e))?.iter().filter_map(Listed::of).collect())
     }
 
     /// Removes an object. It may be missing.

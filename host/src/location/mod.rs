@@ -2,6 +2,7 @@
 //! there only when it is complete.
 
 mod bucket;
+pub mod names;
 mod refused;
 
 use std::{
@@ -108,21 +109,23 @@ impl Location {
     ///
     /// If they cannot be listed.
     pub async fn list(&self) -> anyhow::Result<Vec<Listed>> {
-        let folder = match self {
-            Self::Folder(folder) => folder.clone(),
-            Self::Bucket(bucket) => return bucket.list().await,
-        };
-        let list = move || {
-            let listed = |entry: fs::DirEntry| {
-                // Another host may remove it now.
-                let modified = entry.metadata().and_then(|file| file.modified()).ok()?;
-                Some(Listed { name: entry.file_name().into_string().ok()?, modified })
-            };
-            let entries = fs::read_dir(&folder).and_then(Iterator::collect::<io::Result<Vec<_>>>);
-            let entries = entries.with_context(|| format!("cannot list {}", folder.display()))?;
-            anyhow::Ok(entries.into_iter().filter_map(listed).collect())
-        };
-        spawn_blocking(list).await?
+        match self {
+            Self::Folder(folder) => list_folder(folder.clone(), String::new()).await,
+            Self::Bucket(bucket) => bucket.list().await,
+        }
+    }
+
+    /// The files whose names sort after `name`, in a location that has no others within it. It may be missing.
+    ///
+    /// # Errors
+    ///
+    /// If they cannot be listed.
+    pub async fn list_after(&self, name: &str) -> anyhow::Result<Vec<Listed>> {
+        match self {
+            Self::Bucket(bucket) => bucket.list_after(name).await,
+            Self::Folder(folder) if matches!(tokio::fs::try_exists(folder).await, Ok(false)) => Ok(Vec::new()),
+            Self::Folder(folder) => list_folder(folder.clone(), name.to_owned()).await,
+        }
     }
 
     /// Removes a file. It may be missing.
@@ -204,6 +207,22 @@ impl Location {
             }
         })
     }
+}
+
+/// The files in a folder whose names sort after `after`.
+async fn list_folder(folder: PathBuf, after: String) -> anyhow::Result<Vec<Listed>> {
+    let list = move || {
+        let listed = |entry: fs::DirEntry| {
+            let name = entry.file_name().into_string().ok().filter(|name| *name > after)?;
+            // Another host may remove it now.
+            let modified = entry.metadata().and_then(|file| file.modified()).ok()?;
+            Some(Listed { name, modified })
+        };
+        let entries = fs::read_dir(&folder).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+        let entries = entries.with_context(|| format!("cannot list {}", folder.display()))?;
+        anyhow::Ok(entries.into_iter().filter_map(listed).collect())
+    };
+    spawn_blocking(list).await?
 }
 
 /// A file that is being written. Call [`Draft::discard`] if it does not become complete.

@@ -102,6 +102,7 @@ keys! {
     "backups.folder", backups.folder, path, "DIR", "Folder, or s3://BUCKET/PREFIX, for backups of all machines, written at intervals; empty: none";
     "backups.interval", backups.interval, duration, "TIME", "Time after which a changed machine gets its next backup";
     "backups.kept", backups.kept, small, "N", "Backups that are kept of each machine";
+    "backups.log_interval", backups.log_interval, duration, "TIME", "Time after which new log entries are archived beside the backups, for `restore --at`; 0s: never";
     "disk.free_alarm", disk.free_alarm, size, "SIZE", "Free disk space below which the host raises an alarm";
     "disk.free_min", disk.free_min, size, "SIZE", "Free disk space below which clients' writes are refused, unless a majority of the hosts has more";
     "clock.max_offset", clock.max_offset, duration, "TIME", "Largest difference between this host's clock and the median of the hosts' clocks while it leads";

@@ -299,6 +299,16 @@ pub struct BackupSettings {
     pub interval: Duration,
     /// Number of backups that are kept of each machine.
     pub kept: usize,
+    /// Time after which new entries of a machine's log are archived beside its backups. Zero: never.
+    #[serde(serialize_with = "units::serialize_duration")]
+    pub log_interval: Duration,
+}
+
+impl BackupSettings {
+    /// Whether the host archives logs.
+    pub fn archives(&self) -> bool {
+        !self.folder.as_os_str().is_empty() && !self.log_interval.is_zero()
+    }
 }
 
 /// The free disk space that a host needs.
@@ -398,7 +408,12 @@ impl Default for Settings {
                 query_time_max: Duration::from_secs(60),
             },
             snapshots: SnapshotSettings { entries: 100_000, log_bytes: 256 * MIB, send_rate_max: 100 * MIB },
-            backups: BackupSettings { folder: PathBuf::new(), interval: Duration::from_secs(24 * 3600), kept: 7 },
+            backups: BackupSettings {
+                folder: PathBuf::new(),
+                interval: Duration::from_secs(24 * 3600),
+                kept: 7,
+                log_interval: Duration::from_secs(60),
+            },
             disk: DiskSettings { free_alarm: 1024 * MIB, free_min: 512 * MIB },
             clock: ClockSettings { max_offset: Duration::from_secs(10) },
             telemetry: TelemetrySettings { log_level: "info".into(), log_format: LogFormat::Text },

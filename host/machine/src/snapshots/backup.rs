@@ -111,7 +111,7 @@ pub fn back_up(
         files.push(BackupFile { name, bytes, sha256 });
     }
     for ModuleRecord { digest, size, .. } in &modules {
-        files.push(BackupFile { name: format!("{MODULES}{digest}.wasm"), bytes: *size, sha256: digest.to_string() });
+        files.push(BackupFile { name: module_entry(digest), bytes: *size, sha256: digest.to_string() });
     }
     let info = BackupInfo {
         format: FORMAT,
@@ -134,7 +134,7 @@ pub fn back_up(
     }
     for ModuleRecord { digest, size, .. } in &modules {
         let bytes = catalog::bytes(copy.host(), live.options().modules.as_deref(), digest)?;
-        append(&mut archive, &format!("{MODULES}{digest}.wasm"), *size, &*bytes).map_err(not_written)?;
+        append(&mut archive, &module_entry(digest), *size, &*bytes).map_err(not_written)?;
     }
     copy.close()?;
     archive.into_inner().and_then(|mut to| to.flush()).map_err(not_written)?;
@@ -246,6 +246,11 @@ pub fn read_backup(backup: impl Read, to: Option<(&Path, u64)>) -> Result<Backup
 /// Whether a backup may have an entry of this name. Whoever made it chooses the names.
 fn is_known(name: &str) -> bool {
     is_a_state(name) || module_of(name).is_some()
+}
+
+/// The name of a module's entry.
+pub(crate) fn module_entry(digest: &Digest) -> String {
+    format!("{MODULES}{digest}.wasm")
 }
 
 /// The digest of the module in an entry of this name.

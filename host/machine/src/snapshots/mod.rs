@@ -4,3 +4,4 @@ pub mod backup;
 pub mod files;
 pub(crate) mod format;
 pub(crate) mod restore;
+pub mod segment;

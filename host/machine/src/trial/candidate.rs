@@ -139,7 +139,8 @@ pub(super) fn stalled(machine: &SqliteMachine) -> TrialError {
     TrialError::Stalled { at: machine.applied_index() + 1, why: why_halted(machine) }
 }
 
-fn why_halted(machine: &SqliteMachine) -> String {
+/// Why a copy applies no further entry.
+pub(super) fn why_halted(machine: &SqliteMachine) -> String {
     machine.halted().unwrap_or_else(|| "it does not say why".to_owned())
 }
 

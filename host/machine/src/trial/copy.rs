@@ -6,13 +6,15 @@ use std::{
     time::{Duration, Instant},
 };
 
+use telegraft_ports::MachineFault;
 use telegraft_raft::Index;
 use telegraft_sqlite::{self as sqlite, CopyOptions, Database, fault, files::file_fault};
 use telegraft_wasm::Compiler;
 
 use super::setup::{Stop, TrialError};
 use crate::{
-    apply::machine::SqliteMachine, open::open_with, read::reader::MachineReader, state::schema::DATABASE_FILE,
+    apply::machine::SqliteMachine, open::open_with, options::MachineOptions, read::reader::MachineReader,
+    state::schema::DATABASE_FILE,
 };
 
 /// Pages that are copied between two checks of [`Stop`]: 1 MiB with SQLite's default page size.
@@ -53,6 +55,15 @@ pub(super) fn open_trial(
 ) -> Result<(SqliteMachine, MachineReader), TrialError> {
     let mut options = live.options().clone();
     options.forgets_modules = false;
+    Ok(open_unsynced(compiler, dir, options)?)
+}
+
+/// Opens a machine whose state need not survive a crash.
+pub(super) fn open_unsynced(
+    compiler: &Compiler,
+    dir: &Path,
+    options: MachineOptions,
+) -> Result<(SqliteMachine, MachineReader), MachineFault> {
     let (machine, reader) = open_with(compiler.clone(), dir, options)?;
     let unsynced = machine.core().conn()?.execute_batch("PRAGMA synchronous = OFF -- _telegraft_");
     unsynced.map_err(|e| fault("cannot open the copy", e))?;

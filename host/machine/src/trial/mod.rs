@@ -6,6 +6,7 @@
 //! - [`Trial::rehearse`]: the newest writes of the log, replayed by the modules that were active and by the new one, on
 //!   two copies of the state before them.
 //! - [`Trial::at`]: reads of an older state, which is rebuilt like that of a rehearsal.
+//! - [`RollForward`]: an older state from a backup and the archived log, without a live machine.
 //!
 //! The live machine is only read. It is copied in one read transaction ([`copy`]), while apply continues. During that
 //! time frames of the write-ahead log cannot be reused, so the file grows. A failure in a trial, including a fault of
@@ -17,6 +18,7 @@
 mod candidate;
 mod copy;
 mod dry_run;
+mod forward;
 mod past;
 mod rehearse;
 mod replay;
@@ -27,6 +29,7 @@ mod window;
 pub use self::{
     candidate::{Activation, Candidate},
     dry_run::DryRun,
+    forward::RollForward,
     rehearse::{Rehearsal, RehearsalEvent, RehearsalStage},
     replay::{Answer, Difference, ReplayCost},
     schema_changes::{Change, SchemaChange},

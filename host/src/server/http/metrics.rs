@@ -77,7 +77,7 @@ fn in_directory(host: &HostState, group: Option<&GroupState>) -> [(&'static str,
 }
 
 /// Metrics of the free disk space, the clock, the backups and damaged data.
-fn condition(host: &HostState) -> [(&'static str, &'static str, u64); 6] {
+fn condition(host: &HostState) -> [(&'static str, &'static str, u64); 8] {
     let help = "How little disk space is free. 1: less than disk.free_alarm; 2: less than disk.free_min; 3: less than a \
                 quarter of that.";
     [
@@ -94,6 +94,12 @@ fn condition(host: &HostState) -> [(&'static str, &'static str, u64); 6] {
             host.backups.age().map_or(0, |age| age.as_secs()),
         ),
         ("backups_failed", "Machines whose backup is due and could not be written.", host.backups.failed() as u64),
+        (
+            "archive_age_seconds",
+            "Time since the most outdated log archive had all entries of this host; 0 if it archives none.",
+            host.archives.age().map_or(0, |age| age.as_secs()),
+        ),
+        ("archives_failed", "Machines whose log could not be archived.", host.archives.failed() as u64),
         (
             "machines_damaged",
             "Machines whose data was damaged on this host since its start. The host rebuilds it.",

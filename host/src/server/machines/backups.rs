@@ -17,13 +17,13 @@ use telegraft_proto::{
     internal::MachineRecord,
     v1::{BackupMachine, GetLimits, machines_client::MachinesClient},
 };
-use telegraft_raft::{Index, NodeId};
+use telegraft_raft::Index;
 use tokio::{io::AsyncWriteExt as _, task::spawn_blocking};
 use tonic::{Code, Request, transport::Channel};
 
-use super::{Machine, Machines};
+use super::{Machine, Machines, archive, place::Place};
 use crate::{
-    location::{Draft, Listed, Location},
+    location::{Draft, Location, names::Kept},
     server::{
         peers::{identity::introduce, refusals},
         state::refusal::Refusal,
@@ -32,6 +32,8 @@ use crate::{
 
 /// Interval at which to look which backups are due, unless `backups.interval` is shorter.
 const INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum interval at which to look whether the archive of a log asks for a backup.
+const REQUESTS_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two looks for the backups of a machine in a bucket, unless `backups.interval` is shorter: each is a
 /// request that has to be paid for.
 const BUCKET_INTERVAL: Duration = Duration::from_secs(600);
@@ -43,29 +45,8 @@ const BUSY_ATTEMPTS_MAX: u32 = 20;
 const BUSY_PAUSE: Duration = Duration::from_secs(3);
 /// Bytes of a backup that are written at a time.
 const WRITE_BYTES: usize = 256 << 10;
-/// Beginning of the name of the file that a host is writing, before the host's id.
-const UNFINISHED: &str = "unfinished-";
-/// Time without a write after which such a file is a leftover.
-const WRITE_PAUSE_MAX: Duration = Duration::from_secs(600);
 
-/// A backup in the place of its machine.
-#[derive(Clone, Debug)]
-struct Kept {
-    name: String,
-    taken: SystemTime,
-    index: Index,
-}
-
-/// The backups of one machine.
-#[derive(Clone, Debug)]
-struct Place {
-    location: Location,
-    /// Distinguishes the machine from earlier ones with its name, and from those of other clusters: the beginning of the
-    /// cluster's id, and the group.
-    origin: String,
-}
-
-/// Writes the backups that are due, as long as the host runs.
+/// Writes the backups that are due, and archives the logs, as long as the host runs.
 ///
 /// # Errors
 ///
@@ -76,7 +57,7 @@ pub fn write_at_intervals(machines: Arc<Machines>) -> anyhow::Result<impl Future
     let is_set = !folder.as_os_str().is_empty();
     Ok(async move {
         if is_set {
-            write_to(&location, &machines).await;
+            tokio::join!(write_to(&location, &machines), archive::write_to(&location, &machines));
         }
     })
 }
@@ -85,10 +66,17 @@ async fn write_to(location: &Location, machines: &Arc<Machines>) {
     let host = machines.shared.host.clone();
     let interval = host.settings.backups.interval;
     let pause = if matches!(location, Location::Bucket(_)) { BUCKET_INTERVAL.min(interval) } else { Duration::ZERO };
-    let (mut looked, mut told) = (BTreeMap::new(), None);
+    let (mut looked, mut ended) = (BTreeMap::new(), Instant::now());
     loop {
-        tokio::time::sleep(INTERVAL.min(interval)).await;
-        let groups: Vec<u64> = host.directory.borrow().machines.keys().copied().collect();
+        // Hosts that were started together would write the same backup, and each copy takes the place of an older one.
+        tokio::time::sleep(rand::random_range(REQUESTS_INTERVAL / 2..REQUESTS_INTERVAL)).await;
+        let asking = machines.all().into_iter().filter(|machine| machine.group.archive.takes_request());
+        let mut groups: Vec<u64> = asking.map(|machine| machine.group.id).collect();
+        looked.retain(|group, _| !groups.contains(group));
+        let looks_at_all = ended.elapsed() >= INTERVAL.min(interval);
+        if looks_at_all {
+            groups = host.directory.borrow().machines.keys().copied().collect();
+        }
         for group in groups.into_iter().filter(|group| *group != DIRECTORY_GROUP) {
             let Some(record) = host.directory.borrow().machines.get(&group).cloned() else { continue };
             if looked.get(&group).copied().flatten().is_some_and(|at: Instant| at.elapsed() < pause) {
@@ -100,11 +88,10 @@ async fn write_to(location: &Location, machines: &Arc<Machines>) {
             host.backups.set(group, &record.name, current_at, outcome.err().map(|error| chain(&*error)));
         }
         host.backups.keep_only(|group| host.directory.borrow().machines.contains_key(&group));
-        let now = host.backups.describe();
-        if let Some(why) = now.as_ref().filter(|_| now != told) {
-            tracing::error!("{why}");
+        host.backups.log_failures();
+        if looks_at_all {
+            ended = Instant::now();
         }
-        told = now;
     }
 }
 
@@ -116,19 +103,17 @@ impl Machines {
         record: &MachineRecord,
     ) -> (Option<SystemTime>, anyhow::Result<()>) {
         let host = &self.shared.host;
-        let cluster: String = host.member.cluster_id.to_string().chars().take(8).collect();
-        let place = Place {
-            location: location.within(&record.name.replace('/', "+")),
-            origin: format!("{cluster}.{}", record.group),
-        };
+        let place = Place::of(location, host, record);
         let own = place.draft(host.id());
         let (newest, is_being_written) = match place.look(&own).await {
             Ok(found) => found,
             Err(error) => return (None, Err(error)),
         };
         let current_at = newest.as_ref().map(|newest| newest.taken);
+        let from = self.of_group(record.group).map_or(0, |machine| machine.group.archive.backup_from());
+        let newest = newest.filter(|newest| newest.index >= from);
         let is_fresh = |at: SystemTime| at.elapsed().is_ok_and(|age| age < host.settings.backups.interval);
-        if is_being_written || current_at.is_some_and(is_fresh) {
+        if is_being_written || newest.as_ref().is_some_and(|newest| is_fresh(newest.taken)) {
             return (current_at, Ok(()));
         }
         let begun = SystemTime::now();
@@ -155,7 +140,7 @@ impl Machines {
         }
         let elsewhere = peer.map(|peer| peer.channel.clone());
         let changed = self.newest_change(here.as_deref(), elsewhere.clone(), name).await?;
-        if newest.is_some_and(|newest| changed <= newest.index) {
+        if newest.as_ref().is_some_and(|newest| changed <= newest.index) {
             return Ok(());
         }
         let draft = Arc::new(place.location.begin(own, (&*host.settings.data_dir, host.left_by_copies())).await?);
@@ -181,6 +166,14 @@ impl Machines {
         }
         let index = written?;
         tracing::info!(machine = name, index, "a backup was written");
+        let is_archived = place.prune_archive().await.context("it was written, but older segments remain")?;
+        if !is_archived && newest.is_some() && host.settings.backups.archives() && self.of_group(record.group).is_none()
+        {
+            tracing::warn!(
+                machine = name,
+                "the machine's log is not archived here: a host with a replica needs this backups.folder"
+            );
+        }
         Ok(())
     }
 
@@ -260,108 +253,5 @@ async fn keep_fresh(draft: &Draft) -> Infallible {
         tokio::time::sleep(INTERVAL).await;
         // If this fails, the next attempt is early enough.
         let _ = draft.refresh().await;
-    }
-}
-
-impl Place {
-    /// The newest backup, and whether another host is writing one. Removes leftovers, such as the file `own` of this host.
-    async fn look(&self, own: &str) -> anyhow::Result<(Option<Kept>, bool)> {
-        // The location of all machines must exist: its disk may not be mounted.
-        self.location.create().await?;
-        let listed = self.location.list().await?;
-        let mut is_being_written = false;
-        for Listed { name, modified } in listed.iter().filter(|file| file.name.starts_with(UNFINISHED)) {
-            let age = modified.elapsed().unwrap_or_else(|ahead| ahead.duration());
-            let is_leftover = age > WRITE_PAUSE_MAX || name == own;
-            // Those of another cluster are no reason to wait.
-            is_being_written |= !is_leftover && name.starts_with(&self.draft_prefix());
-            if is_leftover {
-                let _ = self.location.discard(name).await;
-            }
-        }
-        Ok((self.kept(listed).pop(), is_being_written))
-    }
-
-    /// The beginning of the names of this machine's unfinished backups. Several clusters may share a place.
-    fn draft_prefix(&self) -> String {
-        format!("{UNFINISHED}{}-", self.origin)
-    }
-
-    /// The name of a backup that a host has not finished.
-    fn draft(&self, host: NodeId) -> String {
-        format!("{}{host}", self.draft_prefix())
-    }
-
-    /// Gives a complete backup its name, and removes all but the `kept` newest.
-    async fn finish(&self, new: &Draft, (taken, index): (SystemTime, Index), kept: usize) -> anyhow::Result<()> {
-        let name = self.file_name(taken, index);
-        new.finish(&name, &|_| {}).await?;
-        let mut others = self.kept(self.location.list().await?);
-        others.retain(|other| other.name != name);
-        for old in others.iter().take((others.len() + 1).saturating_sub(kept.max(1))) {
-            self.location.remove(&old.name).await?;
-        }
-        Ok(())
-    }
-
-    fn file_name(&self, taken: SystemTime, index: Index) -> String {
-        // Not all file systems allow colons.
-        let taken = humantime::format_rfc3339_seconds(taken).to_string().replace(':', "-");
-        format!("{taken}-{}-{index}.tar", self.origin)
-    }
-
-    /// The machine's backups, the oldest first. Those with a time in the future come before all others: a clock was wrong.
-    fn kept(&self, listed: Vec<Listed>) -> Vec<Kept> {
-        let read = |name: String| {
-            let (rest, index) = name.strip_suffix(".tar")?.rsplit_once('-')?;
-            let (day, time) = rest.strip_suffix(&self.origin)?.strip_suffix('-')?.split_once('T')?;
-            let taken = humantime::parse_rfc3339(&format!("{day}T{}", time.replace('-', ":"))).ok()?;
-            Some(Kept { taken, index: index.parse().ok()?, name })
-        };
-        let mut kept: Vec<Kept> = listed.into_iter().filter_map(|file| read(file.name)).collect();
-        let now = SystemTime::now();
-        kept.sort_by_key(|kept| (kept.taken <= now, kept.taken, kept.index));
-        kept
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::fs;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn backups_are_found_by_their_names() {
-        let folder = tempfile::tempdir().unwrap();
-        let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-        let (orders, root) = (folder.path().join("orders"), Location::Folder(folder.path().to_owned()));
-        let place = Place { location: root.within("orders"), origin: "0a1b2c3d.7".to_owned() };
-        let [one, two] = [1, 2].map(|host| place.draft(host));
-        assert!(place.look(&one).await.unwrap().0.is_none());
-        assert_eq!(place.file_name(at(1_700_000_000), 12), "2023-11-14T22-13-20Z-0a1b2c3d.7-12.tar");
-        let another = Place { origin: "0a1b2c3d.17".to_owned(), ..place.clone() };
-        let names = [
-            place.file_name(at(1_700_000_000), 12),
-            place.file_name(at(1_600_000_000), 7),
-            place.file_name(at(4_000_000_000), 3),
-            another.file_name(at(1_710_000_000), 5),
-            "notes.tar".to_owned(),
-        ];
-        names.iter().for_each(|name| fs::write(orders.join(name), "").unwrap());
-        let listed = place.location.list().await.unwrap();
-        let found: Vec<_> = place.kept(listed).into_iter().map(|kept| kept.index).collect();
-        assert_eq!(found, [3, 7, 12]);
-        assert_eq!(place.look(&one).await.unwrap().0.map(|newest| newest.index), Some(12));
-        fs::write(orders.join(another.draft(1)), "").unwrap();
-        assert!(
-            !place.look(&one).await.unwrap().1 && orders.join(another.draft(1)).exists(),
-            "that of another cluster"
-        );
-        fs::write(orders.join(&two), "").unwrap();
-        assert!(place.look(&one).await.unwrap().1, "another host is writing");
-        assert!(!place.look(&two).await.unwrap().1 && !orders.join(&two).exists(), "a leftover");
-        let missing = Place { location: root.within("missing").within("orders"), ..place.clone() };
-        assert!(missing.look(&one).await.is_err());
     }
 }

@@ -1,11 +1,13 @@
 //! The machines that have a replica on this host, and the directory. Starts and stops them as the directory says.
 
+mod archive;
 pub mod backups;
 pub mod directory_log;
 pub mod elsewhere;
 pub mod engines;
 pub mod follow;
 pub mod modules;
+mod place;
 pub mod rebuild;
 pub mod replica;
 pub mod restores;
@@ -26,6 +28,7 @@ use telegraft_log::{MemoryStore, Store};
 use telegraft_machine::{ActiveModule, MachineOptions, MachineReader, SnapshotFolder};
 use telegraft_ports::{LogReader, MachineFault, chain};
 use telegraft_proto::internal::{MachineRecord, SnapshotInfo};
+use telegraft_raft::Storage;
 use telegraft_wasm::Compiler;
 
 use self::{
@@ -75,6 +78,8 @@ pub struct Machine {
     pub group: Arc<GroupState>,
     /// Reads what the machine has applied on this host.
     pub reader: MachineReader,
+    /// The machine's log on this host.
+    pub log: Arc<dyn Storage + Send + Sync>,
     /// Submits writes.
     pub writes: Writes,
     /// Answers reads.
@@ -245,6 +250,7 @@ impl Machines {
             reads: Reads::new(host.clone(), group.clone(), node.clone(), queries, self.read_threads.clone()),
             snapshots: SnapshotFolder::of(&folder),
             node,
+            log: Arc::new(log.clone()),
             trials: Trials::new(
                 &self.trial_room,
                 host.clone(),

@@ -1,6 +1,6 @@
 //! Takes snapshots of the machines, one at a time, and compacts their logs behind them. Two snapshots of each machine are
 //! kept. The log begins after the older one, so that a follower that is a little behind needs no snapshot, and a rehearsal
-//! can begin there.
+//! can begin there. It begins earlier while its archive lacks entries.
 
 use std::{
     collections::BTreeMap,
@@ -19,6 +19,7 @@ use super::{Machine, Machines};
 use crate::server::state::{
     group::GroupState,
     refusal::{Cause, Refusal},
+    space::Level,
 };
 
 /// Interval at which the machines are checked.
@@ -54,6 +55,7 @@ pub async fn keep_logs_short(machines: Arc<Machines>) {
             {
                 tracing::warn!(group, error = %chain(&error), "the machine's snapshots cannot be read");
             }
+            compact_archived(&machines, &machine);
             let forgets = machine.group.snapshots.takes_forget();
             if !(forgets || is_due(&machines, &machine)) || failed.contains_key(&group) {
                 continue;
@@ -239,13 +241,25 @@ async fn compact(machines: &Machines, machine: &Machine, kept: usize) -> Result<
         group.files.ask_to_save();
         tokio::time::sleep(SAVE_INTERVAL).await;
     }
+    group.archive.ask_to_compact(through);
+    compact_archived(machines, machine);
+    Ok(())
+}
+
+/// Removes the entries that snapshots have replaced, unless they can wait for an archive that lacks them.
+fn compact_archived(machines: &Machines, machine: &Machine) {
+    let (host, group) = (&machine.host, &machine.group);
+    let archives = host.settings.backups.archives();
+    let Some(through) = group.archive.take_compaction(archives && host.space.level() < Level::Low) else { return };
+    if archives && through > group.archive.through.load(Relaxed) {
+        tracing::warn!(group = group.id, through, "the log cannot wait for its archive, which may get a gap");
+    }
     // The machine may have left this host meanwhile, and returned with a new log.
     if machines.of_group(group.id).is_some_and(|now| std::ptr::eq(Arc::as_ptr(&now), machine)) {
         machines.shared.log.compact(group.id, through);
         // An idle node would not notice.
         group.positions.first.fetch_max(through + 1, Relaxed);
     }
-    Ok(())
 }
 
 /// Removes all but the `kept` newest snapshots, and those that other hosts need. Returns the index up to which the log is no

@@ -1,4 +1,4 @@
-//! What is known of the backups that this host writes at intervals (`backups.folder`).
+//! What is known of the backups that this host writes at intervals (`backups.folder`), or of the logs that it archives.
 
 use std::{
     collections::BTreeMap,
@@ -12,6 +12,10 @@ pub struct Backups {
     machines: Mutex<BTreeMap<u64, Known>>,
     /// When the host started.
     began: SystemTime,
+    /// What is written, for messages.
+    what: &'static str,
+    /// The failures that were last logged.
+    logged: Mutex<Option<String>>,
 }
 
 #[derive(Debug)]
@@ -22,13 +26,12 @@ struct Known {
     failed: Option<String>,
 }
 
-impl Default for Backups {
-    fn default() -> Self {
-        Self { machines: Mutex::default(), began: SystemTime::now() }
-    }
-}
-
 impl Backups {
+    /// Nothing is known yet. `what` is written of each machine.
+    pub fn new(what: &'static str) -> Self {
+        Self { machines: Mutex::default(), began: SystemTime::now(), what, logged: Mutex::default() }
+    }
+
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Known>> {
         self.machines.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -59,6 +62,15 @@ impl Backups {
         self.lock().values().filter(|known| known.failed.is_some()).count()
     }
 
+    /// Logs the failures if they have changed.
+    pub fn log_failures(&self) {
+        let (now, mut logged) = (self.describe(), self.logged.lock().unwrap_or_else(PoisonError::into_inner));
+        if let Some(why) = now.as_ref().filter(|_| now != *logged) {
+            tracing::error!("{why}");
+        }
+        *logged = now;
+    }
+
     /// Describes the backups that could not be written. `None` if there are none.
     pub fn describe(&self) -> Option<String> {
         let all = self.lock();
@@ -69,7 +81,8 @@ impl Backups {
             others => format!(" (and of {others} more)"),
         };
         Some(format!(
-            "the backup of the machine {machine}{others} could not be written, and is tried again every minute: {why}"
+            "the {} of the machine {machine}{others} could not be written, and is tried again every minute: {why}",
+            self.what
         ))
     }
 }

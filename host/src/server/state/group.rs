@@ -18,6 +18,7 @@ use telegraft_raft::{ConfState, Index, NodeId, Role, Term};
 use tokio::sync::{Notify, watch};
 
 use super::{
+    archive::Archive,
     doubts::{self, Doubts},
     engines,
     files::Files,
@@ -127,6 +128,8 @@ pub struct GroupState {
     pub files: Files,
     /// The machine's newest snapshot.
     pub snapshots: Snapshots,
+    /// The archive of the machine's log.
+    pub archive: Archive,
     /// Notified when the group's record in the directory changes.
     pub record_changed: Notify,
     /// On the leader: the newest index known to be in each peer's log.
@@ -159,6 +162,7 @@ impl GroupState {
             positions: Positions::default(),
             files: Files::default(),
             snapshots: Snapshots::default(),
+            archive: Archive::default(),
             record_changed: Notify::new(),
             match_indexes: Mutex::default(),
             created: Instant::now(),

@@ -152,6 +152,8 @@ pub struct HostState {
     pub clock: HostClock,
     /// The backups that this host writes at intervals.
     pub backups: Backups,
+    /// The logs that this host archives.
+    pub archives: Backups,
     /// Machines whose data is damaged on this host.
     pub damage: Damage,
     /// Whether this host was told to stop. Then it must not get leadership again.
@@ -180,7 +182,8 @@ impl HostState {
             ports,
             space: Space::default(),
             clock: HostClock::default(),
-            backups: Backups::default(),
+            backups: Backups::new("backup"),
+            archives: Backups::new("log archive"),
             damage: Damage::default(),
             stopping: AtomicBool::new(false),
             unfit: watch::Sender::default(),

@@ -1,6 +1,7 @@
 //! The state that the other rooms share, of the host and of each group, and the two kinds of failure: a *refusal*
 //! answers one call, a *fault* stops the host.
 
+pub mod archive;
 pub mod backups;
 pub mod clock;
 pub mod condition;

@@ -1,5 +1,7 @@
 //! Whole-cluster tests of backups: a machine continues in another cluster, or beside itself, from a file.
 
+mod points;
+
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};

@@ -1,0 +1,235 @@
+//! Segments: consecutive committed entries of a machine's log in one file, with the modules that they add. They lead from a
+//! backup to later states. Numbers are big-endian; a *part* is a length in 4 bytes, and that many bytes.
+//!
+//! | bytes | what |
+//! |---|---|
+//! | 8 | `TGLOGSEG` |
+//! | 4 | the version of the format |
+//! | a part | the origin, which names the log |
+//! | 8 | index of the first entry |
+//! | 4 | number of entries |
+//! | a part for each | the entry's command; empty if it has none for the machine |
+//! | 4 | number of modules |
+//! | a part for each | the module |
+//! | 32 | SHA-256 of everything before |
+
+use std::{
+    io::{self, Read},
+    ops::RangeInclusive,
+};
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use prost::Message as _;
+use telegraft_ports::{Digest, MachineFault};
+use telegraft_proto::internal::{Command, ModuleChunk, command::Body};
+use telegraft_raft::{Entry, EntryKind, Index, Storage, StorageError};
+
+use crate::state::limits::MODULE_BYTES_MAX;
+
+const MAGIC: &[u8; 8] = b"TGLOGSEG";
+/// The version of this format. Later versions read earlier ones.
+const FORMAT: u32 = 1;
+/// Size at which a segment gets no further entry, in bytes. It is held in memory.
+const FULL_BYTES: u64 = 8 << 20;
+/// Maximum size of a file, in bytes: the last entry may bring the largest module, and no write is as large.
+const BYTES_MAX: u64 = 2 * FULL_BYTES + MODULE_BYTES_MAX;
+/// Maximum number of entries. Empty ones take more memory than bytes of the file.
+const ENTRIES_MAX: u32 = 100_000;
+
+/// Consecutive entries of a log, at least one.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Segment {
+    first: Index,
+    commands: Vec<Bytes>,
+    modules: Vec<Bytes>,
+}
+
+/// Why a file is not a segment that can be used.
+#[derive(Debug, thiserror::Error)]
+pub enum BadSegment {
+    /// It cannot be read.
+    #[error("it cannot be read")]
+    Unreadable(#[from] io::Error),
+    /// It is something else, or was changed.
+    #[error("it is damaged or incomplete")]
+    Damaged,
+    /// It was made by a later version.
+    #[error("it has format {0}, and this version reads formats up to {FORMAT}: use the version that made it")]
+    Later(u32),
+    /// It has entries of another log.
+    #[error("it belongs to another machine")]
+    Foreign,
+}
+
+impl Segment {
+    /// The first of the `wanted` entries of a log, which must be committed: as many as fit. `module` returns the bytes of a
+    /// module that an entry adds from the cluster's directory, or `None` if they are not needed.
+    ///
+    /// # Errors
+    ///
+    /// If the log does not have the entries, or `module` fails.
+    pub fn of_log(
+        log: &dyn Storage,
+        wanted: RangeInclusive<Index>,
+        module: impl Fn(&Digest) -> Result<Option<Vec<u8>>, MachineFault>,
+    ) -> Result<Self, MachineFault> {
+        let (first, last) = wanted.into_inner();
+        let entries = log
+            .entries(first, (last + 1).min(first + u64::from(ENTRIES_MAX)), FULL_BYTES)
+            .and_then(|entries| if entries.is_empty() { Err(StorageError::Unavailable) } else { Ok(entries) })
+            .map_err(|e| MachineFault::new(format!("the log cannot be read from entry {first} on")).caused_by(e))?;
+        let (mut segment, mut bytes) = (Self { first, commands: Vec::new(), modules: Vec::new() }, 0);
+        for entry in entries {
+            let command = if entry.kind == EntryKind::Normal { entry.data } else { Bytes::new() };
+            if let Some(Body::ModuleChunk(ModuleChunk { digest, stored: true, .. })) = decoded(&command).body
+                && let Ok(digest) = Digest::try_from(&*digest)
+                && let Some(module) = module(&digest)?
+            {
+                bytes += module.len();
+                segment.modules.push(module.into());
+            }
+            bytes += command.len();
+            segment.commands.push(command);
+            if bytes as u64 >= FULL_BYTES {
+                break;
+            }
+        }
+        Ok(segment)
+    }
+
+    /// Reads and checks the file of a segment of the log `origin`.
+    ///
+    /// # Errors
+    ///
+    /// The first problem that was found.
+    pub fn read(file: impl Read, origin: &str) -> Result<Self, BadSegment> {
+        let mut bytes = Vec::new();
+        file.take(BYTES_MAX).read_to_end(&mut bytes)?;
+        let bytes = Bytes::from(bytes);
+        let (content, digest) = bytes.split_last_chunk::<32>().ok_or(BadSegment::Damaged)?;
+        let checked = content.strip_prefix(MAGIC).filter(|_| Digest::of(content).0 == *digest);
+        let mut rest = bytes.slice_ref(checked.ok_or(BadSegment::Damaged)?);
+        match rest.try_get_u32() {
+            Ok(FORMAT) => {}
+            Ok(later) => return Err(BadSegment::Later(later)),
+            Err(_) => return Err(BadSegment::Damaged),
+        }
+        if take_part(&mut rest).ok_or(BadSegment::Damaged)? != origin.as_bytes() {
+            return Err(BadSegment::Foreign);
+        }
+        Self::parse(rest).ok_or(BadSegment::Damaged)
+    }
+
+    fn parse(mut rest: Bytes) -> Option<Self> {
+        let first = rest.try_get_i64().ok().filter(|first| *first > 0)?.unsigned_abs();
+        let (commands, modules) = (take_parts(&mut rest)?, take_parts(&mut rest)?);
+        (!commands.is_empty() && rest.is_empty()).then_some(Self { first, commands, modules })
+    }
+
+    /// The segment's file. `origin` names the log.
+    #[must_use]
+    pub fn encode(&self, origin: &str) -> Vec<u8> {
+        let mut file = MAGIC.to_vec();
+        file.put_u32(FORMAT);
+        put_part(&mut file, origin.as_bytes());
+        file.put_u64(self.first);
+        for parts in [&self.commands, &self.modules] {
+            file.put_u32(parts.len() as u32);
+            parts.iter().for_each(|part| put_part(&mut file, part));
+        }
+        file.extend(Digest::of(&file).0);
+        file
+    }
+
+    /// The indexes of the entries.
+    #[must_use]
+    pub fn indexes(&self) -> RangeInclusive<Index> {
+        self.first..=self.first + self.commands.len() as u64 - 1
+    }
+
+    /// The newest time of an entry, in microseconds since the Unix epoch; 0 if none has a time.
+    #[must_use]
+    pub fn time_us(&self) -> u64 {
+        self.commands().map(|(_, command)| command.time_us).max().unwrap_or(0)
+    }
+
+    /// The first entry with a later time than this one.
+    #[must_use]
+    pub fn first_after(&self, time_us: u64) -> Option<Index> {
+        self.commands().find(|(_, command)| command.time_us > time_us).map(|(index, _)| index)
+    }
+
+    /// The newest entry that moves the machine to another engine.
+    #[must_use]
+    pub fn engine_change(&self) -> Option<Index> {
+        let changes = self.commands().filter(|(_, command)| matches!(command.body, Some(Body::SetEngine(_))));
+        changes.map(|(index, _)| index).max()
+    }
+
+    /// The entries, for a machine, to which terms mean nothing.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = Entry> {
+        let entry = |(index, data)| Entry { term: 1, index, kind: EntryKind::Normal, data };
+        self.indexes().zip(self.commands.iter().cloned()).map(entry)
+    }
+
+    /// The modules that the entries add.
+    pub(crate) fn modules(&self) -> &[Bytes] {
+        &self.modules
+    }
+
+    fn commands(&self) -> impl Iterator<Item = (Index, Command)> {
+        self.indexes().zip(self.commands.iter().map(decoded))
+    }
+}
+
+/// The command in an entry. A malformed one has no effect and no time.
+fn decoded(command: &Bytes) -> Command {
+    Command::decode(command.clone()).unwrap_or_default()
+}
+
+fn put_part(file: &mut Vec<u8>, part: &[u8]) {
+    file.put_u32(part.len() as u32);
+    file.put_slice(part);
+}
+
+fn take_part(rest: &mut Bytes) -> Option<Bytes> {
+    let length = rest.try_get_u32().ok()? as usize;
+    (length <= rest.len()).then(|| rest.split_to(length))
+}
+
+fn take_parts(rest: &mut Bytes) -> Option<Vec<Bytes>> {
+    let count = rest.try_get_u32().ok().filter(|count| *count <= ENTRIES_MAX)?;
+    (0..count).map(|_| take_part(rest)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn segment() -> Segment {
+        let command = |time_us| Command { time_us, ..Command::default() }.encode_to_vec().into();
+        Segment { first: 7, commands: [10, 0, 30, 20].map(command).into(), modules: vec![Bytes::from_static(b"wasm")] }
+    }
+
+    #[test]
+    fn every_byte_of_a_segment_is_checked() {
+        let file = segment().encode("a.2");
+        assert_eq!(Segment::read(&*file, "a.2").unwrap(), segment());
+        assert!(matches!(Segment::read(&*file, "a.3"), Err(BadSegment::Foreign)));
+        let sealed = |content: &[u8]| [content, &Digest::of(content).0].concat();
+        for at in 0..file.len() {
+            let mut flipped = file.clone();
+            flipped[at] ^= 1;
+            for damaged in [flipped, file[..at].to_vec(), sealed(&file[..at.min(file.len() - 33)])] {
+                assert!(matches!(Segment::read(&*damaged, "a.2"), Err(BadSegment::Damaged)), "{at}");
+            }
+        }
+        assert!(matches!(Segment::read(&*sealed(b"TGLOGSEG\0\0\0\x02"), "a.2"), Err(BadSegment::Later(2))));
+    }
+
+    #[test]
+    fn a_time_ends_before_the_first_later_entry_even_if_a_clock_went_back() {
+        let found = [9, 10, 25, 30].map(|time_us| segment().first_after(time_us));
+        assert_eq!((found, segment().time_us()), ([Some(7), Some(9), Some(9), None], 30));
+    }
+}

@@ -1,0 +1,235 @@
+//! Points in a machine's past, and which of them its backups and its archived log can restore: `telegraft backup list`.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    path::Path,
+    str::FromStr,
+    time::{Duration, SystemTime},
+};
+
+use anyhow::{Context as _, bail, ensure};
+use serde_json::{Value, json};
+use telegraft_machine::inspect_backup;
+use telegraft_raft::Index;
+
+use super::{failure::Failure, output::Output};
+use crate::location::{
+    Location,
+    names::{Archived, Kept, archive_in, end_of, segments_after},
+};
+
+/// The last time that can be printed, at the end of the year 9999, in microseconds since the Unix epoch.
+const TIME_US_MAX: u64 = 253_402_300_799_999_999;
+
+/// The state that a user asks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Point {
+    /// After this entry.
+    Index(Index),
+    /// Before the first entry with a later time, in microseconds since the Unix epoch.
+    Time(u64),
+    /// After the newest entry in a backup or a segment.
+    Latest,
+}
+
+impl FromStr for Point {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let time = || {
+            let since = humantime::parse_rfc3339(text).ok()?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
+            u64::try_from(since.as_micros()).ok().map(Self::Time)
+        };
+        // Other commands print indexes in groups of digits.
+        let point = text.replace(',', "").parse().ok().map(Self::Index).or_else(time);
+        point
+            .or((text == "latest").then_some(Self::Latest))
+            .ok_or("write a log index (4711), a time in UTC (2026-01-31T14:05:00Z), or `latest`")
+    }
+}
+
+impl fmt::Display for Point {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Index(index) => write!(f, "index {index}"),
+            Self::Time(time_us) => f.write_str(&time(*time_us)),
+            Self::Latest => f.write_str("the newest archived entry"),
+        }
+    }
+}
+
+/// A time as `--at` accepts it.
+fn time(time_us: u64) -> String {
+    let time = SystemTime::UNIX_EPOCH + Duration::from_micros(time_us.min(TIME_US_MAX));
+    humantime::format_rfc3339_micros(time).to_string()
+}
+
+/// An index, and the machine's time there.
+#[derive(Clone, Copy, Debug)]
+pub struct Moment {
+    /// The index.
+    pub index: Index,
+    /// Microseconds since the Unix epoch; 0 before the machine's first command.
+    pub time_us: u64,
+}
+
+impl Moment {
+    /// The moment for programs.
+    pub fn json(self) -> Value {
+        json!({ "index": self.index, "time": time(self.time_us) })
+    }
+}
+
+impl fmt::Display for Moment {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.time_us {
+            0 => write!(f, "index {} (empty)", self.index),
+            time_us => write!(f, "index {} ({})", self.index, time(time_us)),
+        }
+    }
+}
+
+/// The backups and segments of one origin.
+pub struct Past {
+    /// The location of the backups.
+    pub location: Location,
+    /// The machine that they come from.
+    pub origin: String,
+    /// The segments, sorted.
+    pub segments: Vec<Archived>,
+    /// The backups, by index.
+    backups: Vec<Kept>,
+}
+
+impl Past {
+    /// Lists the files in the folder of a machine's backups, by origin.
+    ///
+    /// # Errors
+    ///
+    /// If they cannot be listed, or there is no backup.
+    pub async fn all_in(folder: &Path) -> anyhow::Result<Vec<Self>> {
+        const ADVICE: &str = "name the folder of one machine in `backups.folder`, such as /mnt/backups/telegraft/main";
+        let location = Location::open(folder).context("the place of the backups")?;
+        ensure!(!folder.is_file(), "{} is a file: {ADVICE}", folder.display());
+        let mut origins = BTreeMap::<String, Vec<Kept>>::new();
+        for kept in location.list().await?.iter().filter_map(|file| Kept::named(&file.name)) {
+            origins.entry(kept.origin.clone()).or_default().push(kept);
+        }
+        ensure!(!origins.is_empty(), "{} has no backups that a host has written: {ADVICE}", folder.display());
+        let mut all = Vec::new();
+        for (origin, mut backups) in origins {
+            backups.sort_by_key(|kept| kept.index);
+            let segments = segments_after(&archive_in(&location, &origin), 0).await?;
+            all.push(Self { location: location.clone(), origin, segments, backups });
+        }
+        Ok(all)
+    }
+
+    /// The newest entry in any of the files.
+    pub fn newest_index(&self) -> Index {
+        let backups = self.backups.iter().map(|kept| kept.index);
+        backups.chain(self.segments.iter().map(|segment| segment.last)).max().unwrap_or(0)
+    }
+
+    /// The newest backup before a point, and an index to which segments lead from there, at or soon after the point.
+    ///
+    /// # Errors
+    ///
+    /// If the files do not lead to the point.
+    pub async fn way_to(&self, point: Point) -> anyhow::Result<(Kept, Index)> {
+        let (index, time_us) = match point {
+            Point::Index(index) => (index, u64::MAX),
+            Point::Latest => (self.newest_index(), u64::MAX),
+            Point::Time(time_us) => {
+                let later = self.segments.iter().find(|segment| segment.time_us > time_us);
+                (later.map_or(Index::MAX, |segment| segment.last), time_us)
+            }
+        };
+        for kept in self.backups.iter().rev().filter(|kept| kept.index <= index) {
+            let (from, to) = self.range_from(kept).await?;
+            if from.time_us > time_us {
+                continue;
+            }
+            if to.index < index && to.time_us < time_us {
+                ensure!(to.index == self.newest_index(), "the archived log lacks entry {}", to.index + 1);
+                bail!("the archived log ends before it (`--at latest` restores its end)");
+            }
+            return Ok((kept.clone(), index.min(to.index)));
+        }
+        bail!("it is before the oldest backup")
+    }
+
+    /// The first and the last state that can be restored from a backup.
+    async fn range_from(&self, kept: &Kept) -> anyhow::Result<(Moment, Moment)> {
+        let info = self.location.read(&kept.name()).await?.read(inspect_backup).await?;
+        let from = Moment { index: kept.index, time_us: info.with_context(|| unusable(kept))?.time_us };
+        let index = end_of(&self.segments, from.index);
+        let times = self.segments.iter().filter(|segment| segment.last <= index).map(|segment| segment.time_us);
+        Ok((from, Moment { index, time_us: times.fold(from.time_us, u64::max) }))
+    }
+
+    /// The ranges of states that can be restored, the oldest first.
+    async fn ranges(&self) -> anyhow::Result<Vec<(Moment, Moment)>> {
+        let mut ranges: Vec<(Moment, Moment)> = Vec::new();
+        for kept in &self.backups {
+            if ranges.last().is_none_or(|(_, to)| to.index < kept.index) {
+                ranges.push(self.range_from(kept).await?);
+            }
+        }
+        Ok(ranges)
+    }
+
+    /// The ranges, as further lines of an error.
+    pub async fn describe(&self) -> String {
+        let line = |(from, to): &(Moment, Moment)| format!("\n  origin {} has {from} to {to}", self.origin);
+        self.ranges().await.map_or_else(
+            |why| format!("\n  origin {}: {why:#}", self.origin),
+            |ranges| ranges.iter().map(line).collect(),
+        )
+    }
+}
+
+/// The beginning of the error for a bad backup.
+pub fn unusable(kept: &Kept) -> String {
+    format!("the backup {} cannot be used (without this file, others take its place)", kept.name())
+}
+
+/// Shows what can be restored from the folder of a machine's backups.
+///
+/// # Errors
+///
+/// If the folder cannot be read, or has no backups.
+pub async fn list(folder: &Path, output: Output) -> Result<(), Failure> {
+    let failed = |why: anyhow::Error| Failure::usage(format!("{why:#}"));
+    let (mut table, mut ranges) = (output.table(&["origin", "from", "to", "backups"]), Vec::new());
+    for past in Past::all_in(folder).await.map_err(failed)? {
+        for (from, to) in past.ranges().await.map_err(failed)? {
+            let within = past.backups.iter().filter(|kept| (from.index..=to.index).contains(&kept.index));
+            let backups: Vec<String> = within.map(Kept::name).collect();
+            table.add_row([past.origin.clone(), from.to_string(), to.to_string(), backups.len().to_string()]);
+            ranges.push(json!({ "origin": past.origin, "from": from.json(), "to": to.json(), "backups": backups }));
+        }
+    }
+    if output.json {
+        return output.json(&json!({ "ranges": ranges }));
+    }
+    output.print_table(&table);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_point_is_an_index_or_a_time_in_utc() {
+        assert_eq!("4,711".parse(), Ok(Point::Index(4711)));
+        assert_eq!("latest".parse(), Ok(Point::Latest));
+        assert_eq!("1970-01-01T00:00:02.5Z".parse(), Ok(Point::Time(2_500_000)));
+        assert_eq!(time(u64::MAX).parse(), Ok(Point::Time(TIME_US_MAX)));
+        for wrong in ["", "-1", "2026-01-31", "2026-01-31T14:05:00", "2026-01-31T14:05:00+02:00"] {
+            assert!(wrong.parse::<Point>().is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Computes the state for `telegraft restore --at` on this computer, from a backup and the archived log.
+
+use std::path::Path;
+
+use anyhow::{Context as _, anyhow, ensure};
+use indicatif::{ProgressBar, ProgressStyle};
+use telegraft_machine::{Segment, read_backup, trial::RollForward};
+use telegraft_raft::Index;
+use telegraft_wasm::Compiler;
+use tokio::task::spawn_blocking;
+
+use super::{
+    failure::Failure,
+    points::{Past, Point, unusable},
+};
+use crate::location::names::{Archived, Kept, archive_in};
+
+/// The files from which a point is restored.
+pub struct Replay {
+    past: Past,
+    point: Point,
+    backup: Kept,
+    /// No later entry is needed.
+    through: Index,
+}
+
+impl Replay {
+    /// Finds the files that lead to a point, in the folder of a machine's backups.
+    ///
+    /// # Errors
+    ///
+    /// If there are none, or the machine is not clear. Says what can be restored.
+    pub async fn plan(folder: &Path, origin: Option<&str>, point: Point) -> Result<Self, Failure> {
+        let mut all = Past::all_in(folder).await.map_err(|why| Failure::usage(format!("{why:#}")))?;
+        // Each origin has indexes of its own, and the newest one may be the empty machine of a new cluster.
+        let Some(found) = all.iter().position(|past| origin.map_or(all.len() == 1, |origin| past.origin == origin))
+        else {
+            let mut message = format!("choose among the machines with backups in {}, by --origin:", folder.display());
+            for past in &all {
+                message += &past.describe().await;
+            }
+            return Err(Failure::usage(message));
+        };
+        let past = all.swap_remove(found);
+        match past.way_to(point).await {
+            Ok((backup, through)) => Ok(Self { past, point, backup, through }),
+            Err(why) => Err(refused(&past, point, &why).await),
+        }
+    }
+
+    /// The newest index that the machine is known to have had.
+    pub fn newest_index(&self) -> Index {
+        self.past.newest_index()
+    }
+
+    /// Computes the state in `folder`, which must be empty.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be used, or an entry cannot be applied. Says what can be restored.
+    pub async fn run(mut self, compiler: Compiler, folder: &Path) -> Result<RollForward, Failure> {
+        let bar = ProgressBar::new(self.through - self.backup.index);
+        if let Ok(style) = ProgressStyle::with_template("{msg} {wide_bar} {human_pos}/{human_len} entries") {
+            bar.set_style(style);
+        }
+        let state = self.apply_all(compiler, folder, &bar).await;
+        bar.finish_and_clear();
+        match state {
+            Ok(state) => Ok(state),
+            Err(why) => Err(refused(&self.past, self.point, &why).await),
+        }
+    }
+
+    async fn apply_all(&mut self, compiler: Compiler, folder: &Path, bar: &ProgressBar) -> anyhow::Result<RollForward> {
+        bar.set_message("reading the backup");
+        let (folder, kept, from) = (folder.to_owned(), self.backup.clone(), self.backup.index);
+        let open = move |backup| {
+            let info = read_backup(backup, Some((&folder, 0))).with_context(|| unusable(&kept))?;
+            let state = RollForward::open(&compiler, &folder, info)?;
+            ensure!(state.index() == from, "{}: it has another index than its name says", unusable(&kept));
+            Ok(state)
+        };
+        let mut state = self.past.location.read(&self.backup.name()).await?.read(open).await??;
+        bar.set_message("replaying");
+        while state.index() < self.through {
+            let segment = self.segment_with(state.index() + 1).await?;
+            if let Point::Time(time_us) = self.point
+                && let Some(later) = segment.first_after(time_us)
+            {
+                self.through = later - 1;
+            }
+            let (through, bar) = (self.through, bar.clone());
+            let apply = move || state.apply(&segment, through, &|index| bar.set_position(index - from)).map(|()| state);
+            state = spawn_blocking(apply).await??;
+        }
+        Ok(state)
+    }
+
+    /// Reads a segment that has this entry. Forgets those that cannot be used: another host may have written the entry too.
+    async fn segment_with(&mut self, index: Index) -> anyhow::Result<Segment> {
+        let mut found = Err(anyhow!("no usable segment has entry {index}"));
+        while found.is_err()
+            && let Some(&next) = self.past.segments.iter().find(|one| (one.first..=one.last).contains(&index))
+        {
+            found = self.read(next).await.with_context(|| format!("the segment {} cannot be used", next.name()));
+            if found.is_err() {
+                self.past.segments.retain(|other| *other != next);
+            }
+        }
+        found
+    }
+
+    async fn read(&self, archived: Archived) -> anyhow::Result<Segment> {
+        let origin = self.past.origin.clone();
+        let content = archive_in(&self.past.location, &origin).read(&archived.name()).await?;
+        let segment = content.read(move |file| Segment::read(file, &origin)).await??;
+        ensure!(Archived::of(&segment) == archived, "it has other entries than its name says");
+        Ok(segment)
+    }
+}
+
+async fn refused(past: &Past, point: Point, why: &anyhow::Error) -> Failure {
+    let ranges = past.describe().await;
+    Failure::refused(format!("the state at {point} cannot be restored, and nothing was changed: {why:#}{ranges}"))
+}

@@ -1,0 +1,116 @@
+//! The names of the files that hosts write to the location of one machine. They tell what can be restored.
+//!
+//! | name | what |
+//! |---|---|
+//! | `TAKEN-ORIGIN-INDEX.tar` | a backup |
+//! | `log-ORIGIN/LAST-FIRST-TIME.segment` | a segment of the log. `LAST` has 20 digits, so that newer ones can be listed alone |
+
+use std::time::SystemTime;
+
+use telegraft_machine::Segment;
+use telegraft_raft::Index;
+
+use super::Location;
+
+/// Maximum index in a name. Machines keep indexes as signed numbers, and must be able to continue.
+const INDEX_MAX: Index = 1 << 62;
+
+/// A backup that a host has written.
+#[derive(Clone, Debug)]
+pub struct Kept {
+    /// When it was begun.
+    pub taken: SystemTime,
+    /// Distinguishes the machine from earlier ones with its name, and from those of other clusters: the beginning of the
+    /// cluster's id, and the group.
+    pub origin: String,
+    /// Its newest entry.
+    pub index: Index,
+}
+
+impl Kept {
+    /// The name of its file.
+    pub fn name(&self) -> String {
+        // Not all file systems allow colons.
+        let taken = humantime::format_rfc3339_seconds(self.taken).to_string().replace(':', "-");
+        format!("{taken}-{}-{}.tar", self.origin, self.index)
+    }
+
+    /// The backup with this name; `None` for other files.
+    pub fn named(name: &str) -> Option<Self> {
+        let (rest, index) = name.strip_suffix(".tar")?.rsplit_once('-')?;
+        let (taken, origin) = rest.rsplit_once('-')?;
+        let (day, time) = taken.split_once('T')?;
+        let taken = humantime::parse_rfc3339(&format!("{day}T{}", time.replace('-', ":"))).ok()?;
+        let kept = Self { taken, origin: origin.to_owned(), index: index.parse().ok()? };
+        (kept.index <= INDEX_MAX && kept.name() == name).then_some(kept)
+    }
+}
+
+/// A segment that a host has written. Those of several hosts may overlap.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Archived {
+    /// Its first entry.
+    pub first: Index,
+    /// Its last entry.
+    pub last: Index,
+    /// The newest time of its entries, in microseconds since the Unix epoch.
+    pub time_us: u64,
+}
+
+impl Archived {
+    /// What the name of a segment must say.
+    pub fn of(segment: &Segment) -> Self {
+        let (first, last) = segment.indexes().into_inner();
+        Self { first, last, time_us: segment.time_us() }
+    }
+
+    /// The name of its file.
+    pub fn name(&self) -> String {
+        format!("{:020}-{}-{}.segment", self.last, self.first, self.time_us)
+    }
+
+    /// The segment with this name; `None` for other files.
+    pub fn named(name: &str) -> Option<Self> {
+        let mut numbers = name.strip_suffix(".segment")?.split('-').map(|number| number.parse().ok());
+        let found = Self { last: numbers.next()??, first: numbers.next()??, time_us: numbers.next()?? };
+        (found.first <= found.last && found.last <= INDEX_MAX && found.name() == name).then_some(found)
+    }
+}
+
+/// The newest entry to which sorted segments lead without a gap, from the state at the index `from`.
+pub fn end_of(segments: &[Archived], from: Index) -> Index {
+    segments.iter().fold(from, |end, segment| if segment.first <= end + 1 { end.max(segment.last) } else { end })
+}
+
+/// The location of the segments of one origin, within that of a machine.
+pub fn archive_in(location: &Location, origin: &str) -> Location {
+    location.within(&format!("log-{origin}"))
+}
+
+/// The segments in an archive that have entries after this index, sorted.
+///
+/// # Errors
+///
+/// If they cannot be listed.
+pub async fn segments_after(archive: &Location, index: Index) -> anyhow::Result<Vec<Archived>> {
+    let listed = archive.list_after(&format!("{:020}", index + 1)).await?;
+    let mut segments: Vec<_> = listed.iter().filter_map(|file| Archived::named(&file.name)).collect();
+    segments.sort_unstable();
+    Ok(segments)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn segments_lead_across_overlaps_but_not_across_gaps() {
+        let segments = [(3, 9), (4, 5), (8, 12), (13, 13), (15, 20)];
+        let segments = segments.map(|(first, last)| Archived { first, last, time_us: 1 });
+        assert_eq!([1, 2, 10, 13, 14, 30].map(|from| end_of(&segments, from)), [1, 13, 13, 13, 20, 30]);
+        assert_eq!(Archived::named("00000000000000000009-3-1.segment"), Some(segments[0]));
+        for other in ["9-3-1.segment", "00000000000000000002-3-1.segment", "18446744073709551615-3-1.segment"] {
+            assert_eq!(Archived::named(other), None);
+        }
+    }
+}
