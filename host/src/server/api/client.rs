@@ -1,5 +1,4 @@
-//! `telegraft.v1.Telegraft`: writes and reads by method name and bytes. Owns the checks that every
-//! call passes, whichever service it came by.
+//! Writes and reads of one machine. Owns the checks that every call passes, whichever service it came by.
 
 use std::{
     ops::Deref,
@@ -9,25 +8,16 @@ use std::{
 
 use telegraft_proto::{
     internal::{Call, Command, command::Body},
-    v1::{CallReply, Consistency, ReadCall, WriteCall, telegraft_server::Telegraft},
+    v1::{CallReply, Consistency, ReadCall, WriteCall},
 };
 use telegraft_raft::Index;
-use tonic::{Request, Response, Status};
 
-use super::request::timeout;
-use crate::server::{
-    machines::{Machine, Machines},
-    state::refusal::Refusal,
-};
+use crate::server::{machines::Machine, state::refusal::Refusal};
 
 /// Maximum length of a `client_id`, in bytes.
 const CLIENT_ID_BYTES_MAX: usize = 64;
 /// Maximum length of a method name, in bytes.
 const METHOD_BYTES_MAX: usize = 256;
-
-/// The gRPC service `telegraft.v1.Telegraft`, for all machines.
-#[derive(Clone)]
-pub struct ClientService(pub Arc<Machines>);
 
 /// The calls of one machine.
 pub struct Calls(pub Arc<Machine>);
@@ -126,18 +116,5 @@ impl Calls {
             )));
         }
         Ok(())
-    }
-}
-
-#[tonic::async_trait]
-impl Telegraft for ClientService {
-    async fn client_request(&self, request: Request<WriteCall>) -> Result<Response<CallReply>, Status> {
-        let (timeout, call) = (timeout(request.metadata()), request.into_inner());
-        Ok(Response::new(Calls(self.0.named_for_calls(&call.machine).await?).write(call, timeout).await?))
-    }
-
-    async fn client_query(&self, request: Request<ReadCall>) -> Result<Response<CallReply>, Status> {
-        let (timeout, call) = (timeout(request.metadata()), request.into_inner());
-        Ok(Response::new(Calls(self.0.named_for_calls(&call.machine).await?).read(call, timeout).await?))
     }
 }

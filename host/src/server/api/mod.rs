@@ -4,7 +4,7 @@
 //! | file | owns |
 //! |---|---|
 //! | `front` | the first step of every call on the client port |
-//! | `client`, `native` | calls to a machine: by method name and bytes, and through its module's own service |
+//! | `client`, `telegraft`, `stream`, `native` | calls to a machine: their checks; by method name and bytes, in a stream, and through its module's own service |
 //! | `modules`, `upload`, `trial_report` | modules: upload, activation, rollback, trials |
 //! | `machines`, `replacing`, `backup`, `select`, `cluster` | machines, their limits, history, backups and data; status, hosts and leadership |
 //! | `health`, `reflection` | gRPC's standard services |
@@ -34,6 +34,8 @@ mod request;
 mod select;
 mod snapshot;
 mod status;
+mod stream;
+mod telegraft;
 mod trial_report;
 mod upload;
 pub mod waiting;
@@ -53,11 +55,12 @@ use tonic_health::pb::health_server::HealthServer;
 
 pub use self::relay::ForOthers;
 use self::{
-    client::ClientService, cluster::ClusterService, front::Front, machines::MachinesService, modules::ModulesService,
-    native::NativeService, peer::PeerService, reflection::Reflection, request::taking_compressed,
+    cluster::ClusterService, front::Front, machines::MachinesService, modules::ModulesService, native::NativeService,
+    peer::PeerService, reflection::Reflection, request::taking_compressed, telegraft::ClientService,
 };
 use super::{
     calls::writes::Writes,
+    listen::Stopped,
     machines::Machines,
     operations::hosts::Hosts,
     peers::{fetch::Fetches, roster::Roster},
@@ -92,7 +95,7 @@ pub struct Services {
 
 impl Services {
     /// Routes for the client port. Also starts the task that updates the health service.
-    pub fn for_clients(&self, faults: &Faults) -> Front {
+    pub fn for_clients(&self, faults: &Faults, stopped: Stopped) -> Front {
         let (reporter, health) = health::Reporter::new(self.machines.clone());
         spawn_task("health", faults.clone(), reporter.run());
         let machines = &self.machines;
@@ -104,7 +107,7 @@ impl Services {
         let cluster = ClusterService { host: self.host.clone(), machines: machines.clone(), hosts: self.hosts.clone() };
         let machines_service = MachinesService { machines: machines.clone(), directory: self.directory.clone() };
         let own = Routes::new(
-            taking_compressed!(TelegraftServer::new(ClientService(machines.clone())))
+            taking_compressed!(TelegraftServer::new(ClientService { machines: machines.clone(), stopped }))
                 .max_decoding_message_size(request::message_bytes_max(&self.host.settings))
                 .max_encoding_message_size(usize::MAX),
         )

@@ -44,8 +44,9 @@ use crate::server::{
 /// The services of the host itself. All others belong to modules, but for reflection, which also describes these.
 const OF_HOSTS: [&str; 2] = ["/telegraft.v1.", "/grpc.health."];
 /// The host's own methods whose messages name a machine in their first field.
-const OF_MACHINES: [&str; 9] = [
-    "/telegraft.v1.Telegraft/",
+const OF_MACHINES: [&str; 10] = [
+    "/telegraft.v1.Telegraft/ClientRequest",
+    "/telegraft.v1.Telegraft/ClientQuery",
     "/telegraft.v1.Modules/",
     "/telegraft.v1.Machines/Limits",
     "/telegraft.v1.Machines/SetLimits",
@@ -92,7 +93,8 @@ pub async fn forward(State(machines): State<Arc<Machines>>, request: Request, ne
     send(request, &peer, &machines.shared().host).await
 }
 
-async fn send(request: Request, peer: &PeerState, host: &HostState) -> Response {
+/// Forwards a call to `peer`, and returns its answer, or the refusal if none comes.
+pub async fn send(request: Request, peer: &PeerState, host: &HostState) -> Response {
     let channel = match peer.for_clients.get() {
         Some(channel) => Ok(channel),
         None => channel(&peer.address.peer).map(|new| peer.for_clients.get_or_init(|| new)),

@@ -29,17 +29,15 @@ pub fn message_bytes_max(settings: &Settings) -> usize {
 /// Replaces the transport's error for an oversized message. The transport reports OUT_OF_RANGE, or RESOURCE_EXHAUSTED
 /// for a compressed message; clients of Telegraft expect INVALID_ARGUMENT.
 pub async fn explain_oversize<B: Default>(response: http::Response<B>) -> http::Response<B> {
+    Status::from_header_map(response.headers()).as_ref().and_then(oversize).map_or(response, Status::into_http)
+}
+
+/// The status for the client, if `status` is the transport's error for an oversized message.
+pub fn oversize(status: &Status) -> Option<Status> {
     // A module may refuse a call with the same code. Its refusal has details, the transport's error has none.
-    let unread = |status: Status| {
-        matches!(status.code(), Code::OutOfRange | Code::ResourceExhausted) && status.details().is_empty()
-    };
-    if !Status::from_header_map(response.headers()).is_some_and(unread) {
-        return response;
-    }
-    let refusal = Refusal::bad_call(
-        "the message is far larger than this host accepts (requests.payload_bytes_max), and was not read",
-    );
-    Status::from(refusal).into_http()
+    let is_unread = matches!(status.code(), Code::OutOfRange | Code::ResourceExhausted) && status.details().is_empty();
+    let message = "the message is far larger than this host accepts (requests.payload_bytes_max), and was not read";
+    is_unread.then(|| Refusal::bad_call(message).into())
 }
 
 /// Reads a machine's database for a request. Another thread takes over this one's tasks meanwhile, which include Raft's.

@@ -29,7 +29,7 @@ pub const BETWEEN_REQUESTS: Silence = Silence::Ever(Duration::from_secs(60));
 const CANCELED_CALLS_MAX: usize = 1024;
 /// Flow-control window of a stream between hosts, in bytes.
 pub const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-/// Flow-control window of a connection between hosts, in bytes.
+/// Flow-control window of a connection, in bytes.
 pub const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
 /// Resolves when the sender is dropped. From then on a server accepts no new calls.
@@ -57,6 +57,9 @@ where
     S::Future: Send,
 {
     Server::builder()
+        // Far more than the window of one stream. A stream that is not read for a while must neither block the other calls
+        // of its connection, nor exceed the transport's limit of small unread frames, which grows with this window.
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         // A client that vanished without closing its connection must not hold it forever.
         .http2_keepalive_interval(Some(CLIENT_KEEP_ALIVE))
         .http2_keepalive_timeout(Some(CLIENT_KEEP_ALIVE))
@@ -77,6 +80,7 @@ pub async fn serve_peers(incoming: Incoming, routes: Routes) -> anyhow::Result<(
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .http2_keepalive_interval(Some(PEER_KEEP_ALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(PEER_KEEP_ALIVE_TIMEOUT))
+        .http2_max_pending_accept_reset_streams(Some(CANCELED_CALLS_MAX))
         .add_routes(routes)
         .serve_with_incoming(incoming.into_stream())
         .await

@@ -1,0 +1,197 @@
+//! `ClientStream`: many calls in one stream (docs/streams.md). Owns the limits of a stream, and how it ends.
+//!
+//! One task runs all calls of a stream. It keeps running them while the client reads no replies, so they never hold on to
+//! anything that others wait for. Each call looks up its machine, like a separate call, so a stream outlasts a machine that
+//! is dropped, replaced, rebuilt or moved.
+
+use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
+
+use axum::body::Body;
+use bytes::Bytes;
+use futures::{
+    FutureExt as _, Stream, StreamExt as _,
+    stream::{self, BoxStream, FuturesUnordered},
+};
+use prost::Message as _;
+use telegraft_proto::v1::{
+    CallFailure, CallReply, ReadCall, StreamCall, StreamReply, WriteCall, stream_call::Call, stream_reply::Outcome,
+    telegraft_client::TelegraftClient,
+};
+use tokio::{sync::mpsc, task::coop::unconstrained};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Status, Streaming};
+
+use super::{client::Calls, relay, request::oversize};
+use crate::server::{
+    listen::Stopped,
+    machines::Machines,
+    state::{
+        host::{HostState, PeerState},
+        refusal::{Cause, Refusal},
+    },
+};
+
+/// Number of calls that run or whose replies wait, at which a stream is no longer read. Enough to fill several batches of
+/// the log.
+const CALLS_MAX: usize = 1_024;
+/// Size of these calls and replies at which a stream is no longer read, in bytes.
+const BYTES_MAX: usize = 16 << 20;
+/// Minimum size with which a running read counts, in bytes: its reply may be large, and all clients share the queue of reads.
+const READ_BYTES: usize = BYTES_MAX / 128;
+
+/// The stream of replies to a client.
+pub type Replies = BoxStream<'static, Result<StreamReply, Status>>;
+
+/// Replies that were ready together. The transport sends them in one frame.
+type Batch = Vec<Result<StreamReply, Status>>;
+
+/// Serves a stream until the client ends it or the host stops.
+pub fn serve(machines: Arc<Machines>, calls: Streaming<StreamCall>, stopped: Stopped) -> Replies {
+    let (replies, batches) = mpsc::channel(1);
+    tokio::spawn(async move { run(calls, |call| answer(&machines, call), replies, stopped).await });
+    ReceiverStream::new(batches).flat_map(stream::iter).boxed()
+}
+
+/// Reads calls while there is room, and answers every call that it has read, unless the client is gone.
+async fn run<F: Future<Output = StreamReply>>(
+    mut calls: impl Stream<Item = Result<StreamCall, Status>> + Unpin,
+    answer: impl Fn(StreamCall) -> F,
+    replies: mpsc::Sender<Batch>,
+    mut stopped: Stopped,
+) {
+    let (mut running, mut running_bytes) = (FuturesUnordered::new(), 0);
+    let (mut ready, mut ready_bytes) = (Batch::new(), 0);
+    let (mut stopped, mut gone) = (pin!(stopped.changed()), pin!(replies.closed()));
+    let mut end: Option<Result<(), Status>> = None;
+    while end.is_none() || !running.is_empty() || !ready.is_empty() {
+        let has_room = running.len() + ready.len() < CALLS_MAX && running_bytes + ready_bytes < BYTES_MAX;
+        tokio::select! {
+            biased;
+            // Otherwise the runtime interrupts a large batch, and all its other calls are polled in vain.
+            Some((reply, bytes)) = unconstrained(running.next()) => {
+                running_bytes -= bytes;
+                ready_bytes += StreamReply::encoded_len(&reply);
+                ready.push(Ok(reply));
+            }
+            Ok(place) = replies.reserve(), if !ready.is_empty() => {
+                place.send(std::mem::take(&mut ready));
+                ready_bytes = 0;
+            }
+            _ = &mut stopped, if end.is_none() => {
+                let message = "this host is stopping: send the calls that have no reply to another host";
+                end = Some(Err(Refusal::new(Cause::Stopping, message).into()));
+            }
+            call = calls.next(), if end.is_none() && has_room => match call {
+                Some(Ok(call)) => {
+                    let bytes = counted_bytes(&call);
+                    running_bytes += bytes;
+                    running.push(answer(call).map(move |reply| (reply, bytes)));
+                }
+                Some(Err(status)) => end = Some(Err(oversize(&status).unwrap_or(status))),
+                None => end = Some(Ok(())),
+            },
+            () = &mut gone => return,
+        }
+    }
+    if let Some(Err(status)) = end {
+        // The client may be gone.
+        let _ = replies.send(vec![Err(status)]).await;
+    }
+}
+
+fn counted_bytes(call: &StreamCall) -> usize {
+    call.encoded_len().max(if matches!(call.call, Some(Call::Read(_))) { READ_BYTES } else { 0 })
+}
+
+async fn answer(machines: &Machines, StreamCall { id, timeout_ms, call }: StreamCall) -> StreamReply {
+    let timeout = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()));
+    let outcome = match carry_out(machines, call, timeout).await {
+        Ok(reply) => Outcome::Reply(reply),
+        Err(status) => Outcome::Failure(CallFailure {
+            code: status.code().into(),
+            message: status.message().to_owned(),
+            details: Bytes::copy_from_slice(status.details()),
+        }),
+    };
+    StreamReply { id, outcome: Some(outcome) }
+}
+
+async fn carry_out(machines: &Machines, call: Option<Call>, timeout: Option<Duration>) -> Result<CallReply, Status> {
+    let call = call.ok_or_else(|| Refusal::bad_call("a call of a stream needs `write` or `read`"))?;
+    let (Call::Write(WriteCall { machine, .. }) | Call::Read(ReadCall { machine, .. })) = &call;
+    if machines.some_are_elsewhere()
+        && let Some(peer) = machines.elsewhere(machine, false)
+    {
+        return forward(machines.shared().host.clone(), peer, call, timeout).boxed().await;
+    }
+    let calls = Calls(machines.named_for_calls(machine).await?);
+    Ok(match call {
+        Call::Write(write) => calls.write(write, timeout).await?,
+        Call::Read(read) => calls.read(read, timeout).await?,
+    })
+}
+
+/// Forwards one call to a host that has its machine. Whole streams are not forwarded: a few that their clients do not read
+/// would fill the window of the connection that all forwarded calls share.
+async fn forward(
+    host: Arc<HostState>,
+    peer: Arc<PeerState>,
+    call: Call,
+    timeout: Option<Duration>,
+) -> Result<CallReply, Status> {
+    let mut request = Request::new(());
+    request.set_timeout(timeout.unwrap_or(host.settings.requests.timeout).min(host.settings.requests.timeout_max));
+    let relay = tower::service_fn(move |request: http::Request<tonic::body::Body>| {
+        let (host, peer) = (host.clone(), peer.clone());
+        async move { Ok::<_, Infallible>(relay::send(request.map(Body::new), &peer, &host).await) }
+    });
+    let mut client = TelegraftClient::new(relay).max_decoding_message_size(usize::MAX);
+    let reply = match call {
+        Call::Write(write) => client.client_request(request.map(|()| write)).await,
+        Call::Read(read) => client.client_query(request.map(|()| read)).await,
+    };
+    Ok(reply?.into_inner())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use tokio::sync::watch;
+
+    use super::*;
+
+    /// Offers endless copies of a call, and reads no replies. Returns how many calls begin while none finishes, and how many
+    /// have begun when all finish.
+    fn begun_without_reading(call: Call, reply_bytes: usize) -> (usize, usize) {
+        let (begun, finished) = (Cell::new(0), Cell::new(0));
+        let (may_finish, stop) = (watch::Sender::new(false), watch::Sender::new(()));
+        let reply = CallReply { payload: vec![0; reply_bytes].into(), index: 1 };
+        let answer = |_| async {
+            begun.set(begun.get() + 1);
+            may_finish.subscribe().wait_for(|may| *may).await.unwrap();
+            finished.set(finished.get() + 1);
+            StreamReply { id: 0, outcome: Some(Outcome::Reply(reply.clone())) }
+        };
+        let calls = stream::repeat(Ok(StreamCall { call: Some(call), ..StreamCall::default() }));
+        let (replies, unread) = mpsc::channel(1);
+        let mut task = pin!(run(calls, answer, replies, stop.subscribe()));
+        assert!(task.as_mut().now_or_never().is_none());
+        let at_once = begun.get();
+        may_finish.send_replace(true);
+        assert!(task.as_mut().now_or_never().is_none());
+        assert_eq!(finished.get(), begun.get(), "calls finish although their replies are not read");
+        assert_eq!(unread.len(), 1);
+        drop(unread);
+        assert!(task.now_or_never().is_some(), "the client is gone");
+        (at_once, begun.get())
+    }
+
+    #[test]
+    fn a_stream_is_read_only_while_it_has_room() {
+        let write = |bytes| Call::Write(WriteCall { payload: vec![0; bytes].into(), ..WriteCall::default() });
+        assert_eq!(begun_without_reading(write(1), 1), (CALLS_MAX, 2 * CALLS_MAX));
+        assert_eq!(begun_without_reading(write(1 << 20), 1), (16, 16 + CALLS_MAX));
+        assert_eq!(begun_without_reading(Call::Read(ReadCall::default()), 1 << 20), (128, 128 + 16));
+    }
+}
