@@ -44,13 +44,20 @@ programs: setup announce ## The programs that `make demo` needs: telegraft, the 
 build: setup announce ## Everything: programs, tests, benches
 	$(CARGO) build --release --workspace --all-targets
 
+BENCH_FILES = --module $(MODULES)/chat.wasm --data $(TARGET_DIR)/bench
+BENCH = $(BIN)/telegraft bench --own-cluster $(BENCH_FILES) --payload 200 --seconds $(SECONDS_MEASURED)
+
 .PHONY: bench
-bench: modules ## Load on a cluster of its own: one JSON line each for 64 clients, 1 client, a killed leader, idling
-	@mkdir -p $(TARGET_DIR)/bench
-	$(BIN)/telegraft bench --own-cluster --module $(MODULES)/chat.wasm --data $(TARGET_DIR)/bench --seconds $(SECONDS_MEASURED) --clients 64
-	$(BIN)/telegraft bench --own-cluster --module $(MODULES)/chat.wasm --data $(TARGET_DIR)/bench --seconds $(SECONDS_MEASURED) --clients 1
-	$(BIN)/telegraft bench --own-cluster --module $(MODULES)/chat.wasm --data $(TARGET_DIR)/bench --seconds $(SECONDS_MEASURED) --clients 64 --kill-leader
-	$(BIN)/telegraft bench --own-cluster --module $(MODULES)/chat.wasm --data $(TARGET_DIR)/bench --idle $(SECONDS_MEASURED)
+bench: modules ## Load on a cluster of its own: one JSON line each for 1, 64 and 256 clients, a killed leader, idling
+	$(BENCH) --clients 1,64,256 --report $(TARGET_DIR)/bench.html
+	$(BENCH) --kill-leader
+	$(BENCH) --idle $(SECONDS_MEASURED)
+
+ETCD ?= etcd
+
+.PHONY: bench-etcd
+bench-etcd: setup-etcd modules ## The same load on etcd and Telegraft, in turns: make bench-etcd [ARGS="--rows 64,256 --rounds 5 --seconds 8"]
+	$(BIN)/telegraft bench etcd $(BENCH_FILES) --kv-module $(MODULES)/kv.wasm --etcd $(ETCD) $(ARGS)
 
 .PHONY: modules
 modules: programs ## Write chat.wasm and the other modules to a folder of files to upload
@@ -194,6 +201,12 @@ setup-libclang:
 	}; \
 	if ! found >/dev/null 2>&1; then \
 	  $(call install,libclang (for the bindings to RocksDB),libclang-dev,or name the folder that holds libclang.so in LIBCLANG_PATH.); \
+	fi
+
+.PHONY: setup-etcd
+setup-etcd:
+	@if ! command -v $(ETCD) >/dev/null; then \
+	  $(call install,etcd,etcd-server,or name yours in ETCD.); \
 	fi
 
 .PHONY: setup-fuzz

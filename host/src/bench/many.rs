@@ -1,25 +1,27 @@
-//! `telegraft bench --machines`: creates many machines with one module, and measures how fast that is, what they cost
-//! while they are idle, how soon a host with them is ready after a restart, and the writes a second to one, to a few and
-//! to many of them.
+//! The scenario `many`: creates many machines with one module, and measures how fast that is, what they cost while they are
+//! idle, how soon a host with them is ready after a restart, the writes a second to one, to a few and to many of them, and
+//! how soon all take writes again after a host is killed.
 
 use std::{
+    collections::BTreeMap,
     sync::atomic::{AtomicU32, Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
-use futures::future::try_join_all;
-use indicatif::ProgressBar;
-use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
-use serde_json::{Map, Value, json};
-use telegraft_proto::{
-    MACHINE_METADATA,
-    chat::{CreateUserRequest, chat_client::ChatClient},
-    v1::CreateMachine,
-};
-use tonic::{Request, transport::Channel};
+use futures::future::{join_all, try_join_all};
+use serde_json::{Value, json};
+use telegraft_proto::v1::CreateMachine;
 
-use super::{LEADER_LIMIT, STOP_GRACE, processes, report::milliseconds};
-use crate::cli::{Connection, Failure, LocalCluster, Timeout, counted, endpoint, stderr_line};
+use super::{
+    cluster::{Cluster, LEADER_LIMIT, led_by},
+    link::Link,
+    measure,
+    plan::{Loss, Plan},
+    progress,
+    report::{Run, merge, milliseconds},
+    workload::{Api, Data, Workload, machine_name, write_to_machine},
+};
+use crate::cli::{Connection, Failure, Timeout, counted, stderr_line};
 
 /// Number of machines that are being created at the same time.
 const CREATORS: usize = 32;
@@ -29,97 +31,78 @@ const CREATION_LIMIT: Duration = Duration::from_secs(60);
 const CLOSING_TIME: Duration = Duration::from_secs(40);
 /// How long the CPU use of the idle hosts is measured.
 const IDLE_TIME: Duration = Duration::from_secs(10);
-
-/// Number of clients that write, how long they write in each round, and the number of rounds.
-const CLIENTS: usize = 64;
-const WRITING_TIME: Duration = Duration::from_secs(4);
+/// Maximum number of machines that get writes.
+const ACTIVE_MAX: usize = 1_000;
+/// Number of times that the writes are measured. The runs take turns, so that other work on this computer affects all of them.
 const ROUNDS: u32 = 2;
 
-/// Creates `count` machines like the machine `main`, and measures them.
+/// Creates `count` machines like the machine `main`, and measures them. Returns the results, and the runs with writes.
 pub async fn run(
-    cluster: &mut LocalCluster,
-    addresses: &[String],
+    cluster: &mut Cluster,
     count: u32,
+    plan: Plan,
     timeout: Timeout,
-) -> Result<Value, Failure> {
-    let per_second = create(addresses, count, timeout).await?;
+) -> Result<(Value, Vec<Run>), Failure> {
+    let per_second = create(&cluster.addresses, count, timeout).await?;
     stderr_line(format_args!("{} created, {per_second:.0} a second", counted(count.into(), "machine")));
-    tokio::time::sleep(CLOSING_TIME).await;
-    let pids: Vec<u32> = cluster.hosts.iter().filter_map(|host| host.pid()).collect();
-    let (before, begin) = (processes::cpu_times(&pids)?, Instant::now());
-    tokio::time::sleep(IDLE_TIME).await;
-    let percents = processes::percent_of_a_core(&before, &processes::cpu_times(&pids)?, begin.elapsed());
-    let memory = processes::memory_mb(&pids)?;
-    for ((host, percent), memory) in cluster.hosts.iter().zip(&percents).zip(&memory) {
-        stderr_line(format_args!("host {} uses {percent:.2}% of a core and {memory} MB while idle", host.id));
-    }
+    let mut results = measure::idle(cluster, CLOSING_TIME, IDLE_TIME).await?;
     let ready = restart(cluster).await?;
     stderr_line(format_args!("a host was ready {ready:.1?} after its restart"));
-    let writes = compare_writes(addresses, count).await?;
-    Ok(json!({
-        "writes_per_second": writes, "machines": count, "created_per_second": per_second, "idle_cpu_percent": percents, "idle_memory_mb": memory,
-        "ready_after_restart_ms": milliseconds(u64::try_from(ready.as_micros()).unwrap_or(u64::MAX)),
-    }))
-}
-
-/// Measures the writes to one machine, to eight and to a thousand, in turns, so that other work on this computer affects
-/// all of them.
-async fn compare_writes(addresses: &[String], count: u32) -> Result<Value, Failure> {
-    let mut channels = Vec::new();
-    for address in addresses {
-        channels.push(endpoint(address).map_err(Failure::usage)?.connect_lazy());
-    }
-    let spreads = [1, 8, 1_000].map(|spread: u32| spread.min(count));
-    let mut sums = [0.0; 3];
+    let active = ACTIVE_MAX.min(count as usize);
+    let (mut rates, mut runs) = (BTreeMap::from([1, 8.min(active), active].map(|spread| (spread, 0.0))), Vec::new());
     for _ in 0..ROUNDS {
-        for (sum, spread) in sums.iter_mut().zip(spreads) {
-            // Hosts open a machine's database at its first write.
-            writes_per_second(&channels, spread, Some(spread)).await?;
-            *sum += writes_per_second(&channels, spread, None).await?;
+        for (spread, rate) in &mut rates {
+            let workload = Workload::set_up(Api::Machines(*spread), Data::default(), &cluster.addresses).await?;
+            let run = measure::load(cluster, &workload, plan).await?;
+            *rate += (run.figure("operations_per_second").unwrap_or(0.0) / f64::from(ROUNDS)).round();
+            runs.push(run);
         }
     }
-    let rates = sums.map(|sum| (sum / f64::from(ROUNDS)).round());
-    let mut results = Map::new();
-    for (spread, rate) in spreads.into_iter().zip(rates) {
-        stderr_line(format_args!("{rate} writes a second to {}", counted(spread.into(), "machine")));
-        results.insert(spread.to_string(), json!(rate));
+    if cluster.addresses.len() > 1 {
+        merge(&mut results, fail_over(cluster, active).await?);
     }
-    Ok(results.into())
+    let more = json!({
+        "writes_per_second": rates, "machines": count, "created_per_second": per_second.round(),
+        "ready_after_restart_ms": milliseconds(ready),
+    });
+    merge(&mut results, more);
+    Ok((results, runs))
 }
 
-/// Writes a second by [`CLIENTS`] clients, each to one of the first `spread` machines, chosen at random each time. With
-/// `once`, the clients write once to each of so many machines instead.
-async fn writes_per_second(channels: &[Channel], spread: u32, once: Option<u32>) -> Result<f64, Failure> {
-    let run: u64 = rand::rng().random();
-    let (next, end) = (AtomicU32::new(0), Instant::now() + WRITING_TIME);
-    let client = async |number: usize| {
-        let mut random = SmallRng::seed_from_u64(run ^ number as u64);
-        let mut chat = ChatClient::new(channels[number % channels.len()].clone());
-        let mut answered = 0_u32;
-        loop {
-            let machine = match once {
-                Some(count) => Some(next.fetch_add(1, Relaxed)).filter(|next| *next < count),
-                None => Some(random.random_range(0..spread)).filter(|_| Instant::now() < end),
-            };
-            let Some(machine) = machine else { return Ok::<_, Failure>(answered) };
-            let mut request = Request::new(CreateUserRequest { name: format!("{run:x}-{number}-{answered}") });
-            request.set_timeout(CREATION_LIMIT);
-            if let Ok(machine) = format!("bench/{machine}").parse() {
-                request.metadata_mut().insert(MACHINE_METADATA, machine);
-            }
-            chat.create_user(request).await.map_err(|status| Failure::of_status("writing to a machine", &status))?;
-            answered += 1;
-        }
+/// Writes to all active machines at once, kills the host that leads the most of them, and writes to all again.
+async fn fail_over(cluster: &mut Cluster, active: usize) -> Result<Value, Failure> {
+    let names: Vec<String> = (0..active).map(machine_name).collect();
+    let led = join_all(cluster.addresses.iter().map(|address| led_by(address))).await;
+    let counts = led.iter().map(|led| led.iter().flatten().filter(|name| names.contains(name)).count());
+    let (host, led) = counts.enumerate().max_by_key(|(_, count)| *count).unwrap_or_default();
+    let mut links = Link::to_each(&cluster.addresses, false, LEADER_LIMIT)?;
+    links.remove(host);
+    let write_to_all = async || {
+        let machines = (0..active).zip(links.iter().cycle());
+        try_join_all(machines.map(async |(machine, link)| link.insist(&write_to_machine(machine)).await)).await
     };
-    let answered = try_join_all((0..CLIENTS).map(client)).await?;
-    Ok(f64::from(answered.iter().sum::<u32>()) / WRITING_TIME.as_secs_f64())
+    let begun = Instant::now();
+    write_to_all().await?;
+    let killed = Instant::now();
+    cluster.end(host, Loss::Killed).await?;
+    write_to_all().await?;
+    let (before, after) = (killed - begun, killed.elapsed());
+    stderr_line(format_args!(
+        "the leader of {led} of {active} active machines was killed; all had taken a write {after:.1?} later \
+         ({before:.1?} without a kill)"
+    ));
+    Ok(json!({
+        "active_machines": active, "led_by_killed_host": led,
+        "all_written_ms": milliseconds(before), "all_written_after_kill_ms": milliseconds(after),
+    }))
 }
 
 /// Creates the machines through all hosts. Returns how many were created a second.
 async fn create(addresses: &[String], count: u32, timeout: Timeout) -> Result<f64, Failure> {
     let connect = addresses.iter().map(|address| Connection::to_any(std::slice::from_ref(address), timeout));
     let connections = try_join_all(connect).await?;
-    let (next, bar, begin) = (AtomicU32::new(0), ProgressBar::new(count.into()), Instant::now());
+    let (next, bar, begin) = (AtomicU32::new(0), progress(count.into(), "machines"), Instant::now());
+    let replicas = if addresses.len() < 3 { 1 } else { 3 };
     let creator = async |number: usize| {
         let connection = &connections[number % connections.len()];
         loop {
@@ -127,32 +110,27 @@ async fn create(addresses: &[String], count: u32, timeout: Timeout) -> Result<f6
             if number >= count {
                 return Ok::<_, Failure>(());
             }
-            let message = CreateMachine { name: format!("bench/{number}"), replicas: 3, from: "main".to_owned() };
+            let message = CreateMachine { name: machine_name(number as usize), replicas, from: "main".to_owned() };
             let created = connection.machines().create(connection.request_within(message, CREATION_LIMIT)).await;
             created.map_err(|status| Failure::of_status("creating a machine", &status))?;
             bar.inc(1);
         }
     };
     try_join_all((0..CREATORS).map(creator)).await?;
-    bar.finish_and_clear();
     Ok(f64::from(count) / begin.elapsed().as_secs_f64())
 }
 
 /// Stops the last host and starts it again. Returns how long it took to serve clients.
-async fn restart(cluster: &mut LocalCluster) -> Result<Duration, Failure> {
-    let Some((id, address)) = cluster.hosts.last().map(|host| (host.id, host.client())) else {
-        return Err(Failure::refused("the cluster has no host"));
-    };
-    cluster.stop_host(id, STOP_GRACE).await?;
+async fn restart(cluster: &mut Cluster) -> Result<Duration, Failure> {
+    let host = cluster.addresses.len() - 1;
+    cluster.end(host, Loss::Stopped).await?;
     let begin = Instant::now();
     cluster.start()?;
     while begin.elapsed() < LEADER_LIMIT {
-        if let Ok(connection) = Connection::to(&address, Timeout::default()).await
-            && connection.status(false).await.is_ok_and(|status| status.waiting.is_empty())
-        {
+        if led_by(&cluster.addresses[host]).await.is_some() {
             return Ok(begin.elapsed());
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    Err(Failure::refused(format!("host {id} was not ready within {} s of its restart", LEADER_LIMIT.as_secs())))
+    Err(Failure::refused(format!("a host was not ready within {} s of its restart", LEADER_LIMIT.as_secs())))
 }

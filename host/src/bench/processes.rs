@@ -1,28 +1,54 @@
-//! Reads information about the hosts' processes from the kernel (proc(5)): CPU times, memory, and the file system of
+//! Reads information about processes from the kernel (proc(5)): CPU times, written bytes, memory, and the file system of
 //! their data.
 
-use std::{fs, path::Path, time::Duration};
-
-use crate::cli::Failure;
+use std::{fs, path::Path};
 
 /// Clock ticks per second in /proc/PID/stat (USER_HZ): the same on every supported architecture,
 /// whatever the kernel's timer frequency is.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// The CPU time that each process has used, in seconds, including kernel time.
-///
-/// # Errors
-///
-/// Fails if a process has ended, or if the system has no /proc.
-pub fn cpu_times(pids: &[u32]) -> Result<Vec<f64>, Failure> {
-    pids.iter()
-        .map(|pid| {
-            let path = format!("/proc/{pid}/stat");
-            let text =
-                fs::read_to_string(&path).map_err(|error| Failure::refused(format!("cannot read {path}: {error}")))?;
-            cpu_time(&text).ok_or_else(|| Failure::refused(format!("{path} does not have the format of proc(5)")))
+/// What a process has used.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Usage {
+    /// CPU time, including the kernel's part.
+    pub cpu_seconds: f64,
+    /// Bytes of the pages that it has changed to be written to a disk; `None` if the kernel does not count them.
+    pub disk_bytes: Option<u64>,
+    /// Memory that it has in RAM now.
+    pub memory_mb: u64,
+}
+
+impl Usage {
+    /// What a process has used since its start. `None` if it has ended, or if the system has no /proc.
+    pub fn of(pid: u32) -> Option<Self> {
+        let read = |name: &str| fs::read_to_string(format!("/proc/{pid}/{name}")).ok();
+        Some(Self {
+            cpu_seconds: cpu_time(&read("stat")?)?,
+            disk_bytes: read("io").and_then(|io| field(&io, "write_bytes:")),
+            memory_mb: field(&read("status")?, "VmRSS:")? * 1024 / 1_000_000,
         })
-        .collect()
+    }
+
+    /// What the process has used since `before`.
+    pub fn since(self, before: Self) -> Self {
+        let disk_bytes = self.disk_bytes.zip(before.disk_bytes).map(|(now, before)| now.saturating_sub(before));
+        Self { cpu_seconds: self.cpu_seconds - before.cpu_seconds, disk_bytes, ..self }
+    }
+
+    /// The CPU use in percent of one core, if this was used in so many seconds.
+    pub fn cpu_percent(self, seconds: f64) -> f64 {
+        (self.cpu_seconds / seconds * 10_000.0).round() / 100.0
+    }
+}
+
+/// What each process has used between two samples; `None` for one that did not run at both.
+pub fn between(before: &[Option<Usage>], after: &[Option<Usage>]) -> Vec<Option<Usage>> {
+    before.iter().zip(after).map(|(before, after)| Some((*after)?.since((*before)?))).collect()
+}
+
+/// The number in the line that begins with `name`.
+fn field(text: &str, name: &str) -> Option<u64> {
+    text.lines().find_map(|line| line.strip_prefix(name)?.split_ascii_whitespace().next()?.parse().ok())
 }
 
 /// The sum of user and system time, fields 14 and 15, in seconds. The second field, the program's name in parentheses,
@@ -33,32 +59,6 @@ fn cpu_time(stat: &str) -> Option<f64> {
     let user: u64 = fields.next()?.parse().ok()?;
     let system: u64 = fields.next()?.parse().ok()?;
     Some((user + system) as f64 / TICKS_PER_SECOND)
-}
-
-/// The memory that each process has in RAM, in MB.
-///
-/// # Errors
-///
-/// Fails if a process has ended, or if the system has no /proc.
-pub fn memory_mb(pids: &[u32]) -> Result<Vec<u64>, Failure> {
-    let resident = |pid: &u32| {
-        let path = format!("/proc/{pid}/status");
-        let text =
-            fs::read_to_string(&path).map_err(|error| Failure::refused(format!("cannot read {path}: {error}")))?;
-        let kilobytes =
-            text.lines().find_map(|line| line.strip_prefix("VmRSS:")?.trim().strip_suffix(" kB")?.parse().ok());
-        let bytes = kilobytes.map(|kilobytes: u64| kilobytes * 1024);
-        bytes
-            .map(|bytes| bytes / 1_000_000)
-            .ok_or_else(|| Failure::refused(format!("{path} does not have the format of proc(5)")))
-    };
-    pids.iter().map(resident).collect()
-}
-
-/// The CPU use of each process between two samples, in percent of one core.
-pub fn percent_of_a_core(before: &[f64], after: &[f64], elapsed: Duration) -> Vec<f64> {
-    let percent = |(before, after): (&f64, &f64)| ((after - before) / elapsed.as_secs_f64() * 10_000.0).round() / 100.0;
-    before.iter().zip(after).map(percent).collect()
 }
 
 /// The type of a folder's file system, for example `ext4`. `None` if it cannot be determined.
@@ -95,15 +95,17 @@ mod tests {
 
     #[test]
     fn the_times_of_this_process_can_be_read() {
-        let times = cpu_times(&[std::process::id()]).unwrap();
-        assert!(times.len() == 1 && times[0] >= 0.0);
-        assert!(cpu_times(&[u32::MAX]).is_err());
-        assert!(memory_mb(&[std::process::id()]).unwrap()[0] > 0);
+        assert!(Usage::of(std::process::id()).unwrap().memory_mb > 0);
+        assert!(Usage::of(u32::MAX).is_none());
+        assert_eq!(field("cancelled_write_bytes: 1\nwrite_bytes: 4096\n", "write_bytes:"), Some(4_096));
     }
 
     #[test]
     fn percent_is_of_one_core() {
-        assert_eq!(percent_of_a_core(&[1.0, 0.0], &[1.1, 20.0], Duration::from_secs(10)), [1.0, 200.0]);
+        let at = |cpu_seconds| Some(Usage { cpu_seconds, ..Usage::default() });
+        let used = between(&[at(1.0), at(0.0), at(0.0)], &[at(1.1), at(20.0), None]);
+        let percents: Vec<_> = used.into_iter().map(|used| Some(used?.cpu_percent(10.0))).collect();
+        assert_eq!(percents, [Some(1.0), Some(200.0), None]);
     }
 
     #[test]

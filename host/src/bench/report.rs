@@ -1,143 +1,248 @@
-//! The results of a run: one JSON object for scripts, and a summary for people.
+//! The results of runs: JSON for scripts (docs/benchmark.md has the keys), and a table and an HTML page for people.
 
+use std::{
+    collections::BTreeMap,
+    time::{Duration, SystemTime},
+};
+
+use comfy_table::Cell;
 use hdrhistogram::Histogram;
-use serde_json::{Map, Value, json};
+use serde::Serialize;
+use serde_json::{Value, json};
 
 use super::{
-    LostLeader,
-    load::{Plan, Tally},
+    plan::{Pace, Plan, name_of},
+    processes::Usage,
+    tally::Tally,
+    workload::{Api, Workload},
 };
-use crate::cli::grouped;
+use crate::cli::{Output, counted, grouped, number};
 
 /// The reported percentiles, with their names.
-const PERCENTILES: [(&str, f64); 4] = [("p50_ms", 50.0), ("p90_ms", 90.0), ("p99_ms", 99.0), ("p99_9_ms", 99.9)];
+const PERCENTILES: [(&str, f64); 5] =
+    [("p50_ms", 50.0), ("p90_ms", 90.0), ("p99_ms", 99.0), ("p99_9_ms", 99.9), ("max_ms", 100.0)];
+/// The table's columns: heading and key. A column without figures is left out.
+const COLUMNS: [(&str, &str); 10] = [
+    ("calls/s", "operations_per_second"),
+    ("p50 ms", "p50_ms"),
+    ("p99 ms", "p99_ms"),
+    ("p99.9 ms", "p99_9_ms"),
+    ("errors", "errors"),
+    ("CPU us/call", "cpu_us_per_operation"),
+    ("disk B/call", "disk_bytes_per_operation"),
+    ("memory MB", "host_memory_mb_max"),
+    ("no write ms", "leader_gap_ms"),
+    ("restart ms", "restart_ms"),
+];
+/// Number of bars of the histogram between a latency and ten times that.
+const BUCKETS_PER_DECADE: f64 = 20.0;
 
-/// Converts microseconds to milliseconds, with three decimals.
-pub fn milliseconds(microseconds: u64) -> f64 {
-    microseconds as f64 / 1_000.0
+/// The results of one run.
+#[derive(Serialize)]
+pub struct Run {
+    /// The conditions and the results of the whole run: its JSON line.
+    pub figures: Value,
+    /// The results over time.
+    pub samples: Vec<Value>,
+    /// See [`buckets`].
+    pub histogram: Vec<(f64, f64, u64)>,
 }
 
-fn latencies(histogram: &Histogram<u64>) -> Map<String, Value> {
-    let mut results: Map<String, Value> = PERCENTILES
-        .iter()
-        .map(|(name, percentile)| ((*name).to_owned(), json!(milliseconds(histogram.value_at_percentile(*percentile)))))
-        .collect();
-    results.insert("max_ms".to_owned(), json!(milliseconds(histogram.max())));
-    results
+impl Run {
+    /// One figure; `None` if it was not measured.
+    pub fn figure(&self, key: &str) -> Option<f64> {
+        self.figures[key].as_f64()
+    }
 }
 
-fn per_second(plan: &Plan, count: u64) -> f64 {
-    let rate = count as f64 / plan.measured.as_secs_f64();
-    (rate * 10.0).round() / 10.0
+/// Adds the keys of one JSON object to another.
+pub fn merge(into: &mut Value, more: Value) {
+    if let (Value::Object(into), Value::Object(more)) = (into, more) {
+        into.extend(more);
+    }
 }
 
-/// The results as JSON. The main figures cover reads and writes together; if there are both, each kind is also reported
-/// separately. With retries, an operation counts once, and each failed attempt counts as an error.
-pub fn results(plan: &Plan, tally: &Tally) -> Value {
-    let mut all = tally.writes.clone();
-    // Both histograms resize automatically, so adding cannot fail.
-    let _ = all.add(&tally.reads);
-    let mut results = json!({
-        "operations_per_second": per_second(plan, all.len()),
-        "operations": all.len(),
-        "errors": tally.errors.values().sum::<u64>(),
-        "errors_by_code": tally.errors,
+/// Rounds to so many decimals.
+pub fn rounded(value: f64, decimals: i32) -> f64 {
+    (value * 10_f64.powi(decimals)).round() / 10_f64.powi(decimals)
+}
+
+/// A time in milliseconds, with three decimals.
+pub fn milliseconds(time: Duration) -> f64 {
+    time.as_micros() as f64 / 1_000.0
+}
+
+/// A figure for people, with about three significant digits.
+pub fn shown(figure: Option<f64>) -> String {
+    match figure {
+        None => "-".to_owned(),
+        Some(value) if value >= 100.0 || value.fract() == 0.0 => grouped(value.round() as u64),
+        Some(value) if value >= 10.0 => format!("{value:.1}"),
+        Some(value) => format!("{value:.2}"),
+    }
+}
+
+/// The conditions of a run that calls `hosts` of a cluster of `size`.
+pub fn conditions(plan: &Plan, workload: &Workload, hosts: &[String], size: usize) -> Value {
+    let (clients, consistency) = (counted(plan.clients as u64, "client"), name_of(&plan.consistency));
+    let mut name = vec![counted(size as u64, "host")];
+    name.extend((!matches!(plan.pace, Pace::Open(_))).then_some(clients));
+    name.extend(plan.rate().map(|rate| format!("{}/s", grouped(rate.into()))));
+    name.extend((plan.reads_percent > 0).then(|| consistency.clone()));
+    if let Api::Machines(count) = workload.api {
+        name.push(counted(count as u64, "machine"));
+    }
+    json!({
+        "run": name.join(", "),
         "clients": plan.clients,
-        "connections": plan.connections_per_host() * plan.hosts.len(),
-        "chats": plan.chats,
+        "connections": plan.clients.min(plan.connections_per_host(hosts.len()) * hosts.len()),
+        "streams": plan.streams,
+        "rate": plan.rate(),
+        "chats": (workload.api == Api::Chat).then_some(workload.data.chats),
+        "preload": workload.data.preload,
+        "payload_bytes": workload.data.payload_bytes,
         "seconds": plan.measured.as_secs(),
         "warmup_seconds": plan.warmup.as_secs(),
-        "payload_bytes": plan.payload_bytes,
         "reads_percent": plan.reads_percent,
+        "consistency": consistency,
         "sessions": plan.sessions,
-        "retry": plan.retry,
-        "hosts": plan.hosts,
-    });
-    if let Value::Object(object) = &mut results {
-        object.append(&mut latencies(&all));
-        if plan.reads_percent > 0 {
-            for (name, histogram) in [("writes", &tally.writes), ("reads", &tally.reads)] {
-                let mut part = latencies(histogram);
-                part.insert("operations_per_second".to_owned(), json!(per_second(plan, histogram.len())));
-                object.insert(name.to_owned(), Value::Object(part));
-            }
-        }
-    }
-    results
+        "retry": plan.loss.is_some(),
+        "to": name_of(&plan.to),
+        "hosts": hosts,
+        "cluster_size": size,
+    })
 }
 
-/// The results as a summary for people.
-pub fn summary(plan: &Plan, tally: &Tally, lost: Option<&LostLeader>) -> String {
-    let mut text = String::new();
-    for (name, histogram) in [("writes", &tally.writes), ("reads", &tally.reads)] {
-        if histogram.is_empty() {
-            continue;
+/// The rate and the latencies of calls. Without calls, there are no latencies.
+pub fn speed(latencies: &Histogram<u64>, seconds: f64) -> Value {
+    let mut figures = json!({ "operations_per_second": rounded(latencies.len() as f64 / seconds, 1) });
+    for (key, percentile) in PERCENTILES {
+        let latency = Duration::from_micros(latencies.value_at_percentile(percentile));
+        figures[key] = json!((!latencies.is_empty()).then(|| milliseconds(latency)));
+    }
+    figures
+}
+
+/// What the clients saw. The main figures cover reads and writes together; if there are reads, each kind is also reported
+/// separately. With retries, an operation counts once, and each failed attempt counts as an error.
+pub fn answers(tally: &Tally, seconds: f64) -> Value {
+    let all = tally.all();
+    let mut figures = json!({ "operations": all.len(), "errors": tally.failures(), "errors_by_code": tally.errors });
+    merge(&mut figures, speed(&all, seconds));
+    if !tally.reads.is_empty() {
+        merge(&mut figures, json!({ "writes": speed(&tally.writes, seconds), "reads": speed(&tally.reads, seconds) }));
+    }
+    figures
+}
+
+/// What the operations have cost. The hosts' figures are left out unless all hosts were measured for the whole time.
+pub fn costs(hosts: &[Option<Usage>], clients: Option<Usage>, operations: u64, seconds: f64) -> Value {
+    let each = |sum: f64| (operations > 0).then(|| rounded(sum / operations as f64, 1));
+    let mut figures = json!({ "client_cpu_us_per_operation": clients.and_then(|used| each(used.cpu_seconds * 1e6)) });
+    let hosts: Vec<Usage> = hosts.iter().copied().collect::<Option<_>>().unwrap_or_default();
+    if !hosts.is_empty() {
+        let disk_bytes: Option<u64> = hosts.iter().map(|host| host.disk_bytes).sum();
+        let memory: Vec<u64> = hosts.iter().map(|host| host.memory_mb).collect();
+        let more = json!({
+            "host_cpu_percent": hosts.iter().map(|host| host.cpu_percent(seconds)).collect::<Vec<_>>(),
+            "cpu_us_per_operation": each(hosts.iter().map(|host| host.cpu_seconds * 1e6).sum()),
+            "disk_bytes_per_operation": disk_bytes.and_then(|bytes| each(bytes as f64 / hosts.len() as f64)),
+            "host_memory_mb": memory,
+            "host_memory_mb_max": memory.iter().max(),
+        });
+        merge(&mut figures, more);
+    }
+    figures
+}
+
+/// The bars of a histogram with a logarithmic axis: from and to in milliseconds, and the number of calls.
+pub fn buckets(latencies: &Histogram<u64>) -> Vec<(f64, f64, u64)> {
+    let mut counts = BTreeMap::<u32, u64>::new();
+    for recorded in latencies.iter_recorded() {
+        let bucket = (recorded.value_iterated_to() as f64).log10() * BUCKETS_PER_DECADE;
+        *counts.entry(bucket as u32).or_default() += recorded.count_at_value();
+    }
+    let edge = |bucket: u32| rounded(10_f64.powf(f64::from(bucket) / BUCKETS_PER_DECADE) / 1_000.0, 5);
+    counts.into_iter().map(|(bucket, count)| (edge(bucket), edge(bucket + 1), count)).collect()
+}
+
+/// The rate and the latencies of a sample or a run, for the progress.
+pub fn in_one_line(figures: &Value, failures: u64) -> String {
+    let [rate, p50, p99] = ["operations_per_second", "p50_ms", "p99_ms"].map(|key| shown(figures[key].as_f64()));
+    format!("{rate} calls/s, p50 {p50} ms, p99 {p99} ms, {}", counted(failures, "error"))
+}
+
+/// A table without colors whose rows have a name and figures.
+pub fn table(headings: &[&str], rows: impl Iterator<Item = (String, Vec<String>)>) -> String {
+    let mut table = Output { json: false, color: false }.table(headings);
+    for (name, figures) in rows {
+        table.add_row([Cell::new(name)].into_iter().chain(figures.into_iter().map(number)));
+    }
+    table.trim_fmt()
+}
+
+/// The table of runs, and their failures.
+pub fn summary(runs: &[Run]) -> String {
+    let columns = || COLUMNS.into_iter().filter(|(_, key)| runs.iter().any(|run| run.figure(key).is_some()));
+    let headings: Vec<&str> = ["run"].into_iter().chain(columns().map(|(heading, _)| heading)).collect();
+    let name = |run: &Run| run.figures["run"].as_str().unwrap_or_default().to_owned();
+    let rows = runs.iter().map(|run| (name(run), columns().map(|(_, key)| shown(run.figure(key))).collect()));
+    let mut text = table(&headings, rows);
+    for run in runs {
+        for (code, count) in run.figures["errors_by_code"].as_object().into_iter().flatten() {
+            text += &format!("\n{}: {} failed with {code}", name(run), shown(count.as_f64()));
         }
-        let rate = grouped(per_second(plan, histogram.len()).round() as u64);
-        text.push_str(&format!("{name}: {rate} per second;"));
-        for (label, (_, percentile)) in ["p50", "p90", "p99", "p99.9"].iter().zip(PERCENTILES) {
-            text.push_str(&format!(" {label} {:.2} ms", milliseconds(histogram.value_at_percentile(percentile))));
+        if run.figures["gave_up"] == true {
+            text += &format!("\n{}: ended early because of these failures", name(run));
         }
-        text.push('\n');
-    }
-    if tally.writes.is_empty() && tally.reads.is_empty() {
-        text.push_str("no request was answered in the measured time\n");
-    }
-    for (code, count) in &tally.errors {
-        text.push_str(&format!("failed with {code}: {}\n", grouped(*count)));
-    }
-    if let Some(LostLeader { id, how }) = lost {
-        text.push_str(&format!(
-            "host {id}, the leader, was {how}; the longest time without a write was {:.0} ms\n",
-            milliseconds(tally.gap_us)
-        ));
     }
     text
 }
 
+/// A page with plots of the runs, which needs no other file. `facts` are figures that belong to no run.
+pub fn page(scenario: &str, runs: &[Run], facts: &Value) -> String {
+    let data = json!({
+        "scenario": scenario, "runs": runs, "facts": facts, "version": env!("CARGO_PKG_VERSION"),
+        "time": humantime::format_rfc3339_seconds(SystemTime::now()).to_string(),
+    });
+    // A module's name must not be able to end the script element.
+    let data = data.to_string().replace('<', "\\u003c");
+    include_str!("page.html").replacen("{script}", include_str!("page.js"), 1).replacen("{results}", &data, 1)
+}
+
 #[cfg(test)]
 mod tests {
-    use super::{
-        super::load::tests::{plan, tally},
-        *,
-    };
+    use std::time::Instant;
+
+    use super::*;
 
     #[test]
-    fn results_count_all_operations() {
-        let mut tally = tally(&[1_000, 2_000, 3_000, 100_000]);
-        tally.errors.insert("UNAVAILABLE", 3);
-        let results = results(&plan(3, 64), &tally);
-        assert_eq!(results["operations_per_second"], 4.0);
-        assert_eq!(results["errors"], 3);
-        assert_eq!(results["errors_by_code"]["UNAVAILABLE"], 3);
-        let p50 = results["p50_ms"].as_f64().unwrap();
-        assert!((1.99..2.01).contains(&p50), "{p50}");
-        assert!(results["p99_9_ms"].as_f64().unwrap() > 99.0);
-        assert_eq!(results.get("reads"), None);
+    fn reads_and_writes_are_reported_together_and_separately() {
+        let now = Instant::now();
+        let mut tally = Tally::new(now);
+        assert_eq!(answers(&tally, 2.0)["p50_ms"], Value::Null);
+        for (is_read, ms) in [(false, 1), (false, 2), (false, 2), (true, 9_000)] {
+            tally.answered(is_read, now, now + Duration::from_millis(ms));
+        }
+        tally.failed("UNAVAILABLE");
+        let figures = answers(&tally, 2.0);
+        assert_eq!([&figures["operations_per_second"], &figures["p50_ms"], &figures["errors"]], [2.0, 2.0, 1.0]);
+        assert_eq!(figures["writes"]["operations_per_second"], 1.5);
+        assert!(figures["reads"]["p50_ms"].as_f64().unwrap() >= 9_000.0);
+        assert_eq!(buckets(&tally.all())[1], (1.99526, 2.23872, 2));
     }
 
     #[test]
-    fn reads_and_writes_are_also_reported_separately() {
-        let mut plan = plan(1, 1);
-        plan.reads_percent = 50;
-        let mut tally = tally(&[1_000]);
-        tally.reads.saturating_record(5_000);
-        let results = results(&plan, &tally);
-        assert_eq!(results["operations_per_second"], 2.0);
-        assert_eq!(results["writes"]["operations_per_second"], 1.0);
-        assert!(results["reads"]["p50_ms"].as_f64().unwrap() > 4.9);
+    fn cpu_time_is_that_of_all_hosts_and_bytes_are_those_of_one() {
+        let host = Some(Usage { cpu_seconds: 1.0, disk_bytes: Some(4_000_000), memory_mb: 50 });
+        let figures = costs(&[host; 3], None, 1_000, 2.0);
+        assert_eq!([&figures["cpu_us_per_operation"], &figures["disk_bytes_per_operation"]], [3_000.0, 4_000.0]);
+        assert_eq!(costs(&[host, None], None, 1_000, 2.0)["cpu_us_per_operation"], Value::Null);
     }
 
     #[test]
-    fn the_results_are_one_line() {
-        assert!(!results(&plan(3, 64), &tally(&[])).to_string().contains('\n'));
-    }
-
-    #[test]
-    fn a_run_without_replies_is_reported() {
-        assert!(summary(&plan(1, 1), &tally(&[]), None).contains("no request was answered"));
-        assert!(summary(&plan(1, 1), &tally(&[1_500]), None).contains("p50 1.50 ms"));
-        let lost = LostLeader { id: 2, how: "stopped" };
-        assert!(summary(&plan(1, 1), &tally(&[1_500]), Some(&lost)).contains("host 2, the leader, was stopped"));
+    fn results_cannot_add_elements_to_the_page() {
+        let page = page("stress", &[], &json!({ "module": "</script><img>" }));
+        assert!(page.contains("img>") && !page.contains("<img>"));
     }
 }

@@ -87,6 +87,8 @@ impl LocalHost {
 pub struct LocalCluster {
     /// The hosts, in order of their ids.
     pub hosts: Vec<LocalHost>,
+    /// The `telegraft` program that the hosts run; `None` for this one.
+    pub program: Option<PathBuf>,
     /// Locks the folder while this process uses it.
     _lock: fs::File,
 }
@@ -130,7 +132,7 @@ impl LocalCluster {
                 .map_err(|error| Failure::usage(format!("cannot write {}: {error}", config.display())))?;
             hosts.push(LocalHost { id, settings, config, log, child: None });
         }
-        Ok(Self { hosts, _lock: lock })
+        Ok(Self { hosts, program: None, _lock: lock })
     }
 
     /// Starts all hosts that are not running.
@@ -141,8 +143,9 @@ impl LocalCluster {
     pub fn start(&mut self) -> Result<(), Failure> {
         self.refuse_taken_ports()?;
         for host in self.hosts.iter_mut().filter(|host| host.child.is_none()) {
+            let child = spawn(host, self.program.clone());
             host.child =
-                Some(spawn(host).map_err(|error| Failure::refused(format!("cannot start host {}: {error}", host.id)))?);
+                Some(child.map_err(|error| Failure::refused(format!("cannot start host {}: {error}", host.id)))?);
         }
         Ok(())
     }
@@ -411,9 +414,9 @@ fn write_config(own: &Path, config: &Path, settings: &Settings) -> std::io::Resu
     fs::write(config, format!("# Rewritten whenever this cluster starts; do not edit.\n{text}"))
 }
 
-fn spawn(host: &LocalHost) -> std::io::Result<Child> {
+fn spawn(host: &LocalHost, program: Option<PathBuf>) -> std::io::Result<Child> {
     let log = OpenOptions::new().create(true).append(true).open(&host.log)?;
-    let mut command = Command::new(std::env::current_exe()?);
+    let mut command = Command::new(program.map_or_else(std::env::current_exe, Ok)?);
     command.arg("serve").arg("--config").arg(&host.config).arg("--end-with").arg(std::process::id().to_string());
     for key in KEYS {
         // Remove the variables: their values are in the settings file already.
@@ -436,7 +439,7 @@ fn exit_text(status: ExitStatus) -> String {
 }
 
 /// The last lines of a file. Empty if the file cannot be read.
-fn tail(file: &Path) -> Vec<String> {
+pub fn tail(file: &Path) -> Vec<String> {
     let read = || -> std::io::Result<String> {
         let mut file = File::open(file)?;
         let size = file.metadata()?.len();

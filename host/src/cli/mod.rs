@@ -35,9 +35,9 @@ pub(crate) use connect::{Connection, Timeout, endpoint};
 pub use descriptors::{Method, Service};
 pub(crate) use dev::StopSignals;
 pub(crate) use failure::{Failure, status_name};
-pub(crate) use local::{LocalCluster, free_ports};
+pub(crate) use local::{LocalCluster, free_ports, tail};
 pub(crate) use module::{activate, digest_of, list, read, upload};
-pub(crate) use output::{Output, counted, grouped};
+pub(crate) use output::{Output, counted, grouped, number};
 pub(crate) use streams::stderr_line;
 
 use self::{
@@ -157,8 +157,8 @@ less. If a result has more than 100,000 rows or 16 MiB, the first ones are print
     Sql(sql::SqlArgs),
     /// Print the effective settings, in the format of a settings file
     Config(Box<serve::SettingArgs>),
-    /// Put load on a cluster and print one JSON line of results
-    Bench(bench::BenchArgs),
+    /// Put load on a cluster and report its throughput and latency
+    Bench(Box<bench::BenchArgs>),
     /// Compile a module for the process that has started this one
     #[command(name = CompilerProcess::ARGUMENT, hide = true)]
     CompileModule,
@@ -330,6 +330,8 @@ mod tests {
             "bench --own-cluster --module m.wasm --stop-leader",
             "bench --own-cluster --module m.wasm --idle 5",
             "bench --hosts a:1,b:2 --clients 1",
+            "bench ramp --own-cluster --module m.wasm --cluster-size 1,5 --rate 0,50",
+            "bench etcd --module m.wasm --kv-module kv.wasm --rows 64,failover",
             CompilerProcess::ARGUMENT,
             "cluster init",
             "cluster init --name prod",

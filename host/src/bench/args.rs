@@ -1,0 +1,244 @@
+//! The command line of `telegraft bench`: the scenarios, their defaults, and the runs that follow from the options.
+
+use std::{path::PathBuf, time::Duration};
+
+use clap::{
+    Args, Subcommand, ValueEnum,
+    builder::{PossibleValuesParser, TypedValueParser as _},
+    value_parser,
+};
+
+use super::{
+    cluster::Site,
+    compare::CompareArgs,
+    link::Level,
+    plan::{Loss, Pace, Plan, To},
+    workload::Data,
+};
+use crate::cli::{Failure, Timeout};
+
+/// Deadline of one attempt if clients retry: a host that died silently must not block a client.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A kind of load.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Scenario {
+    /// More and more users read and write in turns
+    Ramp,
+    /// Each client writes again as soon as it has its reply
+    Stress,
+    /// Writes at a fixed rate; a latency counts from when the write was due
+    Throttle,
+    /// Reads, with each consistency
+    Reads,
+    /// Half reads, half writes
+    Mixed,
+    /// Writes in streams
+    Stream,
+    /// Many machines: creation, idling, a restart, writes, a killed host
+    Many,
+    /// Writes while the leader is killed
+    Failover,
+}
+
+/// The systems with which Telegraft can be compared.
+#[derive(Subcommand, Debug)]
+pub enum Comparison {
+    /// Put the same load on etcd and on Telegraft, in turns, and print the ratios
+    Etcd(CompareArgs),
+}
+
+/// `telegraft bench`
+#[derive(Args, Debug)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    after_help = "\
+Examples:
+  telegraft bench ramp --own-cluster --module chat.wasm                use temporary clusters
+  telegraft bench stress --hosts a:7400,b:7400 --clients 1,64,256      three runs on these hosts
+  telegraft bench throttle --rate 500,2000                             measure the latency at these rates
+  telegraft bench reads --own-cluster --module kv.wasm                 read small values, with each consistency
+  telegraft bench failover --own-cluster --module chat.wasm            measure how long a crash interrupts writes
+  telegraft bench --own-cluster --module chat.wasm --idle 10           measure the CPU time of an idle cluster
+
+Each run prints one JSON line on stdout; progress and a table go to stderr. See docs/benchmark.md."
+)]
+pub struct BenchArgs {
+    #[command(subcommand)]
+    pub(super) comparison: Option<Comparison>,
+    /// The kind of load [default: stress, without preloading and without a report]
+    scenario: Option<Scenario>,
+    /// Hosts to put under load, separated by commas [default: --host]
+    #[arg(long, value_name = "ADDR,…", value_delimiter = ',', conflicts_with = "own_cluster")]
+    pub(super) hosts: Vec<String>,
+    /// Start a cluster, in a temporary folder that is removed afterwards
+    #[arg(long, requires = "module")]
+    pub(super) own_cluster: bool,
+    /// Numbers of hosts of own clusters [default: 3; ramp: 3,5]
+    #[arg(long, value_name = "N,…", value_delimiter = ',', requires = "own_cluster",
+          value_parser = PossibleValuesParser::new(["1", "3", "5"]).try_map(|size| size.parse::<usize>()))]
+    cluster_size: Vec<usize>,
+    /// The chat or key-value module, to upload and activate if no module is active
+    #[arg(long, value_name = "FILE")]
+    pub(super) module: Option<PathBuf>,
+    /// Activate the module with reuse: one guest instance for many entries
+    #[arg(long, requires = "module")]
+    pub(super) reuse: bool,
+    /// Messages (of 1,000 users in 200 chats) or keys to write first [default: 100,000 for a scenario on an own cluster]
+    #[arg(long, value_name = "N")]
+    preload: Option<u32>,
+    /// Numbers of clients, each with one call in flight [default: 64; ramp: 100; stream: 1024]
+    #[arg(long, visible_alias = "users", value_name = "N,…", value_delimiter = ',',
+          value_parser = value_parser!(u32).range(1..=100_000))]
+    clients: Vec<u32>,
+    /// Calls a second; for ramp at most so many, and 0 for no limit [default: throttle: 1000; ramp: 0,130]
+    #[arg(long, value_name = "N,…", value_delimiter = ',', value_parser = value_parser!(u32).range(..=1_000_000))]
+    rate: Vec<u32>,
+    /// The hosts that get the calls
+    #[arg(long, value_name = "HOSTS", default_value = "all")]
+    to: To,
+    /// Clients that share one HTTP/2 connection [default: 16; stream: 512]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(1..=10_000))]
+    clients_per_connection: Option<u16>,
+    /// Number of chats [default: one per client, at most 256; 200 if preloaded]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
+    chats: Option<u32>,
+    /// Duration of a run [default: 10; ramp: 20; many: 4]
+    #[arg(long, value_name = "SECONDS", value_parser = value_parser!(u64).range(1..=86_400))]
+    seconds: Option<u64>,
+    /// Duration of the load before a run [default: 2; ramp and many: 0]
+    #[arg(long, value_name = "SECONDS", value_parser = value_parser!(u64).range(0..=3_600))]
+    warmup: Option<u64>,
+    /// Bytes of a message's content, or of a value
+    #[arg(long, value_name = "BYTES", default_value_t = 64, value_parser = value_parser!(u16).range(1..=4_096))]
+    payload: u16,
+    /// Percentage of reads among the calls [default: 0; mixed: 50; reads: 100]
+    #[arg(long, value_name = "PERCENT", value_parser = value_parser!(u8).range(0..=100))]
+    reads: Option<u8>,
+    /// Consistencies of reads [default: local; reads: all]
+    #[arg(long, value_name = "LEVEL,…", value_delimiter = ',')]
+    consistency: Vec<Level>,
+    /// Give every write a session, like clients that retry
+    #[arg(long)]
+    sessions: bool,
+    /// Kill the leader (SIGKILL) halfway; clients retry, and the longest time without a write is reported
+    #[arg(long, requires = "own_cluster")]
+    kill_leader: bool,
+    /// Stop the leader (SIGTERM) halfway, like a planned restart; otherwise like --kill-leader
+    #[arg(long, requires = "own_cluster", conflicts_with = "kill_leader")]
+    stop_leader: bool,
+    /// Kill all hosts after each run, and measure the time until all serve again
+    #[arg(long, requires = "own_cluster")]
+    pub(super) restart: bool,
+    /// Generate no load; measure each host's CPU use and memory for this long
+    #[arg(long, value_name = "SECONDS", requires = "own_cluster", value_parser = value_parser!(u64).range(1..=86_400),
+          conflicts_with_all = ["scenario", "kill_leader", "stop_leader", "machines", "report", "restart"])]
+    pub(super) idle: Option<u64>,
+    /// Number of machines of the scenario many [default: 1000]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
+    pub(super) machines: Option<u32>,
+    /// The HTML file with plots [default: telegraft-bench.html for a scenario]
+    #[arg(long, value_name = "FILE")]
+    report: Option<PathBuf>,
+    #[command(flatten)]
+    pub(super) site: Site,
+}
+
+fn or<T: Copy>(given: &[T], default: &[T]) -> Vec<T> {
+    if given.is_empty() { default } else { given }.to_vec()
+}
+
+impl BenchArgs {
+    pub(super) fn scenario(&self) -> Scenario {
+        self.scenario.unwrap_or(if self.machines.is_some() { Scenario::Many } else { Scenario::Stress })
+    }
+
+    pub(super) fn report(&self) -> Option<PathBuf> {
+        self.report.clone().or_else(|| self.scenario.map(|_| "telegraft-bench.html".into()))
+    }
+
+    /// The sizes of the clusters to start, or one `None` for a given cluster.
+    pub(super) fn sizes(&self) -> Vec<Option<usize>> {
+        let sizes = or(&self.cluster_size, if self.scenario() == Scenario::Ramp { &[3, 5] } else { &[3] });
+        if self.own_cluster { sizes.into_iter().map(Some).collect() } else { vec![None] }
+    }
+
+    /// The data that all these runs need.
+    pub(super) fn data(&self, plans: &[Plan]) -> Data {
+        let preload = self.preload.unwrap_or(if self.own_cluster && self.scenario.is_some() { 100_000 } else { 0 });
+        let clients = plans.iter().map(|plan| plan.clients).max().unwrap_or(1);
+        let data = Data::new(clients, preload as usize, self.payload.into());
+        Data { chats: self.chats.map_or(data.chats, |chats| data.users.min(chats as usize)), ..data }
+    }
+
+    fn loss(&self) -> Option<Loss> {
+        match (self.stop_leader, self.kill_leader || self.scenario() == Scenario::Failover) {
+            (true, _) => Some(Loss::Stopped),
+            (_, kills) => kills.then_some(Loss::Killed),
+        }
+    }
+
+    /// Refuses options that contradict each other.
+    fn check(&self) -> Result<(), Failure> {
+        use Scenario::{Many, Ramp, Throttle};
+        let (scenario, loses) = (self.scenario(), self.loss().is_some());
+        let has_lists = self.clients.len() > 1 || self.cluster_size.len() > 1;
+        let mistakes = [
+            (scenario == Many && !self.own_cluster, "the scenario many needs --own-cluster"),
+            (scenario != Many && self.machines.is_some(), "--machines is only for the scenario many"),
+            (
+                scenario == Many && (loses || self.restart || self.preload.is_some() || has_lists),
+                "the scenario many takes no --kill-leader, --stop-leader, --restart, --preload, or lists of values",
+            ),
+            (matches!(scenario, Many | Ramp) && self.reads.is_some(), "the scenarios many and ramp take no --reads"),
+            (!matches!(scenario, Ramp | Throttle) && !self.rate.is_empty(), "--rate is only for ramp and throttle"),
+            (scenario == Throttle && self.rate.contains(&0), "the scenario throttle needs a --rate above 0"),
+            (loses && self.to == To::Leader, "clients need another host when the leader is lost: leave --to out"),
+            (
+                self.cluster_size.contains(&1) && (loses || self.to == To::Follower),
+                "a cluster of one host has no follower: use --cluster-size 3",
+            ),
+        ];
+        mistakes.into_iter().find(|(is_made, _)| *is_made).map_or(Ok(()), |(_, text)| Err(Failure::usage(text)))
+    }
+
+    /// The runs on each cluster, at least one: every combination of clients, rate and consistency.
+    pub(super) fn plans(&self, timeout: Timeout) -> Result<Vec<Plan>, Failure> {
+        self.check()?;
+        let (scenario, loss) = (self.scenario(), self.loss());
+        let cold = |seconds| Plan { warmup: Duration::ZERO, measured: Duration::from_secs(seconds), ..Plan::STRESS };
+        let usual = match scenario {
+            Scenario::Stress | Scenario::Throttle | Scenario::Failover => Plan::STRESS,
+            Scenario::Ramp => Plan { clients: 100, reads_percent: 50, ..cold(20) },
+            Scenario::Reads => Plan { reads_percent: 100, ..Plan::STRESS },
+            Scenario::Mixed => Plan { reads_percent: 50, ..Plan::STRESS },
+            Scenario::Stream => Plan::STREAM,
+            Scenario::Many => cold(4),
+        };
+        let plan = Plan {
+            to: self.to,
+            clients_per_connection: self.clients_per_connection.map_or(usual.clients_per_connection, usize::from),
+            reads_percent: self.reads.unwrap_or(usual.reads_percent),
+            sessions: self.sessions || loss.is_some(),
+            loss: loss.map(|loss| if self.own_cluster { loss } else { Loss::ByOperator }),
+            warmup: self.warmup.map_or(usual.warmup, Duration::from_secs),
+            measured: self.seconds.map_or(usual.measured, Duration::from_secs),
+            timeout: timeout.or(if loss.is_some() { ATTEMPT_TIMEOUT } else { usual.timeout }),
+            ..usual
+        };
+        let ramp = |rate| Pace::Ramp((rate > 0).then_some(rate));
+        let paces = match scenario {
+            Scenario::Ramp => or(&self.rate, &[0, 130]).into_iter().map(ramp).collect(),
+            Scenario::Throttle => or(&self.rate, &[1_000]).into_iter().map(Pace::Open).collect(),
+            _ => vec![Pace::Closed],
+        };
+        let levels = if scenario == Scenario::Reads { Level::value_variants() } else { &[Level::Local] };
+        let mut plans = Vec::new();
+        for consistency in or(&self.consistency, levels) {
+            for clients in or(&self.clients, &[usual.clients as u32]) {
+                plans.extend(paces.iter().map(|&pace| Plan { consistency, clients: clients as usize, pace, ..plan }));
+            }
+        }
+        Ok(plans)
+    }
+}

@@ -1,0 +1,186 @@
+//! The cluster under load: a given one, or one of Telegraft or etcd that the benchmark starts. Hosts are identified by their
+//! position in the list of addresses.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Once,
+    time::{Duration, Instant},
+};
+
+use clap::Args;
+use telegraft_directory::MAIN_NAME;
+use telegraft_proto::v1::Role;
+use tempfile::TempDir;
+
+use super::{
+    etcd::{self, EtcdHost},
+    link::Link,
+    plan::{Loss, To},
+    processes::{self, Usage},
+};
+use crate::cli::{Connection, Failure, LocalCluster, Timeout, free_ports, stderr_line};
+
+/// Time limit for a cluster to elect a leader.
+pub const LEADER_LIMIT: Duration = Duration::from_secs(60);
+/// Pause between two questions about the leader.
+const POLL: Duration = Duration::from_millis(20);
+/// How long a host may take to stop.
+const STOP_GRACE: Duration = Duration::from_secs(5);
+
+/// Where and with what the benchmark runs.
+#[derive(Args, Debug)]
+pub struct Site {
+    /// Parent of the temporary folders of own clusters; created if missing. Its disk is what is measured
+    #[arg(long, value_name = "DIR", default_value = ".")]
+    pub data: PathBuf,
+    /// Another `telegraft` program for the hosts of own clusters, to compare two builds with the same clients
+    #[arg(long, value_name = "FILE", hide = true)]
+    host_binary: Option<PathBuf>,
+    /// Number of threads for the clients
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
+    pub threads: u16,
+}
+
+impl Site {
+    fn folder(&self) -> Result<TempDir, Failure> {
+        static WARNING: Once = Once::new();
+        let data = self.data.display();
+        let folder = std::fs::create_dir_all(&self.data)
+            .and_then(|()| tempfile::Builder::new().prefix("telegraft-bench-").tempdir_in(&self.data))
+            .map_err(|error| Failure::usage(format!("cannot create a folder in {data}: {error}")))?;
+        if matches!(processes::file_system(&self.data).as_deref(), Some("tmpfs" | "ramfs")) {
+            WARNING.call_once(|| {
+                stderr_line(format_args!(
+                    "warning: {data} is in memory, where fsync costs nothing; choose a folder on a disk with --data"
+                ));
+            });
+        }
+        Ok(folder)
+    }
+}
+
+enum Hosts {
+    Given,
+    Telegraft(LocalCluster),
+    Etcd(Vec<EtcdHost>),
+}
+
+/// A running cluster. Dropping one that the benchmark has started kills its hosts, and removes their data.
+pub struct Cluster {
+    /// The hosts' addresses for clients.
+    pub addresses: Vec<String>,
+    hosts: Hosts,
+    // Dropped after the hosts.
+    _folder: Option<TempDir>,
+}
+
+impl Cluster {
+    /// A cluster that someone else runs.
+    pub fn given(addresses: &[String]) -> Self {
+        Self { addresses: addresses.to_vec(), hosts: Hosts::Given, _folder: None }
+    }
+
+    /// Starts a cluster of Telegraft, and waits for its leader.
+    pub async fn telegraft(site: &Site, size: usize) -> Result<Self, Failure> {
+        let folder = site.folder()?;
+        let mut local = LocalCluster::prepare(folder.path(), &free_ports(size)?)?;
+        local.program.clone_from(&site.host_binary);
+        local.start()?;
+        local.wait_for_leader(LEADER_LIMIT).await?;
+        let addresses = local.hosts.iter().map(|host| host.client()).collect();
+        Ok(Self { addresses, hosts: Hosts::Telegraft(local), _folder: Some(folder) })
+    }
+
+    /// Starts a cluster of etcd, and waits for its leader.
+    pub async fn etcd(site: &Site, size: usize, program: &Path) -> Result<Self, Failure> {
+        let folder = site.folder()?;
+        let hosts = EtcdHost::prepare(program, folder.path(), size)?;
+        let addresses = hosts.iter().map(|host| host.address.clone()).collect();
+        let mut cluster = Self { addresses, hosts: Hosts::Etcd(hosts), _folder: Some(folder) };
+        cluster.start()?;
+        cluster.find(true).await?;
+        Ok(cluster)
+    }
+
+    /// Starts the hosts that are not running.
+    pub fn start(&mut self) -> Result<(), Failure> {
+        match &mut self.hosts {
+            Hosts::Given => Ok(()),
+            Hosts::Telegraft(local) => local.start(),
+            Hosts::Etcd(hosts) => hosts.iter_mut().try_for_each(EtcdHost::start),
+        }
+    }
+
+    /// Ends a host, and waits for its exit. A host of etcd is always killed.
+    pub async fn end(&mut self, host: usize, how: Loss) -> Result<(), Failure> {
+        match &mut self.hosts {
+            Hosts::Given => return Err(Failure::usage("only hosts of --own-cluster can be killed or stopped")),
+            Hosts::Telegraft(local) if how == Loss::Stopped => {
+                local.stop_host(local.hosts[host].id, STOP_GRACE).await?
+            }
+            Hosts::Telegraft(local) => local.kill(local.hosts[host].id)?,
+            Hosts::Etcd(hosts) => hosts[host].kill(),
+        }
+        Ok(())
+    }
+
+    /// Fails if a host has exited by itself.
+    pub fn check(&mut self) -> Result<(), Failure> {
+        let death = match &mut self.hosts {
+            Hosts::Given => None,
+            Hosts::Telegraft(local) => local.deaths().into_iter().next().map(|death| death.report),
+            Hosts::Etcd(hosts) => hosts.iter_mut().find_map(EtcdHost::death),
+        };
+        death.map_or(Ok(()), |report| Err(Failure::refused(report)))
+    }
+
+    /// What each host has used since its start; `None` if it is not running. Empty for a given cluster.
+    pub fn usage(&self) -> Vec<Option<Usage>> {
+        match &self.hosts {
+            Hosts::Given => Vec::new(),
+            Hosts::Telegraft(local) => local.hosts.iter().map(|host| Usage::of(host.pid()?)).collect(),
+            Hosts::Etcd(hosts) => hosts.iter().map(|host| Usage::of(host.pid()?)).collect(),
+        }
+    }
+
+    /// The addresses that get the calls.
+    pub async fn targets(&mut self, to: To) -> Result<Vec<String>, Failure> {
+        if to == To::All {
+            return Ok(self.addresses.clone());
+        }
+        let host = self.find(to == To::Leader).await?;
+        Ok(vec![self.addresses[host].clone()])
+    }
+
+    /// The first host that leads, or that does not. Only waits for an election in a cluster of the benchmark.
+    pub async fn find(&mut self, leads: bool) -> Result<usize, Failure> {
+        let begun = Instant::now();
+        loop {
+            self.check()?;
+            for (host, address) in self.addresses.iter().enumerate() {
+                if self.leads(address).await == Some(leads) {
+                    return Ok(host);
+                }
+            }
+            if matches!(self.hosts, Hosts::Given) || begun.elapsed() > LEADER_LIMIT {
+                let role = if leads { "the leader" } else { "a follower" };
+                return Err(Failure::refused(format!("none of these hosts is {role}: {}", self.addresses.join(", "))));
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    async fn leads(&self, address: &str) -> Option<bool> {
+        if matches!(self.hosts, Hosts::Etcd(_)) {
+            return etcd::leads(&Link::new(address, false, Timeout::default().usual()).ok()?).await;
+        }
+        Some(led_by(address).await?.iter().any(|machine| machine == MAIN_NAME))
+    }
+}
+
+/// The names of the machines that a host of Telegraft leads; `None` if it does not serve clients.
+pub async fn led_by(address: &str) -> Option<Vec<String>> {
+    let status = Connection::to(address, Timeout::default()).await.ok()?.status(false).await.ok()?;
+    let led = status.machines.into_iter().filter(|machine| machine.role() == Role::Leader);
+    status.waiting.is_empty().then(|| led.map(|machine| machine.machine).collect())
+}
