@@ -22,3 +22,4 @@ pub mod polling;
 pub mod ports;
 pub mod probe;
 pub mod process;
+pub mod stream;

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use telegraft_modules::{CHAT, KV};
 use telegraft_tests::{
-    cluster::Cluster,
+    cluster::{Cluster, Plan},
     command::{Ran, telegraft, telegraft_with},
 };
 
@@ -253,4 +253,53 @@ async fn a_cluster_is_run_by_hand_from_upload_to_message() -> Result<()> {
         "a cluster with an unreachable host must not be ok: {partly:?}"
     );
     cluster.passed()
+}
+
+/// Runs `telegraft bench` for a second with this module, and returns its JSON lines. Checks that it leaves only its report.
+async fn bench(module: &[u8], arguments: &str) -> Result<Vec<Value>> {
+    let folder = tempfile::tempdir()?;
+    let [file, data, report] = ["m.wasm", "data", "r.html"].map(|name| folder.path().join(name).display().to_string());
+    fs::write(&file, module)?;
+    let mut all = vec!["bench", "--module", &file, "--data", &data, "--report", &report];
+    all.extend("--seconds 1 --warmup 0 --timeout 30s".split(' ').chain(arguments.split(' ')));
+    let ran = telegraft(&all).await?;
+    ensure!(ran.code == 0 && ran.stderr.contains("CALLS/S"), "{ran:?}");
+    ensure!(fs::read_to_string(report)?.contains("\"histogram\":[["), "the report has no latencies");
+    ensure!(fs::read_dir(data).map_or(0, Iterator::count) == 0, "data is left behind");
+    ran.stdout.lines().map(|line| Ok(serde_json::from_str(line)?)).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_benchmark_counts_the_writes_that_a_given_cluster_has_applied() -> Result<()> {
+    let cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    let (host, mut written) = (cluster.client(1)?.address().to_string(), 0);
+    for (scenario, preload) in [("throttle --rate 50 --to leader", 0), ("stream --sessions", 300)] {
+        let runs = bench(CHAT, &format!("{scenario} --clients 2 --preload {preload} --hosts {host}")).await?;
+        written += preload + runs[0]["operations"].as_u64().context("no operations")?;
+        ensure!(runs[0]["errors"] == 0 && (preload > 0 || written == 50), "{runs:?}");
+        let counted =
+            telegraft(&["--json", "--host", &host, "sql", "SELECT count(*) AS n FROM messages"]).await?.json()?;
+        ensure!(counted["rows"][0]["n"] == written, "{counted} after {runs:?}");
+    }
+    let runs = bench(CHAT, &format!("ramp --users 4 --rate 20 --hosts {host}")).await?;
+    ensure!(
+        runs[0]["errors"] == 0 && runs[0]["reads"].is_object() && runs[0]["operations"].as_u64() <= Some(20),
+        "{runs:?}"
+    );
+    let refused = telegraft(&["bench", "stress", "--rate", "5"]).await?;
+    ensure!(refused.code == 2 && refused.stderr.contains("only for ramp and throttle"), "{refused:?}");
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_benchmark_measures_and_restarts_a_cluster_of_its_own() -> Result<()> {
+    let runs = bench(KV, "reads --own-cluster --cluster-size 1 --clients 1 --preload 10 --restart").await?;
+    ensure!(runs.iter().map(|run| &run["consistency"]).eq(["local", "at-least", "linearizable"]), "{runs:?}");
+    for run in runs {
+        ensure!(
+            run["errors"] == 0 && run["cpu_us_per_operation"].is_number() && run["restart_ms"].is_number(),
+            "{run}"
+        );
+    }
+    Ok(())
 }

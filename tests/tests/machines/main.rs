@@ -1,9 +1,10 @@
 //! Whole-cluster tests of machines, apart from their modules' data: replicated limits, history, rollbacks, removed
-//! modules, one module version per call, and the detection of differing replicas.
+//! modules, one module version per call, streams, and the detection of differing replicas.
 
 mod differing;
 mod queries;
 mod removal;
+mod streams;
 
 use std::{
     collections::{BTreeMap, HashMap},

@@ -12,11 +12,15 @@ use telegraft_tests::{
     cluster::Cluster,
     host,
     polling::{PATIENCE, until},
+    stream::{self, CallStream},
 };
 use tokio::process::Command;
 use tonic::{Request, Response, Status};
 
 use crate::stage::{self, Stage};
+
+/// Number of messages that are sent in a stream.
+const STREAMED: u64 = 500;
 
 /// The members of the chat, and the messages so far.
 struct Conversation {
@@ -35,6 +39,7 @@ pub async fn show(stage: &Stage, cluster: &mut Cluster) -> Result<String> {
     install(stage, cluster).await?;
     let mut conversation = begin(stage, cluster).await?;
     talk(stage, cluster, &mut conversation).await?;
+    send_many(stage, cluster).await?;
     check_all_hosts(stage, cluster, &conversation).await?;
     let killed = kill_the_leader(stage, cluster, &mut conversation).await?;
     restart_host(stage, cluster, &mut conversation, killed).await?;
@@ -216,6 +221,24 @@ async fn talk(stage: &Stage, cluster: &Cluster, conversation: &mut Conversation)
     ] {
         conversation.say(stage, cluster, who, through, text).await?;
     }
+    Ok(())
+}
+
+async fn send_many(stage: &Stage, cluster: &Cluster) -> Result<()> {
+    stage.act(&format!("A sensor sends {STREAMED} messages to a chat of its own, in one stream"));
+    let sensor = chat::user_in_chat(cluster.clients(), "sensor").await?;
+    let (mut calls, begun) = (CallStream::open(cluster.client(2)?).await?, Instant::now());
+    for number in 1..=STREAMED {
+        let message = chat::message(&sensor, &format!("reading {number}"));
+        calls.send(stream::write("", chat::SEND_MESSAGE, &message, number), PATIENCE);
+    }
+    let replies = calls.finish().await?;
+    ensure!(replies.keys().copied().eq(1..=STREAMED), "{} calls were answered", replies.len());
+    stage.good(&format!("host 2 has answered all of them after {}", stage::duration(begun.elapsed())));
+    let index = replies.values().map(|reply| reply.index).max().unwrap_or(0);
+    let seen = chat::read_all(cluster.client(3)?, &sensor.user, index).await?;
+    ensure!([seen.len(), chat::counted(&seen).len()] == [replies.len(); 2], "host 3 shows {} messages", seen.len());
+    stage.good("host 3 shows each of them once");
     Ok(())
 }
 
