@@ -46,6 +46,8 @@ impl Site {
         static WARNING: Once = Once::new();
         let data = self.data.display();
         let folder = std::fs::create_dir_all(&self.data)
+            // The removal of an earlier cluster must not reach the disk during this one's measurement.
+            .and_then(|()| std::fs::File::open(&self.data)?.sync_all())
             .and_then(|()| tempfile::Builder::new().prefix("telegraft-bench-").tempdir_in(&self.data))
             .map_err(|error| Failure::usage(format!("cannot create a folder in {data}: {error}")))?;
         if matches!(processes::file_system(&self.data).as_deref(), Some("tmpfs" | "ramfs")) {

@@ -56,19 +56,20 @@ function axis(values, { log, tight }, from, to, count) {
 }
 
 // The shapes of a series. A point is [x, y], a bar [x, y, end of x]. A line has a gap where y is missing.
-function shapes({ points, color, kind }, x, y, bottom) {
+function shapes({ points, color, kind, hollow }, x, y, bottom) {
   if (kind === "bars") {
     return points.map(([from, value, to]) => {
       const [width, height] = [Math.max(x.at(to) - x.at(from) - 1, 1), Math.max(bottom - y.at(value), 1.5)];
       return svg("rect", { x: x.at(from), y: bottom - height, width, height, rx: 1.5, fill: color });
     });
   }
+  const fill = hollow ? "var(--card)" : color;
   const dots = (r, opacity) => points.filter(([, b]) => b != null)
-    .map(([a, b]) => svg("circle", { cx: x.at(a), cy: y.at(b), r, fill: color, opacity }));
-  if (kind === "dots") return dots(3.5, 0.7);
+    .map(([a, b]) => svg("circle", { cx: x.at(a), cy: y.at(b), r, fill, stroke: color, "stroke-width": 1.5, opacity }));
+  if (kind === "dots") return dots(3, 0.7);
   const step = ([a, b], n) => (b == null ? "" : `${points[n - 1]?.[1] == null ? "M" : "L"}${x.at(a)} ${y.at(b)}h0`);
   const d = points.map(step).join("");
-  const line = svg("path", { d, fill: "none", stroke: color, "stroke-width": 1.8 });
+  const line = svg("path", { d, fill: "none", stroke: color, "stroke-width": 1.8, "stroke-dasharray": hollow ? "4 5" : "none" });
   if (kind === "joined") return [line, ...dots(4, 1)];
   if (kind === "area") return [svg("path", { d: `${d}V${bottom}H${x.at(points[0][0])}`, fill: color, opacity: 0.12 }), line];
   return [line];
@@ -113,7 +114,7 @@ function draw(box, title, { series, across, up, marks = [] }) {
 function plot(title, note, content) {
   const box = html("div", { class: "plot" });
   new ResizeObserver(() => box.clientWidth > 100 && draw(box, title, content)).observe(box);
-  const named = new Map(content.series.map((one) => [one.name, keyed(one, one.name)]));
+  const named = new Map(content.series.map((one) => [one.legend ?? one.name, keyed(one, one.legend ?? one.name)]));
   return card(title, note, html("div", { class: "legend" }, [...named.values()]), box);
 }
 
@@ -187,12 +188,14 @@ function overview() {
   const rows = all.map((one, n) => row("td", [buttons[n], ...[RATE, "p50_ms", "p99_ms", "errors"].map((key) => shown(one[key]))]));
   const table = html("table", {}, row("th", ["run", "calls/s", "p50 ms", "p99 ms", "errors"]), rows);
   // A line joins the runs that differ only in their load.
-  const group = (one) => (scenario === "many" ? one.run : one.cluster_size + one.consistency);
-  const series = [...new Set(all.map(group))]
-    .flatMap((name) => latencies(all.filter((one) => group(one) === name), RATE, [0, 2], "joined"));
+  const group = (one) => one.run.split(", ").filter((part) => !/client|\/s/.test(part)).join(", ");
+  const series = [...new Set(all.map(group))].flatMap((legend, n) =>
+    latencies(all.filter((one) => group(one) === legend), RATE, [0, 2], "joined")
+      .map((one) => ({ ...one, legend, color: color(n % 5), hollow: one.name === "p99" })));
   return html("div", { class: "plots" },
     card("Runs", "Choose one to see its plots", html("div", { class: "scroll" }, table)),
-    plot("Latency against load, all runs", "Milliseconds; each dot is one run", { across: THROUGHPUT, up: LATENCY, series }));
+    plot("Latency against load, all runs", "Milliseconds of each run: ● p50, ○ p99",
+      { across: THROUGHPUT, up: LATENCY, series }));
 }
 
 const about = [

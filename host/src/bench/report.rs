@@ -88,7 +88,7 @@ pub fn conditions(plan: &Plan, workload: &Workload, hosts: &[String], size: usiz
     let mut name = vec![counted(size as u64, "host")];
     name.extend((!matches!(plan.pace, Pace::Open(_))).then_some(clients));
     name.extend(plan.rate().map(|rate| format!("{}/s", grouped(rate.into()))));
-    name.extend((plan.reads_percent > 0).then(|| consistency.clone()));
+    name.extend((plan.reads_percent > 0).then(|| format!("{consistency} reads")));
     if let Api::Machines(count) = workload.api {
         name.push(counted(count as u64, "machine"));
     }
