@@ -9,6 +9,7 @@
 //! ignores them refuses its vote for longer (see `lease.rs`). A node that is awake while the others are quiescent,
 //! because it missed the heartbeat or was restarted, soon campaigns, which wakes the leader. A quiescent node cannot
 //! notice that its leader is gone: the runner must report it ([`Input::Unreachable`](crate::Input::Unreachable)).
+//! A learner never campaigns, so the leader stays awake while one lacks entries, even if it does not respond.
 
 use telegraft_raft::{Message, MessageKind};
 

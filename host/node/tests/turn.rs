@@ -579,3 +579,19 @@ fn quiescent_nodes_that_hear_of_a_lost_peer_elect_another_leader_or_step_down() 
     assert_eq!(world.nodes[&leader].0.raft().role(), Role::PreCandidate, "without a quorum it stays awake");
     assert_eq!(world.quiescent(), others, "and these are quiescent, although one is gone");
 }
+
+#[test]
+fn a_leader_stays_awake_until_a_silent_learner_has_the_log() {
+    let mut world = World::new(100);
+    let leader = world.elect(&[1, 2, 3]);
+    let learner = leader % 3 + 1;
+    world.cut_off = Some(learner);
+    let changes = vec![ConfChangeSingle { kind: ConfChangeKind::AddLearnerNode, node: learner }];
+    let change = ConfChangeV2 { changes, ..ConfChangeV2::default() };
+    world.give(leader, Input::ChangeMembers { change, responder: Client(1, world.answers.clone()) });
+    world.tick(60);
+    assert_eq!(world.quiescent(), []);
+    world.cut_off = None;
+    world.tick(60);
+    assert_eq!(world.quiescent(), [1, 2, 3]);
+}
