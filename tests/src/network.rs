@@ -23,8 +23,8 @@ use tokio::{
         TcpListener, TcpStream,
         tcp::{OwnedReadHalf, OwnedWriteHalf},
     },
-    sync::watch,
-    task::JoinSet,
+    sync::{OnceCell, watch},
+    task::{JoinSet, spawn_blocking},
 };
 
 /// Number of bytes that a proxy reads at once.
@@ -97,15 +97,16 @@ impl Wires {
 
     /// Carries the bytes of one connection to host `to`, in both directions, until both ends have closed it.
     async fn carry(self, caller: TcpStream, to: u64, listens: SocketAddr) -> Result<()> {
-        let from = self.owner(caller.peer_addr()?, caller.local_addr()?)?;
-        let mut cut = self.cut.subscribe();
-        cut.wait_for(|cut| !cut.contains(&(from, to)) && !cut.contains(&(to, from))).await?;
+        let link = Link { wires: self, ends: (caller.peer_addr()?, caller.local_addr()?), from: OnceCell::new() };
+        link.until_open(|from| [(from, to), (to, from)]).await?;
         let host = TcpStream::connect(listens).await?;
         caller.set_nodelay(true)?;
         host.set_nodelay(true)?;
         let ((from_caller, to_caller), (from_host, to_host)) = (caller.into_split(), host.into_split());
-        let requests = pump(from_caller, to_host, (from, to), cut.clone());
-        let (requests, replies) = tokio::join!(requests, pump(from_host, to_caller, (to, from), cut));
+        let requests = pump(from_caller, to_host, &link, |from| (from, to));
+        let replies = pump(from_host, to_caller, &link, |from| (to, from));
+        // Find the caller meanwhile, so that a cut between other hosts does not delay this connection.
+        let (requests, replies, _) = tokio::join!(requests, replies, link.caller());
         requests.and(replies)
     }
 
@@ -129,17 +130,45 @@ impl Wires {
     }
 }
 
+/// One connection through a proxy.
+struct Link {
+    wires: Wires,
+    /// The addresses of the caller and the proxy.
+    ends: (SocketAddr, SocketAddr),
+    from: OnceCell<u64>,
+}
+
+impl Link {
+    /// The host that has opened the connection. Finding it takes milliseconds, in which other connections must continue.
+    async fn caller(&self) -> Result<u64> {
+        let (wires, (caller, proxy)) = (self.wires.clone(), self.ends);
+        self.from
+            .get_or_try_init(|| async move { spawn_blocking(move || wires.owner(caller, proxy)).await? })
+            .await
+            .copied()
+    }
+
+    /// Waits until none of these directions is cut. They depend on the caller.
+    async fn until_open<const N: usize>(&self, directions: impl Fn(u64) -> [Direction; N]) -> Result<()> {
+        if !self.wires.cut.borrow().is_empty() {
+            let directions = directions(self.caller().await?);
+            self.wires.cut.subscribe().wait_for(|cut| !directions.iter().any(|one| cut.contains(one))).await?;
+        }
+        Ok(())
+    }
+}
+
 /// Copies bytes until the sender has closed its end. While the direction is cut, they wait.
 async fn pump(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
-    direction: Direction,
-    mut cut: watch::Receiver<BTreeSet<Direction>>,
+    link: &Link,
+    direction: impl Fn(u64) -> Direction,
 ) -> Result<()> {
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
         let read = from.read(&mut buffer).await;
-        cut.wait_for(|cut| !cut.contains(&direction)).await?;
+        link.until_open(|caller| [direction(caller)]).await?;
         match read {
             Ok(0) | Err(_) => return Ok(to.shutdown().await?),
             Ok(length) => to.write_all(&buffer[..length]).await?,
