@@ -4,6 +4,7 @@ use std::{
     collections::BTreeSet,
     fmt::Write as _,
     fs::{self, OpenOptions},
+    io::Write as _,
     net::SocketAddr,
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
@@ -19,6 +20,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use telegraft_disk::{DATA_VARIABLE, Disk};
 
 use crate::{ports::Addresses, process};
 
@@ -125,6 +127,8 @@ pub struct HostProcess {
     paused: bool,
     open_files: Option<u32>,
     engine: Option<String>,
+    /// The library that simulates the disk.
+    preload: Option<PathBuf>,
 }
 
 impl HostProcess {
@@ -149,6 +153,7 @@ impl HostProcess {
             paused: false,
             open_files: None,
             engine: None,
+            preload: None,
         })
     }
 
@@ -216,6 +221,37 @@ impl HostProcess {
         self.folder.join("conditions.toml")
     }
 
+    /// Puts the data folder on a simulated disk, from the next start on.
+    ///
+    /// # Errors
+    ///
+    /// If its library was not built with the running program.
+    pub fn simulate_disk(&mut self) -> Result<()> {
+        let library = std::env::current_exe()?.with_file_name("examples").join("libdisk_preload.so");
+        ensure!(library.is_file(), "{} is missing: `make faults` builds it", library.display());
+        self.preload = Some(library);
+        Ok(())
+    }
+
+    /// The host's simulated disk.
+    ///
+    /// # Errors
+    ///
+    /// If it has none.
+    pub fn disk(&self) -> Result<Disk> {
+        ensure!(self.preload.is_some(), "host {} has no simulated disk", self.id);
+        Ok(Disk::of(&self.data_dir())?)
+    }
+
+    /// Adds a line about what the test does to the host's output.
+    ///
+    /// # Errors
+    ///
+    /// If the host has never been started.
+    pub fn note(&self, text: &str) -> Result<()> {
+        Ok(OpenOptions::new().append(true).open(self.log_file())?.write_all(format!("TEST: {text}\n").as_bytes())?)
+    }
+
     /// Gives the host another version, from its next start on: an engine whose name ends with `engine`. With an empty text,
     /// it gets its first version back.
     pub fn upgrade_to(&mut self, engine: &str) {
@@ -249,6 +285,9 @@ impl HostProcess {
         process::prepare(&mut command);
         if self.conditions().exists() {
             command.env("TELEGRAFT_TEST_CONDITIONS", self.conditions());
+        }
+        if let Some(library) = &self.preload {
+            command.env("LD_PRELOAD", library).env(DATA_VARIABLE, self.data_dir());
         }
         command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
         let child = process::spawn(command).with_context(|| format!("starting host {}", self.id))?;
@@ -287,6 +326,16 @@ impl HostProcess {
         self.paused = false;
         self.child.take().ok_or_else(|| anyhow!("host {} is not running", self.id))?.wait()?;
         Ok(())
+    }
+
+    /// Kills the process if it is running.
+    pub fn end(&mut self) {
+        self.paused = false;
+        if let Some(mut child) = self.child.take() {
+            // Ignore errors, because the process may have ended already.
+            let _ = child.kill();
+            let _ = child.wait();
+        }
     }
 
     /// Asks the process to stop (SIGTERM), and waits up to `within` for its exit.
@@ -412,7 +461,12 @@ impl HostProcess {
         Ok(())
     }
 
-    fn signal(&self, signal: Signal) -> Result<()> {
+    /// Sends a signal, without waiting for its effect.
+    ///
+    /// # Errors
+    ///
+    /// If the host is not running.
+    pub fn signal(&self, signal: Signal) -> Result<()> {
         let child = self.child.as_ref().ok_or_else(|| anyhow!("host {} is not running", self.id))?;
         let pid = i32::try_from(child.id()).context("a process id out of the kernel's range")?;
         kill(Pid::from_raw(pid), signal).with_context(|| format!("sending {signal} to host {}", self.id))
@@ -421,11 +475,7 @@ impl HostProcess {
 
 impl Drop for HostProcess {
     fn drop(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            // Ignore errors, because the process may have ended already.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.end();
     }
 }
 

@@ -1,5 +1,5 @@
-//! What must hold after a round: no acknowledged write is lost, all replicas are equal, and the clients' history is
-//! linearizable.
+//! What must hold after a round: no acknowledged write is lost, all replicas are equal, no crash has damaged data,
+//! and the clients' history is linearizable.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,6 +21,32 @@ use crate::load::{Key, MACHINES, Observed, WRITTEN_ONCE};
 
 /// Number of keys on a page of a scan: the most that the module allows.
 const PAGE: u32 = 1_000;
+
+/// Notes in a host's output, between which it has files that the campaign has damaged.
+pub const DAMAGE_BEGINS: &str = "damage begins";
+pub const DAMAGE_ENDS: &str = "damage ends";
+
+/// Whether a line of a host's output says that its own data is damaged.
+pub fn reports_damage(line: &str) -> bool {
+    line.contains(" is damaged")
+}
+
+/// Checks that hosts have found only the damage that the campaign did on purpose. They rebuild damaged databases by
+/// themselves, which would hide from the other checks that a crash or a power loss has damaged one.
+///
+/// # Errors
+///
+/// If a host has found other damage.
+pub fn no_crash_has_damaged_data(cluster: &Cluster) -> Result<()> {
+    for id in cluster.ids() {
+        let mut is_expected = false;
+        for line in cluster.host(id)?.output()?.lines() {
+            is_expected = line.contains(DAMAGE_BEGINS) || (is_expected && !line.contains(DAMAGE_ENDS));
+            ensure!(is_expected || !reports_damage(line), "host {id} has found damage: {line}");
+        }
+    }
+    Ok(())
+}
 
 /// Waits until all replicas of each machine have applied the same entries, and compares their state digests.
 ///

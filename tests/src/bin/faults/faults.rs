@@ -3,6 +3,9 @@
 use std::{thread, time::Duration};
 
 use anyhow::{Result, bail};
+use fastrand::Rng;
+use nix::sys::signal::Signal;
+use telegraft_disk::{Call, Failpoint, Failure, FileKind, Loss};
 use telegraft_tests::cluster::Cluster;
 
 use crate::plan::Fault;
@@ -13,6 +16,9 @@ const KILLS_AT_START: u64 = 3;
 /// later.
 const FULL_DISK: &str = "free_bytes = 1000000";
 const WRONG_CLOCK: &str = "clock_ahead_s = 30";
+/// How long the logs' syncs are ignored. Clients must write meanwhile, but hosts should make no database durable: a host whose
+/// database is ahead of its log refuses to start.
+const SYNCS_IGNORED: Duration = Duration::from_millis(150);
 
 /// A fault that has begun.
 pub struct Struck {
@@ -27,17 +33,35 @@ impl Struck {
     /// # Errors
     ///
     /// If a host is not running.
-    pub fn begin(cluster: &mut Cluster, fault: Fault, order: &[u64]) -> Result<Self> {
+    pub fn begin(cluster: &mut Cluster, fault: Fault, order: &[u64], rng: &mut Rng) -> Result<Self> {
         let majority = order.len() / 2 + 1;
         let hosts = match fault {
             Fault::KillFollower | Fault::KillStarting => &order[1..2],
             Fault::KillMajority | Fault::PauseMajority | Fault::FullDisks => &order[..majority],
-            Fault::KillAll => order,
+            Fault::KillAll | Fault::PowerOffAll | Fault::IgnoreLogSyncs => order,
             Fault::Split => &order[..majority - 1],
             _ => &order[..1],
         };
+        if fault == Fault::IgnoreLogSyncs {
+            let ignored = Failpoint { file: FileKind::LogWal, call: Call::Sync, failure: Failure::Ignored };
+            for id in hosts {
+                cluster.host(*id)?.disk()?.set(ignored, 0)?;
+            }
+            thread::sleep(SYNCS_IGNORED);
+        }
+        if matches!(fault, Fault::PowerOffAll | Fault::IgnoreLogSyncs) {
+            // No host may complete a sync while this waits for the end of another one.
+            hosts.iter().try_for_each(|id| cluster.host(*id)?.signal(Signal::SIGKILL))?;
+        }
+        let loss = if fault == Fault::IgnoreLogSyncs || rng.bool() { Loss::All } else { Loss::Part };
         for id in hosts {
             match fault {
+                Fault::PowerOffLeader | Fault::PowerOffAll | Fault::IgnoreLogSyncs => {
+                    cluster.kill(*id)?;
+                    let disk = cluster.host(*id)?.disk()?;
+                    disk.repair()?;
+                    disk.lose_power(loss, &mut rng.fork())?;
+                }
                 Fault::KillLeader
                 | Fault::KillFollower
                 | Fault::KillMajority
@@ -73,7 +97,13 @@ impl Struck {
         for (position, id) in (0..).zip(self.hosts) {
             let host = cluster.host_mut(id)?;
             match self.fault {
-                Fault::KillLeader | Fault::KillFollower | Fault::KillMajority | Fault::KillAll => host.start()?,
+                Fault::KillLeader
+                | Fault::KillFollower
+                | Fault::KillMajority
+                | Fault::KillAll
+                | Fault::PowerOffLeader
+                | Fault::PowerOffAll
+                | Fault::IgnoreLogSyncs => host.start()?,
                 Fault::KillStarting => {
                     for count in 0..KILLS_AT_START {
                         host.start()?;

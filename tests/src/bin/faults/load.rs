@@ -27,10 +27,10 @@ use telegraft_tests::{
 use tokio::task::JoinSet;
 use tonic::{Code, Status};
 
-use crate::operations::SECOND;
+use crate::operations::{MAIN, SECOND};
 
 /// The machines that clients call.
-pub const MACHINES: [&str; 2] = ["main", SECOND];
+pub const MACHINES: [&str; 2] = [MAIN, SECOND];
 /// Keys that are written once each, and never again, begin with this.
 pub const WRITTEN_ONCE: &str = "once/";
 

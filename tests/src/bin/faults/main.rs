@@ -7,6 +7,8 @@
 //! | `plan.rs` | what a seed decides: the cluster, its faults and its operations |
 //! | `round.rs` | one round from beginning to end |
 //! | `faults.rs`, `operations.rs` | the effects of faults; what an operator does |
+//! | `points.rs`, `failpoints.rs` | the points of the persistence path; how a host is made to fail there |
+//! | `damage.rs` | damaged files that a host must notice |
 //! | `load.rs` | the clients, and what they see |
 //! | `checks.rs` | what must hold after a round |
 //! | `report.rs` | the output |
@@ -14,25 +16,34 @@
 #![forbid(unsafe_code)]
 
 mod checks;
+mod damage;
+mod failpoints;
 mod faults;
 mod load;
 mod operations;
 mod plan;
+mod points;
 mod report;
 mod round;
 
 use std::{process::ExitCode, time::Instant};
 
+use plan::{Fault, Plan, Step};
 use report::Report;
 
 const USAGE: &str = "\
-usage: faults [--rounds N] [--seed SEED] [--json]
+usage: faults [--rounds N] [--seed SEED] [--only TEXT | --ignore-log-syncs] [--json]
 
-Kills, pauses and cuts off the hosts of real clusters under load, while an operator changes them, and checks that no
-acknowledged write is lost, that the clients' history is linearizable, and that all replicas are equal.
+Kills, pauses and cuts off the hosts of real clusters under load, and lets their disks fail, while an operator changes
+them. Checks that no acknowledged write is lost, that the clients' history is linearizable, and that all replicas are
+equal.
 
   --rounds N    number of rounds, each with a cluster of its own (default: 5)
   --seed SEED   seed of the first round; the others follow it (default: drawn at random, and printed)
+  --only TEXT   play only the faults, operations and failpoints whose names contain TEXT, each once in a round:
+                for example power, damage/, ENOSPC or log-wal/sync/kill-before
+  --ignore-log-syncs
+                play only a power loss of all hosts whose logs' syncs do nothing: the round must fail
   --json        print one line of JSON instead of text
   --help        print this text
 
@@ -43,13 +54,18 @@ struct Arguments {
     rounds: u64,
     seed: u64,
     json: bool,
+    /// The steps of each round, instead of those of its seed.
+    steps: Option<Vec<Step>>,
+    /// The variable of `make faults` that chooses these steps, after a space.
+    choice: String,
 }
 
 impl Arguments {
     /// Parses the arguments; `None` if help is requested.
     fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Option<Self>, String> {
         // Draw a number that is small enough to be typed by hand.
-        let mut parsed = Self { rounds: 5, seed: fastrand::u64(..1_000_000), json: false };
+        let mut parsed =
+            Self { rounds: 5, seed: fastrand::u64(..1_000_000), json: false, steps: None, choice: String::new() };
         while let Some(argument) = arguments.next() {
             let mut number = || {
                 let value = arguments.next().unwrap_or_default();
@@ -58,6 +74,18 @@ impl Arguments {
             match argument.as_str() {
                 "--rounds" => parsed.rounds = number()?,
                 "--seed" => parsed.seed = number()?,
+                "--only" => {
+                    let text = arguments.next().ok_or("--only needs a text")?;
+                    let steps = Step::named(&text);
+                    if steps.is_empty() {
+                        return Err(format!("no name contains {text:?}; `--rounds 0` lists all"));
+                    }
+                    (parsed.steps, parsed.choice) = (Some(steps), format!(" ONLY={text:?}"));
+                }
+                "--ignore-log-syncs" => {
+                    parsed.steps = Some(vec![Step::of(Fault::IgnoreLogSyncs)]);
+                    parsed.choice = " IGNORE_LOG_SYNCS=1".to_owned();
+                }
                 "--json" => parsed.json = true,
                 "--help" | "-h" => return Ok(None),
                 other => return Err(format!("unknown argument {other:?}")),
@@ -92,9 +120,13 @@ async fn campaign(arguments: &Arguments) -> bool {
     let mut report = Report::new(arguments.json);
     for round in 0..arguments.rounds {
         let (seed, begun) = (arguments.seed.wrapping_add(round), Instant::now());
-        report.round(round + 1, arguments.rounds, seed);
-        let outcome = round::play(seed, &mut report).await;
-        report.ended(seed, outcome, begun.elapsed());
+        let mut plan = Plan::of(seed);
+        if let Some(steps) = &arguments.steps {
+            plan.steps.clone_from(steps);
+        }
+        report.round(round + 1, arguments.rounds, seed, &plan);
+        let outcome = round::play(&plan, seed, &mut report).await;
+        report.ended(seed, &arguments.choice, outcome, begun.elapsed());
     }
     report.summary()
 }

@@ -3,13 +3,13 @@
 
 use std::{
     fs,
-    io::Write as _,
     path::Path,
     time::{Duration, Instant},
 };
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use fastrand::Rng;
+use telegraft_proto::v1::Role;
 use telegraft_tests::{
     client::HostClient,
     cluster::Cluster,
@@ -20,8 +20,13 @@ use telegraft_tests::{
 };
 use tokio::task::JoinHandle;
 
-use crate::plan::Operation;
+use crate::{
+    checks::{DAMAGE_BEGINS, DAMAGE_ENDS},
+    plan::Operation,
+};
 
+/// Name of the machine that every host has.
+pub const MAIN: &str = "main";
 /// Name of the machine that is created in addition to `main`.
 pub const SECOND: &str = "second";
 /// File with the module that both machines have, in the cluster's folder.
@@ -102,16 +107,52 @@ impl Begun {
     /// If a command does not succeed.
     pub async fn end(self, cluster: &mut Cluster) -> Result<()> {
         self.commands.await??;
-        if matches!(self.operation, Operation::Remove | Operation::Damage) {
+        if self.operation == Operation::Remove {
             cluster.kill(self.host)?;
             start_without_data(cluster, self.host)?;
         }
         if self.operation == Operation::Damage {
-            let replace = ["cluster", "replace", &self.member].map(str::to_owned);
-            succeed(&others(cluster, self.host)?, &replace).await?;
+            replace(cluster, self.host, &self.member).await?;
+            cluster.host(self.host)?.note(DAMAGE_ENDS)?;
         }
         Ok(())
     }
+}
+
+/// Replaces a host, whose id in the cluster is `member`, by one with an empty data folder.
+pub async fn replace(cluster: &mut Cluster, host: u64, member: &str) -> Result<()> {
+    cluster.host_mut(host)?.end();
+    start_without_data(cluster, host)?;
+    succeed(&others(cluster, host)?, &["cluster", "replace", member].map(str::to_owned)).await
+}
+
+/// Makes a host take two snapshots of a machine. They replace its older ones, and it removes all entries
+/// from its log that are committed by now.
+pub async fn compact(cluster: &Cluster, host: u64, machine: &str) -> Result<()> {
+    let client = [cluster.client(host)?.clone()];
+    for _ in 0..2 {
+        applies_more(cluster, host, machine).await?;
+        succeed(&client, &["machine", "snapshot", machine].map(str::to_owned)).await?;
+    }
+    Ok(())
+}
+
+/// Waits until a host's replica of a machine has applied an entry that no host has yet.
+pub async fn applies_more(cluster: &Cluster, host: u64, machine: &str) -> Result<()> {
+    let replica = async |client: &HostClient| {
+        let replicas = client.status(false).await?.machines;
+        replicas.into_iter().find(|replica| replica.machine == machine).context("no replica")
+    };
+    let mut newest = 0;
+    for client in cluster.clients() {
+        newest = newest.max(replica(client).await.map_or(0, |replica| replica.last_index));
+    }
+    until(&format!("host {host} to apply new entries of {machine}"), PATIENCE, async || {
+        let replica = replica(cluster.client(host)?).await?;
+        ensure!(replica.applied_index > newest, "it is not after entry {newest}: {replica:?}");
+        Ok(())
+    })
+    .await
 }
 
 /// The clients of all hosts but one, which may belong to no cluster.
@@ -160,6 +201,28 @@ pub async fn complete(cluster: &mut Cluster) -> Result<()> {
     Ok(())
 }
 
+/// Waits until a host leads `main`, and returns it.
+///
+/// # Errors
+///
+/// If it takes too long, or a host has ended by itself.
+pub async fn leader(cluster: &mut Cluster) -> Result<u64> {
+    until("a leader", PATIENCE, async || {
+        let mut leader = None;
+        for id in cluster.ids() {
+            if let Some(status) = cluster.host_mut(id)?.ended() {
+                return Ok(Err(anyhow!("host {id} has ended by itself ({status}):\n{}", cluster.host(id)?.tail(10))));
+            }
+            let Ok(status) = cluster.client(id)?.status(false).await else { continue };
+            let leads =
+                status.machines.iter().find(|machine| machine.machine == MAIN && machine.role() == Role::Leader);
+            leader = leader.max(leads.map(|machine| (machine.term, id)));
+        }
+        leader.map(|(_, id)| Ok(id)).context("no host leads")
+    })
+    .await?
+}
+
 /// The id of a host in the cluster. A host that has replaced another one has a new id.
 async fn member_id(cluster: &Cluster, host: u64) -> Result<u64> {
     until("the host to be a member", PATIENCE, async || {
@@ -170,7 +233,8 @@ async fn member_id(cluster: &Cluster, host: u64) -> Result<u64> {
     .await
 }
 
-fn stop(cluster: &mut Cluster, host: u64) -> Result<()> {
+/// Stops a host (SIGTERM), which must end without an error.
+pub fn stop(cluster: &mut Cluster, host: u64) -> Result<()> {
     let status = cluster.host_mut(host)?.terminate(PATIENCE)?;
     ensure!(status.success(), "host {host} was stopped, and ended with {status}");
     Ok(())
@@ -212,12 +276,11 @@ fn damage(host: &HostProcess, rng: &mut Rng) -> Result<()> {
         "flipped a bit of"
     };
     fs::write(&path, bytes)?;
-    let mut log = fs::OpenOptions::new().append(true).open(host.log_file())?;
-    Ok(writeln!(log, "TEST: {what} byte {position} of {}", path.display())?)
+    host.note(&format!("{DAMAGE_BEGINS}: {what} byte {position} of {}", path.display()))
 }
 
 /// Removes the machines' databases, and leaves their snapshots.
-fn remove_databases(machines: &Path) -> Result<()> {
+pub fn remove_databases(machines: &Path) -> Result<()> {
     for machine in fs::read_dir(machines).context("listing the machines")? {
         let machine = machine?.path();
         for file in ["machine.db", "machine.db-wal", "machine.db-shm"] {

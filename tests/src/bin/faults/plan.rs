@@ -1,10 +1,15 @@
-//! What a seed decides: a round's cluster, and its steps of faults and operations. The same seed gives the same plan;
-//! the processes' timing is their own.
+//! What a seed decides: a round's cluster, and its steps of faults, operations, failpoints and damage. The same seed
+//! gives the same plan; the processes' timing is their own.
 
-use std::{ops::Range, time::Duration};
+use std::{fmt, ops::Range, time::Duration};
 
 use fastrand::Rng;
+use telegraft_disk::{Failure, FileKind};
 
+use crate::points::{Point, cells};
+
+/// Number of consecutive seeds that together have everything.
+const SEEDS: usize = 5;
 /// Number of steps with faults in a round.
 const FAULTS: usize = 5;
 /// Number of operations in a round.
@@ -29,6 +34,12 @@ pub enum Fault {
     KillAll,
     /// A host is killed, and then killed again several times while it starts.
     KillStarting,
+    /// The leader is killed, and loses all or a part of what it has not synced.
+    PowerOffLeader,
+    /// The same with all hosts at once.
+    PowerOffAll,
+    /// The same, after the logs' syncs did nothing for a moment. No seed has this: it shows that the checks can fail.
+    IgnoreLogSyncs,
     /// The leader is paused (SIGSTOP): it neither answers nor closes its connections.
     PauseLeader,
     /// The same with more than half of the hosts, and the leader among them.
@@ -59,8 +70,8 @@ pub enum Kind {
 }
 
 impl Fault {
-    /// All faults.
-    pub const ALL: [Self; 14] = [
+    /// All faults that a cluster must survive.
+    pub const ALL: [Self; 16] = [
         Self::KillLeader,
         Self::IsolateLeader,
         Self::PauseLeader,
@@ -68,6 +79,7 @@ impl Fault {
         Self::KillAll,
         Self::KillFollower,
         Self::Split,
+        Self::PowerOffLeader,
         Self::FullDisks,
         Self::KillStarting,
         Self::DeafenLeader,
@@ -75,6 +87,7 @@ impl Fault {
         Self::CutPair,
         Self::PauseMajority,
         Self::WrongClock,
+        Self::PowerOffAll,
     ];
 
     /// What the fault affects.
@@ -85,6 +98,9 @@ impl Fault {
             | Self::KillMajority
             | Self::KillAll
             | Self::KillStarting
+            | Self::PowerOffLeader
+            | Self::PowerOffAll
+            | Self::IgnoreLogSyncs
             | Self::PauseLeader
             | Self::PauseMajority => Kind::Processes,
             Self::IsolateLeader | Self::Split | Self::CutPair | Self::MuteLeader | Self::DeafenLeader => Kind::Network,
@@ -100,6 +116,9 @@ impl Fault {
             Self::KillMajority => "kill a majority",
             Self::KillAll => "kill all hosts",
             Self::KillStarting => "kill a host while it starts",
+            Self::PowerOffLeader => "cut the leader's power",
+            Self::PowerOffAll => "cut the power of all hosts",
+            Self::IgnoreLogSyncs => "ignore the logs' syncs, then cut the power of all hosts",
             Self::PauseLeader => "pause the leader",
             Self::PauseMajority => "pause a majority",
             Self::IsolateLeader => "cut off the leader",
@@ -177,7 +196,55 @@ impl Operation {
     }
 }
 
-/// Faults that begin and end together, an operation, or both at once.
+/// Damage that a host must notice.
+#[derive(Clone, Copy, Debug)]
+pub struct Damage {
+    pub file: FileKind,
+    /// Otherwise a bit flips.
+    pub truncates: bool,
+}
+
+impl Damage {
+    /// All kinds of damage. A host cannot distinguish a truncated write-ahead file from a torn write, and does not read all
+    /// bits of a table.
+    pub const ALL: [Self; 6] = [
+        Self { file: FileKind::LogWal, truncates: false },
+        Self { file: FileKind::LogTable, truncates: true },
+        Self { file: FileKind::Database, truncates: false },
+        Self { file: FileKind::Database, truncates: true },
+        Self { file: FileKind::Snapshot, truncates: false },
+        Self { file: FileKind::Snapshot, truncates: true },
+    ];
+}
+
+impl fmt::Display for Damage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "damage/{}/{}", self.file.name(), if self.truncates { "truncated" } else { "flipped" })
+    }
+}
+
+/// What happens to the disk of one host of a complete cluster.
+#[derive(Clone, Copy, Debug)]
+pub enum DiskFault {
+    Failpoint(Point, Failure),
+    Damage(Damage),
+}
+
+impl DiskFault {
+    fn all() -> impl Iterator<Item = Self> {
+        cells().map(|(point, failure)| Self::Failpoint(point, failure)).chain(Damage::ALL.map(Self::Damage))
+    }
+
+    /// The fault's name in the output and for `--only`.
+    pub fn name(self) -> String {
+        match self {
+            Self::Failpoint(point, failure) => point.with(failure).to_string(),
+            Self::Damage(damage) => damage.to_string(),
+        }
+    }
+}
+
+/// Faults that begin and end together, an operation, or both at once; or only the fault of a disk.
 #[derive(Clone, Debug, Default)]
 pub struct Step {
     /// Time under load before it.
@@ -187,6 +254,27 @@ pub struct Step {
     /// How long the faults last.
     pub lasts: Duration,
     pub operation: Option<Operation>,
+    pub disk: Option<DiskFault>,
+}
+
+impl Step {
+    /// A step with only this fault.
+    pub fn of(fault: Fault) -> Self {
+        let (pause, lasts) = (Duration::from_millis(PAUSE_MS.end), Duration::from_millis(FAULT_MS.end / 2));
+        Self { pause, faults: vec![fault], lasts, ..Self::default() }
+    }
+
+    /// A step for each fault, operation, failpoint and damage whose name contains `text`.
+    pub fn named(text: &str) -> Vec<Self> {
+        let faults = Fault::ALL.into_iter().filter(|fault| fault.name().contains(text));
+        let operations = Operation::ALL.into_iter().filter(|operation| operation.name().contains(text));
+        let disks = DiskFault::all().filter(|fault| fault.name().contains(text));
+        faults
+            .map(Self::of)
+            .chain(operations.map(|operation| Self { operation: Some(operation), ..Self::default() }))
+            .chain(disks.map(|fault| Self { disk: Some(fault), ..Self::default() }))
+            .collect()
+    }
 }
 
 /// What happens in a round.
@@ -202,7 +290,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// The plan of a seed. Five consecutive seeds have every fault and every operation.
+    /// The plan of a seed. Five consecutive seeds have every fault, operation, failpoint and damage.
     pub fn of(seed: u64) -> Self {
         let mut rng = Rng::with_seed(seed);
         let mut steps = Vec::new();
@@ -227,6 +315,9 @@ impl Plan {
         rng.shuffle(&mut steps);
         for step in &mut steps {
             step.pause = Duration::from_millis(rng.u64(PAUSE_MS));
+        }
+        for fault in DiskFault::all().skip((seed % SEEDS as u64) as usize).step_by(SEEDS) {
+            steps.insert(rng.usize(..=steps.len()), Step { disk: Some(fault), ..Step::default() });
         }
         Self {
             hosts: if rng.u8(..3) == 0 { 5 } else { 3 },
@@ -254,6 +345,10 @@ mod tests {
             let steps: Vec<Step> = (first..first + 5).flat_map(|seed| Plan::of(seed).steps).collect();
             for fault in Fault::ALL {
                 assert!(steps.iter().any(|step| step.faults.contains(&fault)), "{fault:?} after seed {first}");
+            }
+            let disks: Vec<String> = steps.iter().filter_map(|step| step.disk).map(DiskFault::name).collect();
+            for fault in DiskFault::all() {
+                assert!(disks.contains(&fault.name()), "{fault:?} after seed {first}");
             }
             for operation in Operation::ALL {
                 let is_it = |step: &&Step| step.operation == Some(operation);

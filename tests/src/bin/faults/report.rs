@@ -1,4 +1,5 @@
-//! The campaign's output: a line for each step, a table of all faults and operations, and one line of JSON.
+//! The campaign's output: a line for each step, a table of all faults and operations, the matrix of failpoints, and
+//! one line of JSON.
 
 use std::{
     collections::BTreeMap,
@@ -11,15 +12,19 @@ use serde_json::json;
 use crate::{
     faults::Struck,
     load::Observed,
-    plan::{Fault, Operation, Plan, Step},
+    plan::{Damage, DiskFault, Fault, Operation, Plan, Step},
+    points::{FAILURES, POINTS, cells},
 };
 
 /// Prints what happens, and counts it.
 pub struct Report {
     json: bool,
     begun: Instant,
-    faults: BTreeMap<&'static str, usize>,
-    operations: BTreeMap<&'static str, usize>,
+    faults: BTreeMap<String, usize>,
+    operations: BTreeMap<String, usize>,
+    damage: BTreeMap<String, usize>,
+    /// How often a host has reached each failpoint, and has recovered.
+    failpoints: BTreeMap<String, usize>,
     passed: usize,
     failed: Vec<(u64, String)>,
     /// Number of operations of clients that were checked.
@@ -36,8 +41,10 @@ impl Report {
         Self {
             json,
             begun: Instant::now(),
-            faults: Fault::ALL.iter().map(|fault| (fault.name(), 0)).collect(),
-            operations: Operation::ALL.iter().map(|operation| (operation.name(), 0)).collect(),
+            faults: Fault::ALL.iter().map(|fault| (fault.name().to_owned(), 0)).collect(),
+            operations: Operation::ALL.iter().map(|operation| (operation.name().to_owned(), 0)).collect(),
+            damage: Damage::ALL.iter().map(|damage| (damage.to_string(), 0)).collect(),
+            failpoints: cells().map(|(point, failure)| (point.with(failure).to_string(), 0)).collect(),
             passed: 0,
             failed: Vec::new(),
             checked: 0,
@@ -53,8 +60,8 @@ impl Report {
     }
 
     /// Announces a round.
-    pub fn round(&self, number: u64, rounds: u64, seed: u64) {
-        let Plan { hosts, read, snapshot_entries, .. } = Plan::of(seed);
+    pub fn round(&self, number: u64, rounds: u64, seed: u64, plan: &Plan) {
+        let Plan { hosts, read, snapshot_entries, .. } = plan;
         self.say(&format!(
             "round {number} of {rounds}, seed {seed}: {hosts} hosts, reads by {read}, snapshots every {snapshot_entries} \
              entries"
@@ -65,7 +72,7 @@ impl Report {
     pub fn step(&mut self, at: Duration, step: &Step, struck: &[Struck], host: Option<u64>) {
         let mut text = format!("  {:5.1} s  ", at.as_secs_f64());
         for (position, (fault, struck)) in step.faults.iter().zip(struck).enumerate() {
-            *self.faults.entry(fault.name()).or_default() += 1;
+            *self.faults.entry(fault.name().to_owned()).or_default() += 1;
             let hosts: Vec<String> = struck.hosts.iter().map(u64::to_string).collect();
             text += &format!("{}{} ({})", if position == 0 { "" } else { " and " }, fault.name(), hosts.join(", "));
         }
@@ -73,7 +80,7 @@ impl Report {
             text += &format!(" for {} ms", step.lasts.as_millis());
         }
         if let Some(operation) = step.operation {
-            *self.operations.entry(operation.name()).or_default() += 1;
+            *self.operations.entry(operation.name().to_owned()).or_default() += 1;
             text += if step.faults.is_empty() {
                 ""
             } else if host.is_some() {
@@ -87,6 +94,20 @@ impl Report {
             }
         }
         self.say(&text);
+    }
+
+    /// Announces the fault of a host's disk.
+    pub fn disk_step(&self, at: Duration, fault: DiskFault, host: u64) {
+        self.say(&format!("  {:5.1} s  {} ({host})", at.as_secs_f64(), fault.name()));
+    }
+
+    /// Counts the fault of a disk that has happened and ended.
+    pub fn survived(&mut self, fault: DiskFault) {
+        let counts = match fault {
+            DiskFault::Failpoint(..) => &mut self.failpoints,
+            DiskFault::Damage(_) => &mut self.damage,
+        };
+        *counts.entry(fault.name()).or_default() += 1;
     }
 
     /// Counts what the clients of a round have seen.
@@ -104,18 +125,32 @@ impl Report {
         self.written_once += observed.written_once.len();
     }
 
-    /// Ends a round.
-    pub fn ended(&mut self, seed: u64, outcome: Result<(), Error>, lasted: Duration) {
+    /// Ends a round. `choice` has the variables of `make faults` that have chosen its steps.
+    pub fn ended(&mut self, seed: u64, choice: &str, outcome: Result<(), Error>, lasted: Duration) {
         match outcome {
             Ok(()) => {
                 self.passed += 1;
                 self.say(&format!("  passed, in {:.1} s", lasted.as_secs_f64()));
             }
             Err(error) => {
-                eprintln!("  seed {seed} failed: {error:#}\n  repeat it: make faults ROUNDS=1 SEED={seed}");
+                eprintln!("  seed {seed} failed: {error:#}\n  repeat it: make faults ROUNDS=1 SEED={seed}{choice}");
                 self.failed.push((seed, format!("{error:#}")));
             }
         }
+    }
+
+    fn print_matrix(&self) {
+        let row = |name: &str, cells: [String; FAILURES.len()]| {
+            println!("  {name:22}{}", cells.map(|cell| format!("{cell:>13}")).concat());
+        };
+        println!();
+        row("hits", FAILURES.map(|failure| failure.name().to_owned()));
+        for point in POINTS {
+            let hits = FAILURES.map(|failure| self.failpoints.get(&point.with(failure).to_string()));
+            row(&point.call.on(point.file), hits.map(|hits| hits.map_or("-".to_owned(), usize::to_string)));
+        }
+        let hit = self.failpoints.values().filter(|hits| **hits > 0).count();
+        println!("  {hit} of {} failpoints hit", self.failpoints.len());
     }
 
     /// Prints the sums. Returns whether all rounds have passed.
@@ -126,18 +161,20 @@ impl Report {
             let line = json!({
                 "rounds": self.passed + self.failed.len(), "passed": self.passed, "failed": failed,
                 "seconds": self.begun.elapsed().as_secs_f64(), "faults": self.faults, "operations": self.operations,
+                "damage": self.damage, "failpoints": self.failpoints,
                 "checked": self.checked, "unknown": self.unknown, "written_once": self.written_once,
             });
             println!("{line}");
             return self.failed.is_empty();
         }
         println!();
-        for (what, counts) in [("fault", &self.faults), ("operation", &self.operations)] {
+        for (what, counts) in [("fault", &self.faults), ("operation", &self.operations), ("damage", &self.damage)] {
             println!("  times  {what}");
             for (name, count) in counts {
                 println!("  {count:5}  {name}");
             }
         }
+        self.print_matrix();
         println!(
             "\n{} operations of clients checked, {} of unknown outcome; {} acknowledged writes found on every host",
             self.checked, self.unknown, self.written_once

@@ -2,36 +2,31 @@
 
 use std::time::Instant;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result};
 use fastrand::Rng;
 use telegraft_modules::KV;
-use telegraft_proto::v1::Role;
-use telegraft_tests::{
-    cluster::{Cluster, Plan as ClusterPlan},
-    polling::{PATIENCE, until},
-};
+use telegraft_tests::cluster::{Cluster, Plan as ClusterPlan};
 
 use crate::{
-    checks,
+    checks, damage, failpoints,
     faults::Struck,
     load::Load,
-    operations::{Begun, MODULE_FILE, SECOND, complete, succeed},
-    plan::{Plan, Step},
+    operations::{Begun, MAIN, MODULE_FILE, SECOND, complete, leader, succeed},
+    plan::{DiskFault, Plan, Step},
     report::Report,
 };
 
-/// Plays the round of a seed.
+/// Plays a plan. The seed decides what the plan leaves open.
 ///
 /// # Errors
 ///
 /// If a check fails. Then the hosts' files are kept, and their place is printed.
-pub async fn play(seed: u64, report: &mut Report) -> Result<()> {
-    let plan = Plan::of(seed);
-    let mut cluster = prepare(&plan).await?;
+pub async fn play(plan: &Plan, seed: u64, report: &mut Report) -> Result<()> {
+    let mut cluster = prepare(plan).await?;
     cluster.discard_when_dropped();
     let outcome = async {
         begin(&mut cluster).await.context("starting the cluster")?;
-        steps(&mut cluster, &plan, seed, report).await
+        steps(&mut cluster, plan, seed, report).await
     }
     .await;
     if outcome.is_err() {
@@ -51,10 +46,11 @@ async fn prepare(plan: &Plan) -> Result<Cluster> {
     );
     let plan =
         ClusterPlan { name: "faults".to_owned(), hosts: *hosts, tables, network: true, ..ClusterPlan::default() };
-    let cluster = Cluster::prepare(plan).await?;
+    let mut cluster = Cluster::prepare(plan).await?;
     for id in cluster.ids() {
         // A host looks for simulated conditions only if there are some, or none, when it starts.
         cluster.host(id)?.simulate("")?;
+        cluster.host_mut(id)?.simulate_disk()?;
     }
     Ok(cluster)
 }
@@ -64,7 +60,7 @@ async fn begin(cluster: &mut Cluster) -> Result<()> {
     cluster.start_all().await?;
     cluster.install(KV).await?;
     std::fs::write(cluster.folder()?.join(MODULE_FILE), KV)?;
-    let create = ["machine", "create", SECOND, "--from", "main"].map(str::to_owned);
+    let create = ["machine", "create", SECOND, "--from", MAIN].map(str::to_owned);
     succeed(cluster.clients(), &create).await
 }
 
@@ -73,15 +69,41 @@ async fn steps(cluster: &mut Cluster, plan: &Plan, seed: u64, report: &mut Repor
     let mut rng = Rng::with_seed(seed);
     for step in &plan.steps {
         tokio::time::sleep(step.pause).await;
-        play_step(cluster, step, &load, &mut rng, report).await?;
+        // How much a step draws depends on the hosts' files, and must not change the later steps.
+        let rng = &mut rng.fork();
+        match step.disk {
+            Some(fault) => play_disk_fault(cluster, fault, &load, rng, report).await?,
+            None => play_step(cluster, step, &load, rng, report).await?,
+        }
     }
     complete(cluster).await?;
     load.until_served().await?;
     let observed = load.end().await?;
     checks::replicas_are_equal(cluster).await?;
     checks::no_write_is_lost(cluster, &observed).await?;
+    checks::no_crash_has_damaged_data(cluster)?;
     report.observed(&observed);
     checks::history_is_linearizable(cluster, observed).await
+}
+
+async fn play_disk_fault(
+    cluster: &mut Cluster,
+    fault: DiskFault,
+    load: &Load,
+    rng: &mut Rng,
+    report: &mut Report,
+) -> Result<()> {
+    complete(cluster).await?;
+    // The leader or a follower.
+    let host = order(cluster, rng).await?[rng.usize(..2)];
+    report.disk_step(load.elapsed(), fault, host);
+    let outcome = match fault {
+        DiskFault::Failpoint(point, failure) => failpoints::hit(cluster, point, failure, host, rng).await,
+        DiskFault::Damage(damage) => damage::inflict(cluster, damage, host, rng).await,
+    };
+    outcome.with_context(|| fault.name())?;
+    report.survived(fault);
+    Ok(())
 }
 
 async fn play_step(cluster: &mut Cluster, step: &Step, load: &Load, rng: &mut Rng, report: &mut Report) -> Result<()> {
@@ -91,7 +113,7 @@ async fn play_step(cluster: &mut Cluster, step: &Step, load: &Load, rng: &mut Rn
     let order = order(cluster, rng).await?;
     let begun = Instant::now();
     let struck: Vec<Struck> =
-        step.faults.iter().map(|fault| Struck::begin(cluster, *fault, &order)).collect::<Result<_>>()?;
+        step.faults.iter().map(|fault| Struck::begin(cluster, *fault, &order, rng)).collect::<Result<_>>()?;
     // The last host, or the leader if it is free: an operation does not use the processes that a fault needs.
     let mut free = order.clone();
     free.retain(|id| !struck.iter().any(|struck| struck.hosts.contains(id)));
@@ -119,26 +141,7 @@ async fn play_step(cluster: &mut Cluster, step: &Step, load: &Load, rng: &mut Rn
 async fn order(cluster: &mut Cluster, rng: &mut Rng) -> Result<Vec<u64>> {
     let mut order = cluster.ids();
     rng.shuffle(&mut order);
-    let leader = until("a leader", PATIENCE, async || {
-        let mut leader = None;
-        for id in cluster.ids() {
-            if let Some(status) = cluster.host_mut(id)?.ended() {
-                return Ok(Err(format!("host {id} has ended by itself ({status}):\n{}", cluster.host(id)?.tail(10))));
-            }
-            let Ok(status) = cluster.client(id)?.status(false).await else { continue };
-            let leads =
-                status.machines.iter().find(|machine| machine.machine == "main" && machine.role() == Role::Leader);
-            leader = leader.max(leads.map(|machine| (machine.term, id)));
-        }
-        leader.map(Ok).context("no host leads")
-    })
-    .await?;
-    match leader {
-        Err(why) => bail!(why),
-        Ok((_, leader)) => {
-            order.sort_by_key(|id| *id != leader);
-            ensure!(order.first() == Some(&leader));
-            Ok(order)
-        }
-    }
+    let leader = leader(cluster).await?;
+    order.sort_by_key(|id| *id != leader);
+    Ok(order)
 }

@@ -1,0 +1,178 @@
+//! The disk of one host: what a test orders, and what then happens to the host's calls. Its state is in the folder
+//! `DATA.disk`:
+//!
+//! | file | content |
+//! |---|---|
+//! | `failpoint` | the call, the failure, and the number of such calls that still succeed: `log-wal/sync EIO 2` |
+//! | `hit` | exists when the failure has happened |
+//! | `unsynced/INODE-BIRTH` | the unsynced changes of a file, whatever its name is by now |
+
+use std::{
+    fs::{self, Metadata},
+    io,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    time::UNIX_EPOCH,
+};
+
+use fastrand::Rng;
+
+use crate::{
+    failpoint::{Call, Failpoint, Failure, FileKind},
+    unsynced::{Loss, Unsynced},
+};
+
+/// Name of the environment variable that gives the preloaded library the host's data folder.
+pub const DATA_VARIABLE: &str = "SIMULATED_DISK";
+
+const FAILPOINT_FILE: &str = "failpoint";
+const HIT_FILE: &str = "hit";
+const UNSYNCED_FOLDER: &str = "unsynced";
+
+/// What happens to a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Proceed,
+    KillBefore,
+    KillAfter,
+    /// Only half of the bytes are written.
+    Shorten,
+    /// It fails with this `errno`.
+    Fail(i32),
+    /// It does nothing, and reports success.
+    Ignore,
+}
+
+/// The disk under one data folder. All errors are those of the real disk.
+#[derive(Debug)]
+pub struct Disk {
+    data: PathBuf,
+    state: PathBuf,
+}
+
+impl Disk {
+    /// The disk of a data folder, whose parent must exist.
+    pub fn of(data: &Path) -> io::Result<Self> {
+        let state = data.with_extension("disk");
+        fs::create_dir_all(state.join(UNSYNCED_FOLDER))?;
+        // The kernel names open files without symbolic links.
+        let state = state.canonicalize()?;
+        Ok(Self { data: state.with_file_name(data.file_name().unwrap_or_default()), state })
+    }
+
+    /// Sets a failpoint, which lets `spared` calls succeed first. The host may be running.
+    pub fn set(&self, failpoint: Failpoint, spared: u32) -> io::Result<()> {
+        // The host must not read a part of it.
+        let new = self.state.join("failpoint.new");
+        fs::write(&new, format!("{} {} {spared}", failpoint.call.on(failpoint.file), failpoint.failure.name()))?;
+        fs::rename(new, self.state.join(FAILPOINT_FILE))
+    }
+
+    /// Whether the host has reached the failpoint.
+    pub fn is_hit(&self) -> bool {
+        self.state.join(HIT_FILE).exists()
+    }
+
+    /// Removes the failpoint, if there is one. The host must not be running.
+    pub fn repair(&self) -> io::Result<()> {
+        let files = [FAILPOINT_FILE, HIT_FILE].map(|name| self.state.join(name));
+        files.iter().filter(|file| file.exists()).try_for_each(fs::remove_file)
+    }
+
+    /// Drops unsynced changes; what remains is durable. The host must not be running.
+    pub fn lose_power(&self, loss: Loss, rng: &mut Rng) -> io::Result<()> {
+        for (_, path) in self.files()? {
+            self.unsynced(&path.metadata()?)?.lose(&path, loss, rng)?;
+        }
+        Ok(())
+    }
+
+    /// All files in the data folder, in the order of their kinds and paths. The host must not be running.
+    pub fn files(&self) -> io::Result<Vec<(FileKind, PathBuf)>> {
+        let (mut folders, mut files) = (vec![self.data.clone()], Vec::new());
+        // A new host may have been killed before it has created its folder.
+        folders.retain(|folder| folder.exists());
+        while let Some(folder) = folders.pop() {
+            for entry in fs::read_dir(folder)? {
+                let path = entry?.path();
+                match self.kind(&path) {
+                    Some(_) if path.is_dir() => folders.push(path),
+                    Some(kind) => files.push((kind, path)),
+                    None => {}
+                }
+            }
+        }
+        files.sort();
+        Ok(files)
+    }
+
+    /// The kind of the regular file with this canonical path; `None` if it is not on this disk.
+    pub fn kind(&self, path: &Path) -> Option<FileKind> {
+        FileKind::of(path.strip_prefix(&self.data).ok()?)
+    }
+
+    /// The unsynced changes of a file.
+    pub fn unsynced(&self, file: &Metadata) -> io::Result<Unsynced> {
+        // The number of an inode is used again after its file was removed.
+        let birth = file.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
+        Unsynced::open(&self.state.join(UNSYNCED_FOLDER).join(format!("{}-{}", file.ino(), birth.as_nanos())))
+    }
+
+    /// Decides what happens to a call of the host. Only one thread at a time may ask.
+    pub fn judge(&self, file: FileKind, call: Call) -> io::Result<Verdict> {
+        let text = match fs::read_to_string(self.state.join(FAILPOINT_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Verdict::Proceed),
+            text => text?,
+        };
+        let (name, failure, spared) = parse(&text).ok_or_else(|| io::Error::other(format!("no failpoint: {text}")))?;
+        if failure == Failure::NoSpace && call == Call::Write && self.is_hit() {
+            return Ok(Verdict::Fail(libc::ENOSPC));
+        }
+        if name != call.on(file) {
+            return Ok(Verdict::Proceed);
+        }
+        if spared > 0 {
+            self.set(Failpoint { file, call, failure }, spared - 1)?;
+            return Ok(Verdict::Proceed);
+        }
+        fs::write(self.state.join(HIT_FILE), "")?;
+        Ok(match failure {
+            Failure::KillBefore => Verdict::KillBefore,
+            Failure::KillAfter => Verdict::KillAfter,
+            Failure::IoError => Verdict::Fail(libc::EIO),
+            Failure::NoSpace => Verdict::Shorten,
+            Failure::Ignored => Verdict::Ignore,
+        })
+    }
+}
+
+fn parse(text: &str) -> Option<(&str, Failure, u32)> {
+    let (name, rest) = text.split_once(' ')?;
+    let (failure, spared) = rest.split_once(' ')?;
+    Some((name, Failure::ALL.into_iter().find(|known| known.name() == failure)?, spared.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_disk_is_full_from_its_failpoint_until_it_is_repaired() -> io::Result<()> {
+        let folder = tempfile::tempdir()?;
+        let disk = Disk::of(&folder.path().join("data"))?;
+        disk.set(Failpoint { file: FileKind::LogWal, call: Call::Write, failure: Failure::NoSpace }, 1)?;
+        for (file, call, verdict, is_hit) in [
+            (FileKind::LogWal, Call::Write, Verdict::Proceed, false),
+            (FileKind::LogWal, Call::Sync, Verdict::Proceed, false),
+            (FileKind::Database, Call::Write, Verdict::Proceed, false),
+            (FileKind::LogWal, Call::Write, Verdict::Shorten, true),
+            (FileKind::Database, Call::Write, Verdict::Fail(libc::ENOSPC), true),
+            (FileKind::Database, Call::Remove, Verdict::Proceed, true),
+        ] {
+            assert_eq!((disk.judge(file, call)?, disk.is_hit()), (verdict, is_hit), "{}", call.on(file));
+        }
+        disk.repair()?;
+        assert_eq!((disk.judge(FileKind::LogWal, Call::Write)?, disk.is_hit()), (Verdict::Proceed, false));
+        Ok(())
+    }
+}

@@ -1,0 +1,91 @@
+//! Damages files of a stopped host where it must notice that, and checks what it does (docs/operations.md, "Damaged
+//! data").
+
+use std::{fs, path::Path};
+
+use anyhow::{Context, Result, ensure};
+use fastrand::Rng;
+use telegraft_disk::FileKind;
+use telegraft_proto::v1::HostStatus;
+use telegraft_tests::{
+    cluster::Cluster,
+    polling::{PATIENCE, until},
+};
+
+use crate::{
+    checks::{DAMAGE_BEGINS, DAMAGE_ENDS, reports_damage},
+    operations::{MAIN, compact, remove_databases, replace, stop},
+    plan::Damage,
+};
+
+/// Size of SQLite's pages.
+const PAGE_BYTES: usize = 4096;
+/// The pages of a database up to this one are the roots of the host's own tables.
+const ROOT_PAGES: usize = 10;
+/// Bytes at the beginning of a write-ahead file of the log that cannot be padding, which has no checksum.
+const UNPADDED_BYTES: usize = (32 << 10) - 6;
+
+/// Damages all files of one kind. With a damaged log the host must refuse to start, and is replaced. Other damage it
+/// must report, and repair by itself.
+///
+/// # Errors
+///
+/// If it does not.
+pub async fn inflict(cluster: &mut Cluster, damage: Damage, host: u64, rng: &mut Rng) -> Result<()> {
+    // The log alone must not suffice to rebuild the database. Twice, because a compaction ends after its command.
+    compact(cluster, host, MAIN).await?;
+    compact(cluster, host, MAIN).await?;
+    let HostStatus { host_id, machines: replicas, .. } =
+        until("a status", PATIENCE, async || Ok(cluster.client(host)?.status(false).await?)).await?;
+    stop(cluster, host)?;
+    let process = cluster.host_mut(host)?;
+    for (kind, path) in process.disk()?.files()? {
+        if (damage.file, kind) == (FileKind::Database, FileKind::DatabaseWal) {
+            // It may have a newer version of the damaged page.
+            fs::remove_file(&path)?;
+        }
+        // A snapshot without a readable `info` counts as incomplete, not as damaged.
+        if kind == damage.file && !path.ends_with("info") && path.metadata()?.len() > 0 {
+            let position = change(&path, damage, rng)?;
+            process.note(&format!("{DAMAGE_BEGINS}: {damage} at byte {position} of {}", path.display()))?;
+        }
+    }
+    if damage.file == FileKind::Snapshot {
+        // Only then does the host read its snapshots.
+        remove_databases(&process.data_dir().join("machines"))?;
+    }
+    let lines_before = process.output()?.lines().count();
+    if matches!(damage.file, FileKind::LogWal | FileKind::LogTable) {
+        process.start()?;
+        let status = process.wait_for_end(PATIENCE).context("with a damaged log")?;
+        ensure!(status.code().is_some_and(|code| code != 0), "host {host} has ended with {status}");
+        replace(cluster, host, &host_id.to_string()).await?;
+    } else {
+        cluster.start_host(host).await?;
+        // No damaged snapshot may be left for later steps.
+        for replica in replicas {
+            compact(cluster, host, &replica.machine).await?;
+        }
+    }
+    let process = cluster.host(host)?;
+    ensure!(process.output()?.lines().skip(lines_before).any(reports_damage), "host {host} reports no damage");
+    process.note(DAMAGE_ENDS)
+}
+
+/// Flips a bit of a file, or truncates it. Returns where.
+fn change(path: &Path, damage: Damage, rng: &mut Rng) -> Result<usize> {
+    let mut bytes = fs::read(path)?;
+    let position = match damage.file {
+        // SQLite has no checksums, but notices missing pages, and a change of a page's first byte, which is its type.
+        FileKind::Database => PAGE_BYTES * rng.usize(1..ROOT_PAGES),
+        FileKind::LogWal => rng.usize(..bytes.len().min(UNPADDED_BYTES)),
+        _ => rng.usize(..bytes.len()),
+    };
+    if damage.truncates {
+        bytes.truncate(position);
+    } else {
+        *bytes.get_mut(position).context("the file is too short")? ^= 1 << rng.u8(..8);
+    }
+    fs::write(path, bytes)?;
+    Ok(position)
+}
