@@ -42,10 +42,10 @@ fn overwrite(file: &Path, from: u64) -> Result<()> {
 
 /// Sends messages until all hosts have compacted their logs. Returns how many.
 async fn send_until_compacted(cluster: &Cluster, alice: &Member) -> Result<usize> {
-    let mut sent = 0;
+    let (mut sent, begun) = (0, std::time::Instant::now());
     for id in 1..=3 {
         while metric(cluster, id, "telegraft_raft_first_index{machine=\"main\"}").await? <= 1 {
-            ensure!(sent < 4_000, "host {id} keeps its log");
+            ensure!(begun.elapsed() < PATIENCE, "host {id} keeps its log");
             for _ in 0..20 {
                 chat::send(cluster.clients(), sent, alice, &format!("message {sent}")).await?;
                 sent += 1;

@@ -69,7 +69,7 @@ pub trait Machine: Send {
 
     /// Applies entries like [`Machine::apply`], but may leave their transaction open, so that further entries join it.
     /// Until [`Machine::make_visible`], reads may not see their effects, and a crash undoes them; the log has the entries.
-    /// The outcomes are final.
+    /// They get the same outcomes again, unless a module with reuse keeps state in memory.
     ///
     /// # Errors
     ///

@@ -453,6 +453,23 @@ mod tests {
     }
 
     #[test]
+    fn the_wal_begins_at_its_start_soon_after_a_read_that_was_in_the_way() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("machine.db");
+        let mut database = Database::open_writer(&path).unwrap();
+        write(&mut database, 1);
+        let reader = Database::open_reader(&path).unwrap();
+        reader.host().execute_batch("BEGIN; SELECT count(*) FROM _telegraft_t").unwrap();
+        while !database.wal.as_ref().unwrap().is_retrying() {
+            write(&mut database, 1);
+        }
+        drop(reader);
+        write(&mut database, 2);
+        let (_, pages, _) = checkpoint(&database.conn, "PASSIVE").unwrap();
+        assert!(pages < 200, "{pages}");
+    }
+
+    #[test]
     fn commits_are_made_durable_while_a_thread_copies_pages() {
         let folder = tempfile::tempdir().unwrap();
         let (path, copy) = (folder.path().join("machine.db"), folder.path().join("copy.db"));

@@ -31,6 +31,9 @@ const PAGES: i32 = 4_000;
 /// Number of new pages at which the writer waits until they are copied.
 const PAGES_MAX: i32 = 12_000;
 
+/// Number of commits after which the writer copies its pages again if reads have kept the WAL from beginning at its start.
+const RETRIES: u32 = 32;
+
 /// Maximum number of threads of this process that copy pages. Each has three open files.
 const THREADS_MAX: usize = 4;
 
@@ -61,6 +64,8 @@ pub(crate) struct Wal {
     pages: Arc<AtomicI32>,
     /// Number of pages at the last attempt to copy all of them. They stay while a reader needs an older state.
     tried: i32,
+    /// Number of further commits after which the writer tries again.
+    retries: u32,
     /// The thread that copies pages.
     copying: Option<JoinHandle<Result<(), MachineFault>>>,
 }
@@ -76,7 +81,7 @@ impl Wal {
         unsafe {
             ffi::sqlite3_wal_hook(conn.handle(), Some(count), context);
         }
-        Wal { pages, tried: 0, copying: None }
+        Wal { pages, tried: 0, retries: 0, copying: None }
     }
 
     /// Called after a commit. Starts to copy the pages if there are many, and copies the last ones itself. Waits for the
@@ -89,12 +94,16 @@ impl Wal {
         let pages = self.pages.load(Relaxed);
         if pages <= self.tried {
             // The WAL has begun from its start.
-            self.tried = 0;
+            (self.tried, self.retries) = (0, 0);
+        }
+        if self.is_retrying() {
+            (self.tried, self.retries) = (pages, self.retries - 1);
+            return checkpoint(conn, "PASSIVE").map(drop);
         }
         let new = pages - self.tried;
         if new >= PAGES_MAX || self.copying.as_ref().is_some_and(JoinHandle::is_finished) {
             self.wait()?;
-            self.tried = pages;
+            (self.tried, self.retries) = (pages, RETRIES);
             return checkpoint(conn, "PASSIVE").map(drop);
         }
         if new >= PAGES
@@ -111,6 +120,11 @@ impl Wal {
             self.copying = thread.spawn(copying).ok();
         }
         Ok(())
+    }
+
+    /// Whether the writer copies its pages after the next commit, unless the WAL begins from its start.
+    pub(crate) fn is_retrying(&self) -> bool {
+        self.retries > 0
     }
 
     /// Waits until no pages are being copied. SQLite runs only one WAL checkpoint at a time.

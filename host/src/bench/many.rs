@@ -27,8 +27,8 @@ use crate::cli::{Connection, Failure, Timeout, counted, stderr_line};
 const CREATORS: usize = 32;
 /// Time limit for the creation of one machine.
 const CREATION_LIMIT: Duration = Duration::from_secs(60);
-/// Time after which hosts have closed the databases of idle machines.
-const CLOSING_TIME: Duration = Duration::from_secs(40);
+/// Time after which hosts have compared their replicas, closed the idle databases, and returned their memory.
+const CLOSING_TIME: Duration = Duration::from_secs(55);
 /// How long the CPU use of the idle hosts is measured.
 const IDLE_TIME: Duration = Duration::from_secs(10);
 /// Maximum number of machines that get writes.

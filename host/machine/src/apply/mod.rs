@@ -1,6 +1,6 @@
 //! Applies committed entries to the machine's state.
 //!
-//! A batch is one transaction, which also moves the applied index; an entry is a savepoint in it. An entry that fails
+//! A batch runs in a transaction that also moves the applied index; an entry is a savepoint in it. An entry that fails
 //! is undone alone and its rejection is its outcome. In two cases SQLite rolls back the whole transaction: an
 //! interrupted writing statement, and a guest's ON CONFLICT ROLLBACK. Then the transaction's entries so far are applied
 //! again in a new one ([`reuse::replay`]), and must have the same outcomes as before. The entry that aborted it is

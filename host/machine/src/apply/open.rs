@@ -11,7 +11,7 @@ use crate::core::batch::Batch;
 /// Maximum number of entries in a transaction that is left open. If SQLite aborts it, all of them are applied again.
 const OPEN_ENTRIES_MAX: usize = 4_096;
 
-/// Maximum size of these entries, in bytes. They are kept until the commit.
+/// Maximum size of these entries and their replies, in bytes. They are kept until the commit.
 const OPEN_BYTES_MAX: usize = 4 << 20;
 
 /// Entries to apply. After a batch, the part that an open transaction has applied is kept for the next batch.
@@ -25,7 +25,7 @@ pub(super) struct Run {
     pub outcomes: Vec<Outcome>,
     /// The position of the open transaction's first entry.
     begun: usize,
-    /// Size of the open transaction's entries, in bytes.
+    /// Size of the open transaction's entries and their replies, in bytes.
     bytes: usize,
     /// Whether the open transaction must be committed at the end of the batch, because it has an entry that is
     /// not a client's write. The host acts on the effects of these.
@@ -41,8 +41,8 @@ impl Run {
     /// Records the outcome of the next entry, which was applied in this transaction.
     pub fn record(&mut self, batch: Batch, entry: &Entry, body: Option<&Body>, outcome: Outcome) {
         self.batch = Some(batch);
+        self.bytes += entry.data.len() + outcome.as_ref().map_or(0, |reply| reply.len());
         self.outcomes.push(outcome);
-        self.bytes += entry.data.len();
         self.must_commit |= !matches!(body, Some(Body::Call(_)));
     }
 

@@ -223,7 +223,9 @@ impl Reads {
         self.check_member()?;
         let answer = async {
             match consistency {
-                Consistency::Unspecified | Consistency::Local => self.group.refresh().await,
+                Consistency::Unspecified | Consistency::Local => {
+                    self.group.refresh_within(deadline.saturating_duration_since(Instant::now()) / 2).await;
+                }
                 Consistency::AtLeast => self.wait_for(min_index, deadline).await?,
                 Consistency::Linearizable => {
                     until_linearizable(&self.host, &self.group, &self.node, deadline).await?;

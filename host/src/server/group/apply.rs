@@ -27,14 +27,15 @@ use super::{
 };
 use crate::server::state::{faults::Fault, files::Asked, group::GroupState};
 
-/// Maximum number of entries in one transaction of the machine.
+/// Maximum number of entries in one batch for the machine.
 const ENTRIES_PER_APPLY_MAX: usize = 1_024;
 
 /// Maximum size, in bytes, of a command that is decoded to see whether it is a checkpoint or a digest report. These
 /// have about 60 bytes.
 const VERIFICATION_BYTES_MAX: usize = 128;
 
-/// Maximum time for which applied entries are not committed. A crash only makes the host apply them again.
+/// Time after which the open transaction is committed, as soon as no batch runs. A crash before that only makes the host
+/// apply its entries again.
 const AHEAD_MAX: Duration = Duration::from_millis(250);
 
 /// Pause before a machine that lacks a module tries the next entry again. The directory, which has the modules, is applied

@@ -7,7 +7,7 @@ use std::{
 
 use futures::FutureExt as _;
 use telegraft_node::Input;
-use telegraft_raft::{Message, MessageKind};
+use telegraft_raft::{Message, MessageKind, NodeId};
 
 use super::inbox::{NodeHandle, Waiter};
 
@@ -72,10 +72,10 @@ impl Groups {
         self.0.wanted.lock().unwrap_or_else(PoisonError::into_inner).remove(&group);
     }
 
-    /// The nodes of all groups that are not quiescent.
-    pub fn awake(&self) -> Vec<NodeHandle> {
+    /// The nodes of all groups that are not quiescent, or whose leader is `peer`.
+    pub fn awake_or_led_by(&self, peer: NodeId) -> Vec<NodeHandle> {
         let groups = self.0.nodes.read().unwrap_or_else(PoisonError::into_inner);
-        groups.values().filter(|node| !node.is_quiescent()).cloned().collect()
+        groups.values().filter(|node| !node.is_quiescent() || node.group().leader() == peer).cloned().collect()
     }
 
     /// The nodes of all groups.

@@ -34,7 +34,10 @@ impl<S: LogReader> Storage for GroupReader<S> {
     }
 
     fn term(&self, index: Index) -> Result<Term, StorageError> {
-        self.log.term(index)
+        let read = || self.log.term(index);
+        // The terms at both ends of the log are in memory.
+        let is_known = index >= self.last_index() || self.log.is_cached(index) || index < self.first_index();
+        if is_known { read() } else { tokio::task::block_in_place(read) }
     }
 
     fn first_index(&self) -> Index {

@@ -11,6 +11,9 @@ use crate::server::state::{
     group::GroupState,
 };
 
+/// Number of awake nodes above which each gets two ticks in one turn, which halves the cost of ticks.
+const FEW_NODES: usize = 32;
+
 /// A node for which time passes.
 struct Awake {
     group: Arc<GroupState>,
@@ -42,7 +45,7 @@ async fn run(tick: Duration, mut newly_awake: mpsc::UnboundedReceiver<Awake>) {
     while let Some(first) = newly_awake.recv().await {
         let mut awake = BTreeMap::from([(first.group.id, first)]);
         while !awake.is_empty() {
-            tokio::time::sleep(tick).await;
+            tokio::time::sleep(if awake.len() > FEW_NODES { tick * 2 } else { tick }).await;
             awake.extend(std::iter::from_fn(|| newly_awake.try_recv().ok()).map(|node| (node.group.id, node)));
             awake.retain(|_, node| !node.group.is_quiescent() && node.bell.is_heard());
             awake.values().for_each(|node| node.bell.ring());

@@ -52,6 +52,8 @@ const READS_PER_TURN_MAX: usize = 4_096;
 /// Maximum number of ticks that are made up for after a pause of the process. With more, a paused leader would step
 /// down, or a paused follower campaign, because of time that no host could have used.
 const TICKS_CAUGHT_UP_MAX: u32 = 2;
+/// Maximum number of turns before other tasks get the thread, such as those that send the turns' messages.
+const TURNS_IN_A_ROW_MAX: u32 = 4;
 /// Interval at which the peers' progress is published.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -171,6 +173,7 @@ impl<S: LogReader> Turn<S> {
     pub async fn run(mut self) -> Result<(), Fault> {
         let mut next_tick = Instant::now() + self.host.settings.raft.tick;
         let mut next_progress = Instant::now();
+        let mut turns = 0;
         while !self.stop.load(Relaxed) {
             self.collect();
             let now = Instant::now();
@@ -185,8 +188,11 @@ impl<S: LogReader> Turn<S> {
             }
             if self.inbox.is_empty() {
                 self.inboxes.bell.rung().await;
-                // Let the other tasks add what has arrived with this input.
-                tokio::task::yield_now().await;
+                if !self.inboxes.writes.is_empty() || !self.inboxes.reads.is_empty() {
+                    // Let the calls that have arrived together join this one.
+                    tokio::task::yield_now().await;
+                }
+                turns = 0;
                 continue;
             }
 
@@ -201,8 +207,10 @@ impl<S: LogReader> Turn<S> {
                 next_progress = now + PROGRESS_INTERVAL;
                 self.publish_progress();
             }
-            // Other tasks may be waiting for this thread.
-            tokio::task::coop::consume_budget().await;
+            turns = (turns + 1) % TURNS_IN_A_ROW_MAX;
+            if turns == 0 {
+                tokio::task::yield_now().await;
+            }
         }
         Ok(())
     }
@@ -310,8 +318,8 @@ impl<S: LogReader> Turn<S> {
         positions.first.store(raft.storage().first_index(), Relaxed);
         positions.last.store(raft.last_index(), Relaxed);
         positions.commit.store(raft.commit_index(), Relaxed);
-        positions.pending.store(self.node.pending_writes() as u64, Relaxed);
-        positions.pending_reads.store(self.node.pending_reads() as u64, Relaxed);
+        positions.pending.store((self.node.pending_writes() + self.inboxes.writes.len()) as u64, Relaxed);
+        positions.pending_reads.store((self.node.pending_reads() + self.inboxes.reads.len()) as u64, Relaxed);
         if self.group.set_quiescent(self.node.is_quiescent()) && !self.node.is_quiescent() {
             self.clock.wake(&self.group, &self.inboxes.bell);
         }

@@ -147,8 +147,8 @@ fn consensus(group: &GroupState) -> [Row; 11] {
             "Messages of peers that contradict this host's log; `telegraft status` explains them.",
             group.doubts.count(),
         ),
-        ("applied_index", GAUGE, "Newest applied entry.", group.applied_index()),
-        ("apply_lag", GAUGE, "Committed entries not applied yet.", group.apply_lag()),
+        ("applied_index", GAUGE, "Newest applied entry that reads can see.", group.applied_index()),
+        ("apply_lag", GAUGE, "Committed entries that reads cannot see yet.", group.apply_lag()),
     ]
 }
 
@@ -160,7 +160,7 @@ fn work(group: &GroupState) -> [Row; 8] {
         (
             "apply_batches_total",
             COUNTER,
-            "Transactions in which entries were applied.",
+            "Batches in which entries were applied.",
             positions.apply_batches.load(Relaxed),
         ),
         (

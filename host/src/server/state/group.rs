@@ -233,7 +233,12 @@ impl GroupState {
 
     /// Waits until reads see all entries that are applied now, unless the machine is busy with a long write.
     pub async fn refresh(&self) {
-        self.until_visible(self.ahead.index(), Instant::now() + REFRESH_PATIENCE).await;
+        self.refresh_within(REFRESH_PATIENCE).await;
+    }
+
+    /// Like [`Self::refresh`], for a caller that may have less time.
+    pub async fn refresh_within(&self, time: Duration) {
+        self.until_visible(self.ahead.index(), Instant::now() + time.min(REFRESH_PATIENCE)).await;
     }
 
     /// Number of committed entries that reads cannot see yet.
