@@ -4,7 +4,14 @@
 //! anything that others wait for. Each call looks up its machine, like a separate call, so a stream outlasts a machine that
 //! is dropped, replaced, rebuilt or moved.
 
-use std::{convert::Infallible, pin::pin, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    future::poll_fn,
+    pin::pin,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::Poll,
+    time::{Duration, Instant},
+};
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -17,7 +24,10 @@ use telegraft_proto::v1::{
     CallFailure, CallReply, ReadCall, StreamCall, StreamReply, WriteCall, stream_call::Call, stream_reply::Outcome,
     telegraft_client::TelegraftClient,
 };
-use tokio::{sync::mpsc, task::coop::unconstrained};
+use tokio::{
+    sync::mpsc,
+    task::{JoinSet, coop::unconstrained, yield_now},
+};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status, Streaming};
 
@@ -38,6 +48,10 @@ const CALLS_MAX: usize = 1_024;
 const BYTES_MAX: usize = 16 << 20;
 /// Minimum size with which a running read counts, in bytes: its reply may be large, and all clients share the queue of reads.
 const READ_BYTES: usize = BYTES_MAX / 128;
+/// Time of reading calls after which other tasks, such as Raft's, get the thread. Small messages may inflate to large calls.
+const TURN_MAX: Duration = Duration::from_millis(1);
+/// Interval of the checks for a client that reads none of its waiting replies.
+const UNREAD_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The stream of replies to a client.
 pub type Replies = BoxStream<'static, Result<StreamReply, Status>>;
@@ -48,8 +62,63 @@ type Batch = Vec<Result<StreamReply, Status>>;
 /// Serves a stream until the client ends it or the host stops.
 pub fn serve(machines: Arc<Machines>, calls: Streaming<StreamCall>, stopped: Stopped) -> Replies {
     let (replies, batches) = mpsc::channel(1);
-    tokio::spawn(async move { run(calls, |call| answer(&machines, call), replies, stopped).await });
-    ReceiverStream::new(batches).flat_map(stream::iter).boxed()
+    let outbox = Outbox::new(ReceiverStream::new(batches).flat_map(stream::iter).boxed());
+    let (filled, watched, mut tasks) = (outbox.clone(), outbox.clone(), JoinSet::new());
+    tasks.spawn(async move {
+        let answer = |call| answer(&machines, call).inspect(|_| filled.lock().answered += 1);
+        run(calls, answer, replies, stopped, TURN_MAX).await;
+    });
+    tasks.spawn(async move {
+        loop {
+            tokio::time::sleep(UNREAD_INTERVAL).await;
+            watched.end_if_unread();
+        }
+    });
+    outbox.into_replies(tasks)
+}
+
+/// The replies that the transport has not taken. It does not poll while the client does not read, so a task must free them.
+#[derive(Clone)]
+struct Outbox(Arc<Mutex<Waiting>>);
+
+struct Waiting {
+    replies: Replies,
+    answered: u64,
+    taken: u64,
+    /// Whether replies waited at the last check, and none was taken since.
+    is_stalled: bool,
+}
+
+impl Outbox {
+    fn new(replies: Replies) -> Self {
+        Self(Arc::new(Mutex::new(Waiting { replies, answered: 0, taken: 0, is_stalled: false })))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Waiting> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Replaces the replies by an error if some have waited since the last call, and none was taken.
+    fn end_if_unread(&self) {
+        let mut waiting = self.lock();
+        if waiting.is_stalled {
+            let seconds = UNREAD_INTERVAL.as_secs();
+            let message = format!("no reply was read for {seconds} s: the calls without one may have been applied");
+            waiting.replies = stream::iter([Err(Refusal::new(Cause::Deadline, message).into())]).boxed();
+        }
+        waiting.is_stalled = waiting.answered > waiting.taken;
+    }
+
+    /// The stream for the transport. `tasks` end when it is dropped.
+    fn into_replies(self, tasks: JoinSet<()>) -> Replies {
+        Box::pin(stream::poll_fn(move |context| {
+            let (_owned, mut waiting) = (&tasks, self.lock());
+            let reply = std::task::ready!(waiting.replies.poll_next_unpin(context));
+            waiting.taken += 1;
+            waiting.is_stalled = false;
+            Poll::Ready(reply)
+        }))
+    }
 }
 
 /// Reads calls while there is room, and answers every call that it has read, unless the client is gone.
@@ -58,11 +127,13 @@ async fn run<F: Future<Output = StreamReply>>(
     answer: impl Fn(StreamCall) -> F,
     replies: mpsc::Sender<Batch>,
     mut stopped: Stopped,
+    turn_max: Duration,
 ) {
     let (mut running, mut running_bytes) = (FuturesUnordered::new(), 0);
     let (mut ready, mut ready_bytes) = (Batch::new(), 0);
     let (mut stopped, mut gone) = (pin!(stopped.changed()), pin!(replies.closed()));
     let mut end: Option<Result<(), Status>> = None;
+    let mut turn: Option<Instant> = None;
     while end.is_none() || !running.is_empty() || !ready.is_empty() {
         let has_room = running.len() + ready.len() < CALLS_MAX && running_bytes + ready_bytes < BYTES_MAX;
         tokio::select! {
@@ -86,11 +157,17 @@ async fn run<F: Future<Output = StreamReply>>(
                     let bytes = counted_bytes(&call);
                     running_bytes += bytes;
                     running.push(answer(call).map(move |reply| (reply, bytes)));
+                    if turn.get_or_insert_with(Instant::now).elapsed() >= turn_max {
+                        yield_now().await;
+                        turn = Some(Instant::now());
+                    }
                 }
                 Some(Err(status)) => end = Some(Err(oversize(&status).unwrap_or(status))),
                 None => end = Some(Ok(())),
             },
             () = &mut gone => return,
+            // Reached only if nothing is ready, so that the task gives up the thread.
+            () = poll_fn(|_| { turn = None; Poll::<()>::Pending }) => {}
         }
     }
     if let Some(Err(status)) = end {
@@ -175,7 +252,7 @@ mod tests {
         };
         let calls = stream::repeat(Ok(StreamCall { call: Some(call), ..StreamCall::default() }));
         let (replies, unread) = mpsc::channel(1);
-        let mut task = pin!(run(calls, answer, replies, stop.subscribe()));
+        let mut task = pin!(run(calls, answer, replies, stop.subscribe(), Duration::MAX));
         assert!(task.as_mut().now_or_never().is_none());
         let at_once = begun.get();
         may_finish.send_replace(true);
@@ -193,5 +270,24 @@ mod tests {
         assert_eq!(begun_without_reading(write(1), 1), (CALLS_MAX, 2 * CALLS_MAX));
         assert_eq!(begun_without_reading(write(1 << 20), 1), (16, 16 + CALLS_MAX));
         assert_eq!(begun_without_reading(Call::Read(ReadCall::default()), 1 << 20), (128, 128 + 16));
+    }
+
+    #[test]
+    fn reading_pauses_when_the_turn_is_over() {
+        let (read, stop, (replies, _unread)) = (Cell::new(0), watch::Sender::new(()), mpsc::channel(1));
+        let calls = stream::repeat(Ok(StreamCall::default())).inspect(|_| read.set(read.get() + 1));
+        run(calls, |_| std::future::pending(), replies, stop.subscribe(), Duration::ZERO).now_or_never();
+        assert_eq!(read.get(), 1);
+    }
+
+    #[test]
+    fn a_stream_ends_only_if_waiting_replies_stay_unread() {
+        let outbox = Outbox::new(stream::repeat(Ok(StreamReply::default())).boxed());
+        let mut replies = outbox.clone().into_replies(JoinSet::new());
+        for (answered, checks, continues) in [(0, 3, true), (9, 1, true), (9, 1, true), (9, 2, false)] {
+            outbox.lock().answered = answered;
+            (0..checks).for_each(|_| outbox.end_if_unread());
+            assert_eq!(replies.next().now_or_never().flatten().unwrap().is_ok(), continues);
+        }
     }
 }
