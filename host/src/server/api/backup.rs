@@ -108,7 +108,9 @@ impl Restored {
         let mut file = fs::File::create(&path).await.map_err(not_stored)?;
         let (mut part, left) = (first, host.left_by_copies());
         loop {
-            SnapshotFolder::of(&restored.folder).check_space(part.len() as u64, left).map_err(not_stored)?;
+            let (folder, bytes) = (restored.folder.clone(), part.len() as u64);
+            let checked = spawn_blocking(move || SnapshotFolder::of(&folder).check_space(bytes, left)).await;
+            checked.map_err(not_stored)?.map_err(not_stored)?;
             file.write_all(&part).await.map_err(not_stored)?;
             match stream.message().await? {
                 Some(next) => part = next.data,
@@ -142,9 +144,12 @@ impl Drop for Restored {
         if self.folder.as_os_str().is_empty() {
             return;
         }
-        if let Err(error) = std::fs::remove_dir_all(&self.folder) {
-            tracing::warn!(%error, "the files of a backup cannot be removed from {}", self.folder.display());
-        }
+        let folder = std::mem::take(&mut self.folder);
+        spawn_blocking(move || {
+            if let Err(error) = std::fs::remove_dir_all(&folder) {
+                tracing::warn!(%error, "the files of a backup cannot be removed from {}", folder.display());
+            }
+        });
     }
 }
 

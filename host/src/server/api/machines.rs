@@ -291,7 +291,7 @@ impl MachinesApi for MachinesService {
         if let Some(replica) = self.machines.replica(machine.group.id) {
             replica.until_current(&machine.host, self.directory.deadline(timeout)).await?;
         }
-        let slot = self.machines.trial_room().enter()?;
+        let slot = self.machines.trial_room().enter().await?;
         let name = machine.host.machine_name(machine.group.id);
         Ok(Response::new(backup::send(machine, name, slot)))
     }

@@ -22,6 +22,7 @@ use std::{
 use anyhow::Context as _;
 use telegraft_proto::internal::{ConditionRequest, peer_client::PeerClient};
 use telegraft_raft::{Index, Storage, Term};
+use tokio::task::spawn_blocking;
 use tonic::{Request, transport::Channel};
 
 use crate::server::{
@@ -77,15 +78,15 @@ impl Forks {
 
     /// The term of the entry at `index`, if it has been applied here and is still in the log. Entries that are only
     /// committed do not count: the log on disk may still have the entry that they replace.
-    fn committed_term(&self, index: Index) -> Option<Term> {
-        let applied = (1..=self.group.applied_index()).contains(&index);
-        applied.then(|| self.log.term(index).ok()).flatten()
+    async fn committed_term(&self, index: Index) -> Option<Term> {
+        let log = (1..=self.group.applied_index()).contains(&index).then(|| self.log.clone())?;
+        spawn_blocking(move || log.term(index).ok()).await.ok()?
     }
 
     /// Whether this host has committed another entry at `index` than the host that asks. If so, one of the two logs has
     /// forked, and this host examines its own.
-    pub fn differs_from(&self, index: Index, term: Term) -> bool {
-        let differs = self.committed_term(index).is_some_and(|ours| ours != term);
+    pub async fn differs_from(&self, index: Index, term: Term) -> bool {
+        let differs = self.committed_term(index).await.is_some_and(|ours| ours != term);
         if differs {
             self.group.doubts.ask(index);
         }
@@ -106,7 +107,7 @@ impl Forks {
 
     /// Whether a majority has committed another entry at `index` than this host. If so, halts this host's machine.
     async fn has_forked_at(&self, index: Index) -> bool {
-        let Some(term) = self.committed_term(index) else { return false };
+        let Some(term) = self.committed_term(index).await else { return false };
         let voters = self.group.members().voters;
         let channels = self.host.channels().into_iter().filter(|(id, _)| voters.contains(id));
         let asked = channels.map(|(_, channel)| self.is_contradicted_by(channel, index, term));
@@ -120,7 +121,9 @@ impl Forks {
              can never follow them again, and no longer takes part. Keep this host's data folder: it may contain writes that the \
              others lack. docs/operations.md says how to replace the data (\"Replace a host\")"
         );
-        if let Err(error) = record(&self.host.settings.data_dir, self.group.id, &why) {
+        let (host, group, text) = (self.host.clone(), self.group.id, why.clone());
+        let recorded = spawn_blocking(move || record(&host.settings.data_dir, group, &text)).await;
+        if let Err(error) = recorded.unwrap_or_else(|ended| Err(ended.into())) {
             tracing::error!(%error, "the log has forked, and this cannot be recorded: do not start this host again");
         }
         self.group.halt_forked(why);

@@ -124,13 +124,15 @@ impl TrialRoom {
     /// # Errors
     ///
     /// If a trial or another copy is running, or the folder cannot be created.
-    pub fn enter(&self) -> Result<(TrialFolder, OwnedSemaphorePermit), Refusal> {
-        self.with_folder(self.slot.clone().try_acquire_owned().map_err(|_| busy())?)
+    pub async fn enter(&self) -> Result<(TrialFolder, OwnedSemaphorePermit), Refusal> {
+        self.with_folder(self.slot.clone().try_acquire_owned().map_err(|_| busy())?).await
     }
 
-    fn with_folder(&self, slot: OwnedSemaphorePermit) -> Result<(TrialFolder, OwnedSemaphorePermit), Refusal> {
+    async fn with_folder(&self, slot: OwnedSemaphorePermit) -> Result<(TrialFolder, OwnedSemaphorePermit), Refusal> {
         let failed = |e| Refusal::new(Cause::ReadFailed, "the machine's state cannot be copied").caused_by(e);
-        Ok((TrialFolder::new(&self.folder).map_err(failed)?, slot))
+        let folder = self.folder.clone();
+        let create = move || Ok((TrialFolder::new(&folder).map_err(failed)?, slot));
+        tokio::task::spawn_blocking(create).await.map_err(panicked)?
     }
 
     /// Like [`TrialRoom::enter`], but waits until nothing else is running.
@@ -140,7 +142,7 @@ impl TrialRoom {
     /// If the folder cannot be created.
     pub async fn enter_soon(&self) -> Result<(TrialFolder, OwnedSemaphorePermit), Refusal> {
         let slot = self.slot.clone().acquire_owned().await;
-        self.with_folder(slot.map_err(|e| Refusal::defect("the place for trials is gone").caused_by(e))?)
+        self.with_folder(slot.map_err(|e| Refusal::defect("the place for trials is gone").caused_by(e))?).await
     }
 
     /// Sets whether all machines of this host run.
@@ -261,7 +263,8 @@ impl Trials {
         sent: impl Future<Output = Result<T, E>>,
     ) -> Result<(T, OwnedSemaphorePermit), E> {
         let permit = self.slot.clone().try_acquire_owned().map_err(|_| busy())?;
-        self.inner.check_space(copies)?;
+        let inner = self.inner.clone();
+        tokio::task::spawn_blocking(move || inner.check_space(copies)).await.map_err(panicked)??;
         let sent = tokio::time::timeout(RECEIVE_TIME_MAX, sent).await;
         let sent = sent.map_err(|_| {
             let message = format!("the module did not arrive within {} s", RECEIVE_TIME_MAX.as_secs());
