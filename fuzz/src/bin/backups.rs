@@ -104,7 +104,7 @@ fn read_as_segment(bytes: &[u8]) {
     sealed.extend(Digest::of(&sealed).0);
     for file in [bytes, sealed.as_slice()] {
         if let Ok(segment) = Segment::read(file, "") {
-            let _ = (segment.indexes(), segment.time_us(), segment.engine_change());
+            let _ = (segment.indexes(), segment.time_us(), segment.first_after(0));
             assert_eq!(segment.encode(""), file);
         }
     }

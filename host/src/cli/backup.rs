@@ -168,10 +168,13 @@ pub async fn restore(target: &Target, args: &RestoreArgs, output: Output) -> Res
         }
         None => read(&args.file, inspect_backup).await.map(|_| None)?,
     };
+    let connection = target.connect().await?;
+    if let Some(replay) = replay.as_ref().filter(|_| args.replace) {
+        warn_of_unarchived(&connection, &args.into, replay.newest_index()).await;
+    }
     if args.replace && !args.yes {
         machines::confirm_replacement(&args.into)?;
     }
-    let connection = target.connect().await?;
     let Some(replay) = replay else { return print(&[create(&connection, &args.file, args).await?], output) };
     // The replay may take long.
     if !args.replace && machines::find(&connection, &args.into).await?.is_some() {
@@ -182,6 +185,27 @@ pub async fn restore(target: &Target, args: &RestoreArgs, output: Output) -> Res
         // So that the temporary copies of the data are removed.
         Ok(()) = tokio::signal::ctrl_c() => Err(Failure::refused("interrupted")),
     }
+}
+
+/// The applied index of a machine.
+async fn live_index(connection: &Connection, name: &str) -> Result<u64, tonic::Status> {
+    let request = connection.request(GetLimits { machine: name.to_owned() });
+    Ok(connection.machines().limits(request).await?.get_ref().index)
+}
+
+/// Warns if the machine that is to be replaced may have entries after the index `archived`.
+async fn warn_of_unarchived(connection: &Connection, name: &str, archived: u64) {
+    let state = match live_index(connection, name).await {
+        Ok(index) if index > archived => format!("is at index {index}"),
+        Err(status) if status.code() != tonic::Code::NotFound => "does not answer".to_owned(),
+        _ => return,
+    };
+    let _ = writeln!(
+        io::stderr(),
+        "warning: the machine {name} {state}, and this archive ends at index {archived}. If you replace it, writes that \
+         are not archived are lost forever. To keep them, stop the clients, and wait for `backups.log_interval` or make a \
+         backup first."
+    );
 }
 
 /// Makes a backup of the state at a point, and restores that.
@@ -201,8 +225,7 @@ async fn restore_point(
     let state = replay.run(compiler, folder.path()).await?;
     if args.replace {
         // A machine may be replaced because it no longer answers.
-        let limits = connection.machines().limits(connection.request(GetLimits { machine: args.into.clone() })).await;
-        newest = newest.max(limits.map_or(0, |limits| limits.get_ref().index));
+        newest = newest.max(live_index(connection, &args.into).await.unwrap_or(0));
     }
     let (at, file) = (Moment { index: state.index(), time_us: state.time_us() }, folder.path().join("point.tar"));
     let to = BufWriter::with_capacity(PART_BYTES, File::create(&file).map_err(|e| failed(&e))?);

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use serde_json::{Value, json};
-use telegraft_machine::inspect_backup;
+use telegraft_machine::{BadBackup, inspect_backup};
 use telegraft_raft::Index;
 
 use super::{failure::Failure, output::Output};
@@ -153,7 +153,12 @@ impl Past {
             }
             if to.index < index && to.time_us < time_us {
                 ensure!(to.index == self.newest_index(), "the archived log lacks entry {}", to.index + 1);
-                bail!("the archived log ends before it (`--at latest` restores its end)");
+                bail!(
+                    "the archived log ends before it, and may lack writes. If the cluster runs, wait for \
+                     `backups.log_interval`, and repeat this command. Only if the cluster is lost, or the machine had no \
+                     later writes, use `--at {}`",
+                    to.index
+                );
             }
             return Ok((kept.clone(), index.min(to.index)));
         }
@@ -163,36 +168,40 @@ impl Past {
     /// The first and the last state that can be restored from a backup.
     async fn range_from(&self, kept: &Kept) -> anyhow::Result<(Moment, Moment)> {
         let info = self.location.read(&kept.name()).await?.read(inspect_backup).await?;
-        let from = Moment { index: kept.index, time_us: info.with_context(|| unusable(kept))?.time_us };
+        let from = Moment { index: kept.index, time_us: info.map_err(|bad| self.unusable(kept, bad))?.time_us };
         let index = end_of(&self.segments, from.index);
         let times = self.segments.iter().filter(|segment| segment.last <= index).map(|segment| segment.time_us);
         Ok((from, Moment { index, time_us: times.fold(from.time_us, u64::max) }))
     }
 
-    /// The ranges of states that can be restored, the oldest first.
-    async fn ranges(&self) -> anyhow::Result<Vec<(Moment, Moment)>> {
-        let mut ranges: Vec<(Moment, Moment)> = Vec::new();
+    /// The ranges of states that can be restored, the oldest first, and the errors of the backups that were left out.
+    async fn ranges(&self) -> (Vec<(Moment, Moment)>, Vec<String>) {
+        let (mut ranges, mut errors) = (Vec::<(Moment, Moment)>::new(), Vec::new());
         for kept in &self.backups {
             if ranges.last().is_none_or(|(_, to)| to.index < kept.index) {
-                ranges.push(self.range_from(kept).await?);
+                match self.range_from(kept).await {
+                    Ok(range) => ranges.push(range),
+                    Err(why) => errors.push(format!("{why:#}")),
+                }
             }
         }
-        Ok(ranges)
+        (ranges, errors)
     }
 
     /// The ranges, as further lines of an error.
     pub async fn describe(&self) -> String {
-        let line = |(from, to): &(Moment, Moment)| format!("\n  origin {} has {from} to {to}", self.origin);
-        self.ranges().await.map_or_else(
-            |why| format!("\n  origin {}: {why:#}", self.origin),
-            |ranges| ranges.iter().map(line).collect(),
-        )
+        let (origin, (ranges, errors)) = (&self.origin, self.ranges().await);
+        let ranges = ranges.iter().map(|(from, to)| format!("\n  origin {origin} has {from} to {to}"));
+        ranges.chain(errors.iter().map(|why| format!("\n  origin {origin}: {why}"))).collect()
     }
-}
 
-/// The beginning of the error for a bad backup.
-pub fn unusable(kept: &Kept) -> String {
-    format!("the backup {} cannot be used (without this file, others take its place)", kept.name())
+    /// The error for a backup that was not read. It has advice if the file is damaged, and another one leads to its state.
+    pub fn unusable(&self, kept: &Kept, bad: BadBackup) -> anyhow::Error {
+        let replaces = |other: &Kept| other.index < kept.index && end_of(&self.segments, other.index) >= kept.index;
+        let is_spare = matches!(bad, BadBackup::Damaged(_) | BadBackup::NoInfo) && self.backups.iter().any(replaces);
+        let advice = if is_spare { " (move it aside to replay from an older one)" } else { "" };
+        anyhow::Error::new(bad).context(format!("the backup {} cannot be used{advice}", kept.name()))
+    }
 }
 
 /// Shows what can be restored from the folder of a machine's backups.
@@ -203,8 +212,11 @@ pub fn unusable(kept: &Kept) -> String {
 pub async fn list(folder: &Path, output: Output) -> Result<(), Failure> {
     let failed = |why: anyhow::Error| Failure::usage(format!("{why:#}"));
     let (mut table, mut ranges) = (output.table(&["origin", "from", "to", "backups"]), Vec::new());
+    let mut unreadable = Vec::new();
     for past in Past::all_in(folder).await.map_err(failed)? {
-        for (from, to) in past.ranges().await.map_err(failed)? {
+        let (found, errors) = past.ranges().await;
+        unreadable.extend(errors);
+        for (from, to) in found {
             let within = past.backups.iter().filter(|kept| (from.index..=to.index).contains(&kept.index));
             let backups: Vec<String> = within.map(Kept::name).collect();
             table.add_row([past.origin.clone(), from.to_string(), to.to_string(), backups.len().to_string()]);
@@ -212,9 +224,10 @@ pub async fn list(folder: &Path, output: Output) -> Result<(), Failure> {
         }
     }
     if output.json {
-        return output.json(&json!({ "ranges": ranges }));
+        return output.json(&json!({ "ranges": ranges, "unreadable": unreadable }));
     }
     output.print_table(&table);
+    unreadable.iter().for_each(|why| output.line(why));
     Ok(())
 }
 

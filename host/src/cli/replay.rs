@@ -4,14 +4,14 @@ use std::path::Path;
 
 use anyhow::{Context as _, anyhow, ensure};
 use indicatif::{ProgressBar, ProgressStyle};
-use telegraft_machine::{Segment, read_backup, trial::RollForward};
+use telegraft_machine::{BadBackup, Segment, read_backup, trial::RollForward};
 use telegraft_raft::Index;
 use telegraft_wasm::Compiler;
 use tokio::task::spawn_blocking;
 
 use super::{
     failure::Failure,
-    points::{Past, Point, unusable},
+    points::{Past, Point},
 };
 use crate::location::names::{Archived, Kept, archive_in};
 
@@ -73,14 +73,15 @@ impl Replay {
 
     async fn apply_all(&mut self, compiler: Compiler, folder: &Path, bar: &ProgressBar) -> anyhow::Result<RollForward> {
         bar.set_message("reading the backup");
-        let (folder, kept, from) = (folder.to_owned(), self.backup.clone(), self.backup.index);
-        let open = move |backup| {
-            let info = read_backup(backup, Some((&folder, 0))).with_context(|| unusable(&kept))?;
-            let state = RollForward::open(&compiler, &folder, info)?;
-            ensure!(state.index() == from, "{}: it has another index than its name says", unusable(&kept));
-            Ok(state)
-        };
-        let mut state = self.past.location.read(&self.backup.name()).await?.read(open).await??;
+        let (to, folder, from) = (folder.to_owned(), folder.to_owned(), self.backup.index);
+        let content = self.past.location.read(&self.backup.name()).await?;
+        let info = content.read(move |backup| read_backup(backup, Some((&to, 0)))).await?;
+        let info = info.map_err(|bad| self.past.unusable(&self.backup, bad))?;
+        let mut state = spawn_blocking(move || RollForward::open(&compiler, &folder, info)).await??;
+        if state.index() != from {
+            let bad = BadBackup::Damaged("it has another index than its name says".to_owned());
+            return Err(self.past.unusable(&self.backup, bad));
+        }
         bar.set_message("replaying");
         while state.index() < self.through {
             let segment = self.segment_with(state.index() + 1).await?;

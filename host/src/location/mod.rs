@@ -9,6 +9,7 @@ use std::{
     fs::{self, File},
     io::{self, Read, Seek as _, Write},
     path::{Path, PathBuf},
+    sync::Arc,
     time::SystemTime,
 };
 
@@ -179,7 +180,8 @@ impl Location {
                 bucket.discard(draft).await?;
                 bucket.mark(draft, &Upload::default()).await?;
                 // It has no name, so the system removes it when this process ends.
-                let file = tempfile::tempfile_in(scratch);
+                let folder = scratch.to_owned();
+                let file = spawn_blocking(move || tempfile::tempfile_in(folder)).await?;
                 let file = file.with_context(|| format!("cannot write a file in {}", scratch.display()))?;
                 (file, Some((scratch.to_owned(), left)))
             }
@@ -214,13 +216,15 @@ async fn list_folder(folder: PathBuf, after: String) -> anyhow::Result<Vec<Liste
     let list = move || {
         let listed = |entry: fs::DirEntry| {
             let name = entry.file_name().into_string().ok().filter(|name| *name > after)?;
-            // Another host may remove it now.
-            let modified = entry.metadata().and_then(|file| file.modified()).ok()?;
-            Some(Listed { name, modified })
+            match entry.metadata().and_then(|file| file.modified()) {
+                // Another host has removed it now.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+                modified => Some(modified.map(|modified| Listed { name, modified })),
+            }
         };
         let entries = fs::read_dir(&folder).and_then(Iterator::collect::<io::Result<Vec<_>>>);
-        let entries = entries.with_context(|| format!("cannot list {}", folder.display()))?;
-        anyhow::Ok(entries.into_iter().filter_map(listed).collect())
+        let all: io::Result<Vec<_>> = entries.and_then(|entries| entries.into_iter().filter_map(listed).collect());
+        all.with_context(|| format!("cannot list {}", folder.display()))
     };
     spawn_blocking(list).await?
 }
@@ -238,7 +242,7 @@ pub struct Draft {
 }
 
 impl Draft {
-    /// The file, to write to. Call [`Draft::check_space`] before each write.
+    /// The file on the local disk.
     pub fn file(&self) -> &File {
         &self.file
     }
@@ -259,7 +263,7 @@ impl Draft {
     /// # Errors
     ///
     /// If too little disk space would remain.
-    pub fn check_space(&self, bytes: usize) -> io::Result<()> {
+    fn check_space(&self, bytes: usize) -> io::Result<()> {
         let Some((folder, left)) = &self.reserve else { return Ok(()) };
         let (free, needed) = (free_bytes(folder)?, left.saturating_add(bytes as u64));
         if free >= needed {
@@ -319,6 +323,11 @@ impl Draft {
         bucket.remove(draft).await?;
         *shown = None;
         Ok(())
+    }
+
+    /// Closes the file on a thread that may block: that frees its space, or waits for a file server.
+    pub fn close(self: Arc<Self>) {
+        spawn_blocking(move || drop(self));
     }
 
     /// Removes the file. Failures are ignored: later, [`Location::discard`] removes what is left.
@@ -393,7 +402,8 @@ impl Read for Reader {
     fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
         if self.part.is_empty() {
             let next = self.runtime.block_on(self.content.next(READ_BYTES));
-            self.part = next.map_err(|error| io::Error::other(format!("{error:#}")))?;
+            // By this kind, readers tell a failure of the location from a damaged file.
+            self.part = next.map_err(|error| io::Error::new(io::ErrorKind::ConnectionAborted, format!("{error:#}")))?;
         }
         let read = Read::read(&mut &*self.part, to)?;
         drop(self.part.split_to(read));

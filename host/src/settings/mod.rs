@@ -297,7 +297,7 @@ pub struct BackupSettings {
     /// Time after which a machine that has changed gets its next backup.
     #[serde(serialize_with = "units::serialize_duration")]
     pub interval: Duration,
-    /// Number of backups that are kept of each machine.
+    /// Number of regular backups that are kept of each machine, and of the early ones that its archive needs.
     pub kept: usize,
     /// Time after which new entries of a machine's log are archived beside its backups. Zero: never.
     #[serde(serialize_with = "units::serialize_duration")]

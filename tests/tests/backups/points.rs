@@ -4,6 +4,7 @@ use std::{fs, path::PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
+use sha2::{Digest as _, Sha256};
 use telegraft_tests::{
     chat::{self, Member},
     cluster::{Cluster, Plan},
@@ -117,6 +118,8 @@ async fn points_are_restored_after_the_cluster_is_lost() -> Result<()> {
     // The index of an undone write neither blocks a read, nor is it used again.
     ensure!(chat::read_all(new.client(1)?, &alice.user, last).await?.len() == 2);
     ensure!(chat::send(new.clients(), 0, &alice, "continued").await?.index > last);
+    let again = files.restore(&new, second, &["main", "--replace"]).await?;
+    ensure!(again.code != 0 && again.stderr.contains("lost forever"), "{again:?}");
 
     files.expect_refusal(&new, 0, "before the oldest backup").await?;
     files.expect_refusal(&new, last + 1000, "ends before it").await?;
@@ -132,6 +135,8 @@ async fn points_are_restored_after_the_cluster_is_lost() -> Result<()> {
     files.expect_refusal(&new, &time, "lacks entry").await?;
     // An earlier machine had the same name.
     fs::write(format!("{}/2020-01-01T00-00-00Z-00000000.9-5.tar", files.main), "")?;
+    let listed = telegraft(&["backup", "list", &files.main]).await?.stdout;
+    ensure!(listed.contains("9-5.tar cannot be used: ") && listed.contains(&files.origin), "{listed}");
     files.expect_refusal(&new, first, "--origin").await?;
     let chosen = files.restore(&new, first, &["before-the-gap", "--origin", &files.origin]).await?;
     ensure!(chosen.code == 0, "{chosen:?}");
@@ -177,6 +182,18 @@ async fn the_log_waits_for_a_failing_archive_and_a_gap_ends_with_a_backup() -> R
     until_alarm(&cluster, false).await?;
     files.expect_refusal(&cluster, last - 1, "lacks entry").await?;
     files.expect(&cluster, files.send(&cluster, &alice).await?, "after-the-gap", 16).await?;
+    let last = files.send(&cluster, &alice).await?;
+    for segment in files.segments_with(last)? {
+        // As if it followed another entry: the digest of that comes after the origin and the first index.
+        let mut bytes = fs::read(&segment)?;
+        bytes.truncate(bytes.len() - 32);
+        bytes[28 + files.origin.len()] ^= 1;
+        bytes.extend(Sha256::digest(&bytes));
+        fs::write(segment, bytes)?;
+    }
+    files.expect_refusal(&cluster, last, "mixes two logs").await?;
+    fs::write(format!("{}/2020-01-01T00-00-00Z-{}-{last}.tar", files.main, files.origin), "")?;
+    files.expect_refusal(&cluster, last, "move it aside").await?;
     cluster.passed()
 }
 

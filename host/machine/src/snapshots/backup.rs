@@ -181,7 +181,9 @@ pub fn inspect(backup: impl Read) -> Result<BackupInfo, BadBackup> {
 fn info_of<R: Read>(first: Option<io::Result<tar::Entry<'_, R>>>) -> Result<BackupInfo, BadBackup> {
     let entry = match first {
         Some(Ok(entry)) => entry,
-        Some(Err(error)) if error.raw_os_error().is_some() => return Err(error.into()),
+        Some(Err(error)) if error.raw_os_error().is_some() || error.kind() == io::ErrorKind::ConnectionAborted => {
+            return Err(error.into());
+        }
         // The error of a file that is not a tar archive would quote from it.
         _ => return Err(BadBackup::NoInfo),
     };

@@ -7,6 +7,7 @@
 //! | 4 | the version of the format |
 //! | a part | the origin, which names the log |
 //! | 8 | index of the first entry |
+//! | a part | SHA-256 of the previous entry's command; empty if the log no longer had it |
 //! | 4 | number of entries |
 //! | a part for each | the entry's command; empty if it has none for the machine |
 //! | 4 | number of modules |
@@ -40,6 +41,7 @@ const ENTRIES_MAX: u32 = 100_000;
 #[derive(Debug, PartialEq, Eq)]
 pub struct Segment {
     first: Index,
+    previous: Option<Digest>,
     commands: Vec<Bytes>,
     modules: Vec<Bytes>,
 }
@@ -78,9 +80,11 @@ impl Segment {
             .entries(first, (last + 1).min(first + u64::from(ENTRIES_MAX)), FULL_BYTES)
             .and_then(|entries| if entries.is_empty() { Err(StorageError::Unavailable) } else { Ok(entries) })
             .map_err(|e| MachineFault::new(format!("the log cannot be read from entry {first} on")).caused_by(e))?;
-        let (mut segment, mut bytes) = (Self { first, commands: Vec::new(), modules: Vec::new() }, 0);
+        let previous = (first > log.first_index()).then(|| log.entries(first - 1, first, FULL_BYTES).ok()?.pop());
+        let previous = previous.flatten().map(|entry| Digest::of(&command_of(entry)));
+        let (mut segment, mut bytes) = (Self { first, previous, commands: Vec::new(), modules: Vec::new() }, 0);
         for entry in entries {
-            let command = if entry.kind == EntryKind::Normal { entry.data } else { Bytes::new() };
+            let command = command_of(entry);
             if let Some(Body::ModuleChunk(ModuleChunk { digest, stored: true, .. })) = decoded(&command).body
                 && let Ok(digest) = Digest::try_from(&*digest)
                 && let Some(module) = module(&digest)?
@@ -122,8 +126,10 @@ impl Segment {
 
     fn parse(mut rest: Bytes) -> Option<Self> {
         let first = rest.try_get_i64().ok().filter(|first| *first > 0)?.unsigned_abs();
+        let previous = take_part(&mut rest)?;
+        let previous = if previous.is_empty() { None } else { Some(Digest::try_from(&*previous).ok()?) };
         let (commands, modules) = (take_parts(&mut rest)?, take_parts(&mut rest)?);
-        (!commands.is_empty() && rest.is_empty()).then_some(Self { first, commands, modules })
+        (!commands.is_empty() && rest.is_empty()).then_some(Self { first, previous, commands, modules })
     }
 
     /// The segment's file. `origin` names the log.
@@ -133,6 +139,7 @@ impl Segment {
         file.put_u32(FORMAT);
         put_part(&mut file, origin.as_bytes());
         file.put_u64(self.first);
+        put_part(&mut file, self.previous.as_ref().map_or(&[], |digest| &digest.0));
         for parts in [&self.commands, &self.modules] {
             file.put_u32(parts.len() as u32);
             parts.iter().for_each(|part| put_part(&mut file, part));
@@ -159,11 +166,13 @@ impl Segment {
         self.commands().find(|(_, command)| command.time_us > time_us).map(|(index, _)| index)
     }
 
-    /// The newest entry that moves the machine to another engine.
-    #[must_use]
-    pub fn engine_change(&self) -> Option<Index> {
-        let changes = self.commands().filter(|(_, command)| matches!(command.body, Some(Body::SetEngine(_))));
-        changes.map(|(index, _)| index).max()
+    /// The digest of the command of an entry, or of the one before the first. Commands have a time and random bytes, so it
+    /// tells apart two logs that continue from the same state.
+    pub(crate) fn digest_at(&self, index: Index) -> Option<Digest> {
+        match index.checked_sub(self.first) {
+            Some(at) => self.commands.get(at as usize).map(|command| Digest::of(command)),
+            None => self.previous.filter(|_| index + 1 == self.first),
+        }
     }
 
     /// The entries, for a machine, to which terms mean nothing.
@@ -180,6 +189,10 @@ impl Segment {
     fn commands(&self) -> impl Iterator<Item = (Index, Command)> {
         self.indexes().zip(self.commands.iter().map(decoded))
     }
+}
+
+fn command_of(entry: Entry) -> Bytes {
+    if entry.kind == EntryKind::Normal { entry.data } else { Bytes::new() }
 }
 
 /// The command in an entry. A malformed one has no effect and no time.
@@ -208,7 +221,12 @@ mod tests {
 
     fn segment() -> Segment {
         let command = |time_us| Command { time_us, ..Command::default() }.encode_to_vec().into();
-        Segment { first: 7, commands: [10, 0, 30, 20].map(command).into(), modules: vec![Bytes::from_static(b"wasm")] }
+        Segment {
+            first: 7,
+            previous: Some(Digest::of(b"six")),
+            commands: [10, 0, 30, 20].map(command).into(),
+            modules: vec![Bytes::from_static(b"wasm")],
+        }
     }
 
     #[test]

@@ -15,6 +15,7 @@ use telegraft_wasm::Compiler;
 
 use super::{candidate::why_halted, copy::open_unsynced, past::ENTRIES_PER_TRANSACTION};
 use crate::{
+    agree::checkpoints,
     apply::machine::SqliteMachine,
     options::{MachineOptions, engine_name},
     read::reader::MachineReader,
@@ -30,6 +31,8 @@ pub struct RollForward {
     reader: MachineReader,
     folder: PathBuf,
     backup: BackupInfo,
+    /// The digest of the newest applied command; `None` before the first segment.
+    newest: Option<Digest>,
 }
 
 /// The modules in the folder of an unpacked backup.
@@ -58,7 +61,7 @@ impl RollForward {
         let options =
             MachineOptions { modules: Some(Arc::new(Unpacked(folder.to_owned()))), ..MachineOptions::default() };
         let (machine, reader) = open_unsynced(compiler, folder, options)?;
-        Ok(Self { machine, reader, folder: folder.to_owned(), backup })
+        Ok(Self { machine, reader, folder: folder.to_owned(), backup, newest: None })
     }
 
     /// The newest applied entry.
@@ -77,8 +80,15 @@ impl RollForward {
     ///
     /// # Errors
     ///
-    /// If the segment leaves a gap, an entry needs another engine, or the machine halts or fails.
+    /// If the segment leaves a gap or continues another log, an entry needs another engine, or the machine halts or fails.
     pub fn apply(&mut self, segment: &Segment, through: Index, on: &dyn Fn(Index)) -> Result<(), MachineFault> {
+        let index = self.index();
+        if self.newest.zip(segment.digest_at(index)).is_some_and(|(applied, expected)| applied != expected) {
+            return Err(MachineFault::new(format!(
+                "the archive mixes two logs, which differ at entry {index}: the cluster was cloned, or reset to an earlier \
+                 state. Restore an index up to {index}, or a backup without --at"
+            )));
+        }
         for module in segment.modules() {
             let path = self.folder.join(module_entry(&Digest::of(module)));
             fs::write(&path, module).map_err(|e| file_fault("write", &path, e))?;
@@ -92,11 +102,19 @@ impl RollForward {
             }
             on(self.index());
         }
+        self.newest = segment.digest_at(self.index());
         Ok(())
     }
 
     fn halted(&self) -> MachineFault {
         let (index, next) = (self.index(), self.index() + 1);
+        // The machine's own reason tells the operator to remove the data of hosts.
+        if matches!(self.machine.core().conn().and_then(checkpoints::halted), Ok(Some(_))) {
+            return MachineFault::new(format!(
+                "a checkpoint before entry {index} does not confirm the replayed state: no majority of the replicas had its \
+                 effects. Change nothing on the hosts. Restore an earlier point, or one from the next backup on"
+            ));
+        }
         let engine = match (self.machine.waits_for(), self.reader.active()) {
             (Some(WaitsFor::Named(engine)), _) => engine,
             (Some(_), Some(active)) => active.record.engine.clone(),

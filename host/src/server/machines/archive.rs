@@ -10,9 +10,9 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use anyhow::{anyhow, bail, ensure};
+use anyhow::{anyhow, ensure};
 use futures::StreamExt as _;
-use telegraft_machine::Segment;
+use telegraft_machine::{Happened, Segment};
 use telegraft_ports::{Digest, chain};
 use telegraft_raft::Index;
 use tokio::task::spawn_blocking;
@@ -29,6 +29,9 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Number of machines that are archived at a time. Each has a segment in memory.
 const MACHINES_AT_ONCE: usize = 4;
+/// Minimum time between two backups that gaps ask for, in units of `backups.log_interval`. A gap may come from overload, to
+/// which each backup adds.
+const GAP_BACKUP_INTERVALS: u32 = 10;
 
 /// What this host knows of one machine's archive.
 #[derive(Default)]
@@ -37,12 +40,16 @@ struct Progress {
     of: (Weak<Machine>, String),
     /// When the last attempt began, and the time until the next one.
     pause: Option<(Instant, Duration)>,
-    /// Whether the last attempt found a backup, and did not fail.
+    /// Whether the last attempt found a backup, and archived what this host has. There may be a gap before that.
     works: bool,
     /// The newest entry to which segments lead from the newest backup.
     restorable: Index,
     /// Since when the entry after that one is neither in the archive nor in this host's log.
     gap_since: Option<Instant>,
+    /// When a gap last asked for a backup.
+    gap_asked: Option<Instant>,
+    /// The index of the activation at which the history was last searched for a change of the engine.
+    activated: Index,
 }
 
 /// Archives the entries that are due, as long as the host runs.
@@ -54,6 +61,7 @@ pub(super) async fn write_to(location: &Location, machines: &Machines) {
     let mut known = BTreeMap::<u64, Progress>::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
+        host.archives.begin_round();
         let mut due = Vec::new();
         for machine in machines.all() {
             if known.get(&machine.group.id).is_none_or(|progress| progress.is_due(&machine)) {
@@ -88,10 +96,12 @@ impl Progress {
         let halted = machine.group.halted().filter(|_| machine.group.waits_for().is_none());
         let outcome = halted.map_or(outcome, |_| Err(anyhow!("the machine is halted on this host")));
         self.works = matches!(outcome, Ok(true));
+        let failure = if self.works { self.gap(&machine) } else { outcome.err().map(|error| chain(&*error)) };
         // Hosts that were started together should not write the same entries at the same moment.
         let pause = host.settings.backups.log_interval / 100 * rand::random_range(75..=100_u32);
-        self.pause = Some((begun, if self.works { pause } else { pause.min(RETRY_PAUSE_MAX) }));
-        host.archives.set(group, &record.name, self.works.then_some(now), outcome.err().map(|error| chain(&*error)));
+        let is_current = self.works && failure.is_none();
+        self.pause = Some((begun, if is_current { pause } else { pause.min(RETRY_PAUSE_MAX) }));
+        host.archives.set(group, &record.name, is_current.then_some(now), failure);
         (group, self)
     }
 
@@ -126,22 +136,41 @@ impl Progress {
             segments.insert(later, write(place, machines, machine, through + 1..=last).await?);
         }
         self.restorable = end_of(&segments, self.restorable);
-        self.check_gap(machine, through).map(|()| true)
+        self.ask_after_engine_change(machine, applied).await.map(|()| true)
     }
 
-    /// Fails, and asks for a backup, if the newest one does not lead to the entry `through`.
-    fn check_gap(&mut self, machine: &Machine, through: Index) -> anyhow::Result<()> {
-        self.gap_since = (self.restorable < through).then(|| self.gap_since.unwrap_or_else(Instant::now));
+    /// Asks for a backup after the newest change of the engine: no program can apply the entries of both engines.
+    async fn ask_after_engine_change(&mut self, machine: &Machine, applied: Index) -> anyhow::Result<()> {
+        // Such a change counts as an activation.
+        let activated = machine.reader.active().map_or(0, |active| active.record.activated_index).min(applied);
+        if activated != self.activated {
+            let reader = machine.reader.clone();
+            let history = spawn_blocking(move || reader.history(usize::MAX)).await??;
+            let change = history.iter().find(|line| line.what == Happened::EngineChanged.as_str());
+            machine.group.archive.ask_for_backup(change.map_or(0, |line| line.index));
+            self.activated = activated;
+        }
+        Ok(())
+    }
+
+    /// Describes the gap, and asks for a backup, if the newest one does not lead to the end of the archive.
+    fn gap(&mut self, machine: &Machine) -> Option<String> {
+        let (archive, interval) = (&machine.group.archive, machine.host.settings.backups.log_interval);
+        self.gap_since =
+            (self.restorable < archive.through.load(Relaxed)).then(|| self.gap_since.unwrap_or_else(Instant::now));
         // Until then, another host may write the entries.
-        if self.gap_since.is_none_or(|since| since.elapsed() < machine.host.settings.backups.log_interval) {
-            return Ok(());
+        if self.gap_since?.elapsed() < interval {
+            return None;
         }
         let missing = self.restorable + 1;
-        machine.group.archive.ask_for_backup(missing);
-        bail!(
+        if self.gap_asked.is_none_or(|asked| asked.elapsed() / GAP_BACKUP_INTERVALS >= interval) {
+            self.gap_asked = Some(Instant::now());
+            archive.ask_for_backup(missing);
+        }
+        Some(format!(
             "it lacks entry {missing}, which is not in this host's log. No point from there to the next backup can be \
-             restored, so that backup is due now"
-        )
+             restored, so that backup is written early"
+        ))
     }
 }
 
@@ -166,8 +195,6 @@ async fn write(
             Segment::of_log(&*machine.log, wanted, |digest| exists(digest).then(|| files.bytes(digest)).transpose())?;
         (&*to).write_all(&segment.encode(&origin))?;
         ensure!(Segment::read(to.written()?, &origin).is_ok(), "a segment that was just written cannot be read");
-        // No program can apply the entries of both engines.
-        machine.group.archive.ask_for_backup(segment.engine_change().unwrap_or(0));
         Ok(Archived::of(&segment))
     };
     let write = async {
@@ -178,5 +205,6 @@ async fn write(
     if written.is_err() {
         draft.discard().await;
     }
+    draft.close();
     written
 }

@@ -4,7 +4,7 @@
 use std::{
     collections::BTreeMap,
     convert::Infallible,
-    io::BufWriter,
+    io::{BufWriter, Write as _},
     sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant, SystemTime},
 };
@@ -18,7 +18,7 @@ use telegraft_proto::{
     v1::{BackupMachine, GetLimits, machines_client::MachinesClient},
 };
 use telegraft_raft::Index;
-use tokio::{io::AsyncWriteExt as _, task::spawn_blocking};
+use tokio::task::spawn_blocking;
 use tonic::{Code, Request, transport::Channel};
 
 use super::{Machine, Machines, archive, place::Place};
@@ -153,7 +153,7 @@ impl Machines {
             // Check all of it: it may take the place of an older one.
             let written = draft.written()?;
             let index = spawn_blocking(move || anyhow::Ok(read_backup(written, None)?.index)).await??;
-            place.finish(&draft, (begun, index), host.settings.backups.kept).await?;
+            place.finish(&draft, (begun, index), host).await?;
             anyhow::Ok(index)
         };
         let written = tokio::select! {
@@ -164,6 +164,7 @@ impl Machines {
             // Other hosts would take it for a backup that is being written.
             draft.discard().await;
         }
+        draft.close();
         let index = written?;
         tracing::info!(machine = name, index, "a backup was written");
         let is_archived = place.prune_archive().await.context("it was written, but older segments remain")?;
@@ -215,7 +216,7 @@ impl Machines {
     }
 
     /// Gets a backup of a machine from another host.
-    async fn fetch(&self, channel: Channel, name: &str, to: &Draft) -> anyhow::Result<()> {
+    async fn fetch(&self, channel: Channel, name: &str, to: &Arc<Draft>) -> anyhow::Result<()> {
         let request = self.introduced(BackupMachine { machine: name.to_owned() });
         let mut machines = MachinesClient::new(channel).max_decoding_message_size(usize::MAX);
         let mut begun = machines.backup(request).await;
@@ -227,17 +228,17 @@ impl Machines {
             begun = machines.backup(self.introduced(BackupMachine { machine: name.to_owned() })).await;
         }
         let mut parts = begun.map_err(|status| refusals::of_status(&status))?.into_inner();
-        let (mut file, mut patience) = (tokio::fs::File::from_std(to.file().try_clone()?), COPY_TIMEOUT);
+        let mut patience = COPY_TIMEOUT;
         while let Some(part) = tokio::time::timeout(patience, parts.message())
             .await
             .context("the other host sends nothing")?
             .map_err(|status| refusals::of_status(&status))?
         {
-            to.check_space(part.data.len())?;
-            file.write_all(&part.data).await?;
+            let to = to.clone();
+            spawn_blocking(move || (&*to).write_all(&part.data)).await??;
             patience = PART_TIMEOUT;
         }
-        Ok(file.flush().await?)
+        Ok(())
     }
 
     fn introduced<T>(&self, message: T) -> Request<T> {

@@ -79,13 +79,19 @@ impl Place {
         format!("{}{host}", self.draft_prefix())
     }
 
-    /// Gives a complete backup its name, and removes all but the `kept` newest.
-    pub async fn finish(&self, new: &Draft, (taken, index): (SystemTime, Index), kept: usize) -> anyhow::Result<()> {
+    /// Gives a complete backup its name, and removes those that are no longer kept.
+    pub async fn finish(
+        &self,
+        new: &Draft,
+        (taken, index): (SystemTime, Index),
+        host: &HostState,
+    ) -> anyhow::Result<()> {
         let name = self.file_name(taken, index);
         new.finish(&name, &|_| {}).await?;
-        let mut others = self.kept(self.location.list().await?);
-        others.retain(|other| other.name() != name);
-        for old in others.iter().take((others.len() + 1).saturating_sub(kept.max(1))) {
+        let all = self.kept(self.location.list().await?);
+        for old in surplus(&all, host.settings.backups.interval, host.settings.backups.kept.max(1))
+            .filter(|old| old.name() != name)
+        {
             self.location.remove(&old.name()).await?;
         }
         Ok(())
@@ -119,6 +125,22 @@ impl Place {
         kept.sort_by_key(|kept| (kept.taken <= now, kept.taken, kept.index));
         kept
     }
+}
+
+/// The backups to remove, of `all` with the oldest first. Those that follow a regular one within `interval` are counted
+/// separately: the archive may ask for many, and they must not shorten the time that can be restored.
+fn surplus(all: &[Kept], interval: Duration, kept: usize) -> impl Iterator<Item = &Kept> {
+    let (mut regular, mut early) = (Vec::<usize>::new(), Vec::new());
+    for (at, backup) in all.iter().enumerate() {
+        let since = regular.last().and_then(|last| backup.taken.duration_since(all[*last].taken).ok());
+        // Names have whole seconds.
+        match since.is_some_and(|since| since.as_secs() < interval.as_secs()) {
+            true => early.push(at),
+            false => regular.push(at),
+        }
+    }
+    let oldest = regular.iter().rev().nth(kept - 1).copied().unwrap_or(0);
+    (0..oldest).chain(early.into_iter().rev().skip(kept).filter(move |at| *at > oldest)).map(|at| &all[at])
 }
 
 /// Whether the writer of an unfinished file with this time of modification has ended.
@@ -178,5 +200,25 @@ mod tests {
         assert!(!place.look(&two).await.unwrap().1 && !orders.join(&two).exists(), "a leftover");
         let missing = Place { location: root.within("missing").within("orders"), ..place.clone() };
         assert!(missing.look(&one).await.is_err());
+    }
+
+    #[test]
+    fn early_backups_do_not_push_out_regular_ones() {
+        let mut all = Vec::new();
+        let mut write = |times: &[u64]| {
+            for &index in times {
+                all.push(Kept {
+                    taken: SystemTime::UNIX_EPOCH + Duration::from_secs(index),
+                    origin: String::new(),
+                    index,
+                });
+                let removed: Vec<_> = surplus(&all, Duration::from_secs(100), 2).map(|old| old.index).collect();
+                all.retain(|kept| !removed.contains(&kept.index));
+            }
+            all.iter().map(|kept| kept.index).collect::<Vec<_>>()
+        };
+        assert_eq!(write(&[0, 100, 200, 201, 202, 203, 204]), [100, 200, 203, 204]);
+        assert_eq!(write(&[299, 300]), [200, 204, 299, 300]);
+        assert_eq!(write(&[400]), [300, 400]);
     }
 }

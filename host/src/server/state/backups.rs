@@ -3,8 +3,11 @@
 use std::{
     collections::BTreeMap,
     sync::{Mutex, MutexGuard, PoisonError},
-    time::{Duration, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
+
+/// Duration of one round over all machines at which an alarm is raised. A call that hangs reports no failure.
+const ROUND_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// The newest backup of each machine, by group, and why there is no newer one.
 #[derive(Debug)]
@@ -16,6 +19,8 @@ pub struct Backups {
     what: &'static str,
     /// The failures that were last logged.
     logged: Mutex<Option<String>>,
+    /// When the current round began; `None` if rounds are not watched.
+    round: Mutex<Option<Instant>>,
 }
 
 #[derive(Debug)]
@@ -29,7 +34,13 @@ struct Known {
 impl Backups {
     /// Nothing is known yet. `what` is written of each machine.
     pub fn new(what: &'static str) -> Self {
-        Self { machines: Mutex::default(), began: SystemTime::now(), what, logged: Mutex::default() }
+        Self {
+            machines: Mutex::default(),
+            began: SystemTime::now(),
+            what,
+            logged: Mutex::default(),
+            round: Mutex::default(),
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Known>> {
@@ -42,6 +53,19 @@ impl Backups {
         // After a failure it may be unknown. The backup is still there.
         let before = all.get(&group).and_then(|known| known.current_at).filter(|_| failed.is_some());
         all.insert(group, Known { machine: machine.to_owned(), current_at: current_at.or(before), failed });
+    }
+
+    /// Records that all machines that were due have been tried, and the next round begins.
+    pub fn begin_round(&self) {
+        *self.round.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+    }
+
+    /// Describes a round that takes too long. `None` if there is none.
+    pub fn overdue(&self) -> Option<String> {
+        let age = self.round.lock().unwrap_or_else(PoisonError::into_inner).as_ref()?.elapsed();
+        let (what, minutes) = (self.what, age.as_secs() / 60);
+        (age >= ROUND_TIME_MAX)
+            .then(|| format!("the {what} is {minutes} minutes behind: backups.folder does not answer, or is too slow"))
     }
 
     /// Forgets the machines that no longer exist.

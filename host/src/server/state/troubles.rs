@@ -10,7 +10,11 @@ pub fn alarms(host: &HostState) -> Vec<String> {
     let is_low = host.space.level() == Level::Low;
     let space = host.space.describe(&host.settings.disk).filter(|_| is_low);
     let damage = host.damage.describe(|group| host.machine_name(group));
-    space.into_iter().chain(host.backups.describe()).chain(host.archives.describe()).chain(damage).collect()
+    [space, host.backups.describe(), host.archives.describe(), host.archives.overdue()]
+        .into_iter()
+        .flatten()
+        .chain(damage)
+        .collect()
 }
 
 /// Lists the problems of this host and of one group. Empty if there are none.
