@@ -177,7 +177,7 @@ fn write_back(file: &File) -> io::Result<()> {
         // SAFETY: the descriptor is open, and the call takes no pointers.
         if unsafe { libc::sync_file_range(file.as_raw_fd(), offset, STEP_BYTES.into(), FLAGS) } != 0 {
             let error = io::Error::last_os_error();
-            // Some sandboxes do not have the call.
+            // Some container runtimes do not have the call.
             let is_missing = matches!(error.kind(), io::ErrorKind::Unsupported | io::ErrorKind::PermissionDenied);
             return if is_missing { Ok(()) } else { Err(error) };
         }

@@ -3,7 +3,6 @@
 //!
 //! | file | owns |
 //! |---|---|
-//! | `front` | the first step of every call on the client port |
 //! | `client`, `telegraft`, `stream`, `native` | calls to a machine: their checks; by method name and bytes, in a stream, and through its module's own service |
 //! | `modules`, `upload`, `trial_report` | modules: upload, activation, rollback, trials |
 //! | `machines`, `replacing`, `backup`, `select`, `cluster` | machines, their limits, history, backups and data; status, hosts and leadership |
@@ -19,7 +18,6 @@ mod backup;
 mod client;
 mod cluster;
 mod forwarded;
-mod front;
 mod health;
 mod machines;
 mod modules;
@@ -55,7 +53,7 @@ use tonic_health::pb::health_server::HealthServer;
 
 pub use self::relay::ForOthers;
 use self::{
-    cluster::ClusterService, front::Front, machines::MachinesService, modules::ModulesService, native::NativeService,
+    cluster::ClusterService, machines::MachinesService, modules::ModulesService, native::NativeService,
     peer::PeerService, reflection::Reflection, request::taking_compressed, telegraft::ClientService,
 };
 use super::{
@@ -95,7 +93,7 @@ pub struct Services {
 
 impl Services {
     /// Routes for the client port. Also starts the task that updates the health service.
-    pub fn for_clients(&self, faults: &Faults, stopped: Stopped) -> Front {
+    pub fn for_clients(&self, faults: &Faults, stopped: Stopped) -> Routes {
         let (reporter, health) = health::Reporter::new(self.machines.clone());
         spawn_task("health", faults.clone(), reporter.run());
         let machines = &self.machines;
@@ -117,13 +115,12 @@ impl Services {
         .add_service(taking_compressed!(HealthServer::new(health)))
         .add_service(Reflection::<false>::new(machines.clone()))
         .add_service(Reflection::<true>::new(machines.clone()));
-        let native = NativeService { machines: machines.clone() };
-        let explain = axum::middleware::map_response(request::explain_oversize::<axum::body::Body>);
-        let router = own.into_axum_router().layer(explain).fallback_service(native.clone());
+        let router = own.into_axum_router().fallback_service(NativeService { machines: machines.clone() });
+        let router = router.layer(axum::middleware::map_response(request::explain_oversize));
         let forward = axum::middleware::from_fn_with_state(machines.clone(), relay::forward);
         let routes = Routes::from(router.layer(forward)).prepare();
         self.for_others.open(routes.clone());
-        Front { routes, native }
+        routes
     }
 
     /// Routes for the peer port.

@@ -25,7 +25,7 @@ use tonic::{
 
 use super::{
     client::Calls,
-    request::{explain_oversize, message_bytes_max, taking_compressed, timeout},
+    request::{message_bytes_max, taking_compressed, timeout},
 };
 use crate::server::{
     machines::Machines,
@@ -70,7 +70,7 @@ where
             let mut grpc = taking_compressed!(Grpc::new(BytesCodec))
                 .max_decoding_message_size(limit)
                 .max_encoding_message_size(usize::MAX);
-            Ok(explain_oversize(grpc.unary(call, request).await).await)
+            Ok(grpc.unary(call, request).await)
         })
     }
 }

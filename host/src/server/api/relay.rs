@@ -25,7 +25,7 @@ use futures::{
     future::{poll_fn, ready},
     stream,
 };
-use http::{HeaderMap, HeaderValue};
+use http::HeaderValue;
 use http_body_util::BodyExt as _;
 use telegraft_ports::Root;
 use telegraft_proto::MACHINE_METADATA;
@@ -70,16 +70,11 @@ const FIRST_BYTES_MAX: usize = HEAD_BYTES + 2 + NAME_BYTES_MAX;
 /// How long a forwarded call waits until this host knows the directory as the other one does.
 const DIRECTORY_PATIENCE: Duration = Duration::from_secs(2);
 
-/// Whether a call may have to be forwarded, depending on its machine.
-pub fn may_forward(machines: &Machines, headers: &HeaderMap) -> bool {
-    (machines.some_are_elsewhere() || is_introduced(headers)) && !headers.contains_key(AGAIN)
-}
-
 /// Forwards a call if this host does not answer those of its machine. A call that another host has forwarded is forwarded at
 /// most once more, to the leader.
 pub async fn forward(State(machines): State<Arc<Machines>>, request: Request, next: Next) -> Response {
     let headers = request.headers();
-    if !may_forward(&machines, headers) {
+    if !machines.some_are_elsewhere() && !is_introduced(headers) || headers.contains_key(AGAIN) {
         return next.run(request).await;
     }
     let comes_from_host = is_introduced(headers);

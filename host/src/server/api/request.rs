@@ -28,7 +28,7 @@ pub fn message_bytes_max(settings: &Settings) -> usize {
 
 /// Replaces the transport's error for an oversized message. The transport reports OUT_OF_RANGE, or RESOURCE_EXHAUSTED
 /// for a compressed message; clients of Telegraft expect INVALID_ARGUMENT.
-pub async fn explain_oversize<B: Default>(response: http::Response<B>) -> http::Response<B> {
+pub async fn explain_oversize(response: axum::response::Response) -> axum::response::Response {
     Status::from_header_map(response.headers()).as_ref().and_then(oversize).map_or(response, Status::into_http)
 }
 

@@ -3,13 +3,12 @@
 
 mod incoming;
 
-use std::{convert::Infallible, net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 
 use anyhow::Context as _;
 use axum::Router;
 use tokio::{net::TcpListener, sync::watch};
-use tonic::{body::Body, service::Routes, transport::Server};
-use tower::Service;
+use tonic::{service::Routes, transport::Server};
 
 pub use self::incoming::{Incoming, Silence};
 
@@ -51,11 +50,7 @@ pub async fn bind(address: SocketAddr, key: &str) -> anyhow::Result<TcpListener>
 /// # Errors
 ///
 /// Fails if the socket fails.
-pub async fn serve_clients<S>(incoming: Incoming, services: S, stopped: Stopped) -> anyhow::Result<()>
-where
-    S: Service<http::Request<Body>, Response = http::Response<Body>, Error = Infallible> + Clone + Send + 'static,
-    S::Future: Send,
-{
+pub async fn serve_clients(incoming: Incoming, routes: Routes, stopped: Stopped) -> anyhow::Result<()> {
     Server::builder()
         // Far more than the window of one stream. A stream that is not read for a while must neither block the other calls
         // of its connection, nor exceed the transport's limit of small unread frames, which grows with this window.
@@ -64,7 +59,8 @@ where
         .http2_keepalive_interval(Some(CLIENT_KEEP_ALIVE))
         .http2_keepalive_timeout(Some(CLIENT_KEEP_ALIVE))
         .http2_max_pending_accept_reset_streams(Some(CANCELED_CALLS_MAX))
-        .serve_with_incoming_shutdown(services, incoming.into_stream(), until(stopped))
+        .add_routes(routes)
+        .serve_with_incoming_shutdown(incoming.into_stream(), until(stopped))
         .await
         .context("the client API failed")
 }
