@@ -130,6 +130,8 @@ pub struct Running {
     pub jobs: VecDeque<MachineJob>,
     /// Whether the machine stage is working.
     pub machine_busy: bool,
+    /// Number of ticks since the machine has last applied entries.
+    pub idle_ticks: u32,
     /// The state of the core when the checkers last saw it.
     pub seen: invariants::Observation,
     /// The index of the configuration that was in effect then.
@@ -284,6 +286,7 @@ impl Process {
             writing: 0,
             jobs: VecDeque::new(),
             machine_busy: false,
+            idle_ticks: 0,
             seen,
             conf_seen: self.disk.conf_index(),
         });
@@ -352,6 +355,8 @@ const ENTRIES_PER_APPLY_MAX: usize = 64;
 
 /// Number of entries after which a machine commits its transaction at the latest.
 const COMMIT_INTERVAL: u64 = 4;
+/// Number of ticks without entries after which it does.
+const COMMIT_TICKS: u32 = 25;
 
 impl Running {
     /// Takes one turn. Returns the work that it requested.
@@ -368,6 +373,15 @@ impl Running {
             Some(contradiction) => Err(format!("a peer contradicts it: {contradiction:?}")),
             None => Ok(asked),
         }
+    }
+
+    /// Lets a tick pass for the machine, which commits its transaction after a while.
+    ///
+    /// # Errors
+    /// Returns the machine's fault.
+    pub fn tick_machine(&mut self) -> Result<(), MachineFault> {
+        self.idle_ticks = self.idle_ticks.saturating_add(1);
+        if self.idle_ticks == COMMIT_TICKS { self.machine.make_visible() } else { Ok(()) }
     }
 
     /// Takes the next job of the machine stage. Consecutive entries are merged.
@@ -391,6 +405,7 @@ impl Running {
     /// Returns the machine's fault.
     pub fn apply(&mut self, entries: &[Entry]) -> Result<Vec<AppliedEntry>, MachineFault> {
         let outcomes = self.machine.apply_ahead(entries)?;
+        self.idle_ticks = 0;
         if entries.iter().any(|entry| entry.index.is_multiple_of(COMMIT_INTERVAL)) {
             self.machine.make_visible()?;
         }

@@ -196,6 +196,11 @@ impl World {
         self.after(delay, Event::MachineDone(node, incarnation, Box::new(job)));
     }
 
+    pub(crate) fn tick_machine(&mut self, node: NodeId) -> Result<(), Violation> {
+        let running = self.processes.get_mut(&node).and_then(|process| process.running.as_mut());
+        running.map_or(Ok(()), |running| running.tick_machine().map_err(|fault| own_fault(node, &fault)))
+    }
+
     pub(crate) fn machine_done(&mut self, node: NodeId, job: MachineJob) -> Result<(), Violation> {
         let Some(running) = self.processes.get_mut(&node).and_then(|process| process.running.as_mut()) else {
             return Ok(());

@@ -277,7 +277,7 @@ impl World {
                     self.input(node, Input::Tick);
                     let period = TICK * 1_000_000 / self.settings.node(node).clock_ppm;
                     self.after(period, Event::Tick(node, incarnation));
-                    Ok(())
+                    self.tick_machine(node)
                 }
             },
             Event::Turn(node, incarnation) => match self.runs(node, incarnation) {

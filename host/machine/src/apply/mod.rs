@@ -138,7 +138,10 @@ impl SqliteMachine {
     fn apply_transaction(&mut self, run: &mut Run) -> Result<(), MachineFault> {
         let mut halting = None;
         let ends = loop {
-            let Some(entry) = run.entries.get(run.outcomes.len()).cloned() else { break run.is_complete() };
+            let Some(entry) = run.entries.get(run.outcomes.len()).cloned() else {
+                // The end of reuse is proposed at the commit.
+                break run.is_complete() || self.reuse.must_end();
+            };
             let now = run.batch.as_ref().map_or(self.core.committed(), Batch::now);
             let expected = now.meta.applied + 1;
             if entry.index != expected {

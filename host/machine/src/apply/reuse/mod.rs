@@ -88,6 +88,11 @@ impl Reuse {
         index == self.fresh_through || self.since_commit.aborted.contains_key(&index)
     }
 
+    /// Whether a reused instance has differed from a fresh one since the last commit.
+    pub(super) fn must_end(&self) -> bool {
+        self.since_commit.differs.is_some()
+    }
+
     /// Forgets the findings when a transaction is committed. Returns the entry to propose if reuse must end.
     pub(super) fn commit(&mut self) -> Option<EndReuse> {
         std::mem::take(&mut self.since_commit).differs
