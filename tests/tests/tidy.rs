@@ -154,7 +154,14 @@ fn no_code_is_unfinished() -> Result<()> {
 
 #[test]
 fn links_in_the_documentation_of_the_code_resolve() -> Result<()> {
-    let output = Command::new(env::var_os("CARGO").context("cargo runs this test, and sets CARGO")?)
+    let mut cargo = Command::new(env::var_os("CARGO").context("cargo runs this test, and sets CARGO")?);
+    // The build script of `ring` runs again if these change, and then the next build compiles the whole host again.
+    for (name, _) in env::vars_os() {
+        if ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"].iter().any(|own| name.to_string_lossy().starts_with(own)) {
+            cargo.env_remove(name);
+        }
+    }
+    let output = cargo
         .args(["doc", "--release", "--workspace", "--no-deps", "--document-private-items", "--keep-going"])
         .env("RUSTDOCFLAGS", "-D warnings")
         .current_dir(root())
