@@ -340,3 +340,14 @@ async fn a_cluster_continues_with_the_only_host_that_is_left() -> Result<()> {
     cluster.wait_for_agreement().await?;
     cluster.passed()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_that_may_have_missed_a_drain_does_not_confirm_a_resume_alone() -> Result<()> {
+    let mut cluster = Cluster::start_with(Default::default()).await?;
+    cluster.kill(2)?;
+    cluster.kill(3)?;
+    let host = cluster.client(1)?.address().to_string();
+    let ran = telegraft(&["--host", &host, "--timeout", "1s", "cluster", "resume", "2"]).await?;
+    ensure!(ran.code != 0 && ran.stderr.contains("changing host 2"), "{}{}", ran.stdout, ran.stderr);
+    cluster.passed()
+}

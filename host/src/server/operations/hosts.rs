@@ -240,10 +240,8 @@ impl Hosts {
         tracing::info!(hosts = ?lost, "the cluster was recovered from this host: the others were removed");
     }
 
+    /// Sets a host's state, also if this host's copy of the directory has it already: that copy may be outdated.
     async fn set(&self, id: NodeId, to: Standing, deadline: Instant) -> Result<(), Refusal> {
-        if self.host.directory.borrow().hosts.get(&id).is_some_and(|host| host.state() == to) {
-            return Ok(());
-        }
         let set = Body::SetHostState(SetHostState { host_id: id, state: to.into() });
         self.directory.submit(command(set), deadline).await.map(drop)
     }
