@@ -18,7 +18,7 @@ use crate::{
 /// The level of the directory's commands and of log entries that this version understands. A cluster uses only what all
 /// of its hosts understand, so that hosts of two versions keep equal replicas. Raise it with each new command or field
 /// that older versions do not know.
-pub const FEATURE_LEVEL: u32 = 6;
+pub const FEATURE_LEVEL: u32 = 7;
 /// The feature level from which on the directory keeps the machines' modules.
 pub const MODULES_LEVEL: u32 = 2;
 /// The feature level from which on logs are compacted, because all hosts can fetch snapshots.
@@ -31,6 +31,8 @@ pub const COMPACTION_LEVEL: u32 = 5;
 pub const BALANCE_LEVEL: u32 = 5;
 /// The feature level from which on a machine can take the place of another one, such as `main`.
 pub const REPLACEMENT_LEVEL: u32 = 6;
+/// The feature level from which on entries name their caller, and the directory has tokens, roles and the audit log.
+pub const ACCESS_LEVEL: u32 = 7;
 
 /// Maximum number of voters of the directory's own group.
 const DIRECTORY_REPLICAS: u32 = 5;
