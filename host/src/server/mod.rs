@@ -65,7 +65,7 @@ use tokio::{
 pub use self::peers::wire;
 
 use self::{
-    api::{ForOthers, Services, waiting::Waiting},
+    api::{ForOthers, Services, waiting::Waiting, web::Web},
     calls::forward::Forward,
     group::{groups::Groups, log::LogThread, start, tasks::Pools},
     joining::{become_member, check_folder, keep, own_address, record},
@@ -167,7 +167,7 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     // While the host waits to become a member, these servers say why.
     let address = own_address(&settings, settings.host_id)?.client;
     let Sockets { client, peer, http } = waiting_sockets;
-    let mut waiting = Waiting::start(client, peer, http, &ports, address);
+    let mut waiting = Waiting::start(client, peer, http, &ports, address, &settings);
     let identity = match known {
         Some(identity) if identity.member.is_some() => Some(identity),
         known => become_member(&settings, &mut waiting, known, stop.clone()).await?,
@@ -292,6 +292,7 @@ impl Host {
         let (stop, stopped) = watch::channel(());
         let Services { host, machines, .. } = &self.services;
         let routes = self.services.for_clients(&self.faults, stopped.clone());
+        let routes = Web::new(routes, &host.settings, Some(machines.clone()));
         let router = http::router(machines.clone());
         let clients = Incoming::new(client, host.ports.client.clone(), listen::FIRST_BYTE);
         let monitoring = Incoming::new(http, host.ports.http.clone(), listen::BETWEEN_REQUESTS);

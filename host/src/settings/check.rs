@@ -47,6 +47,7 @@ pub(super) fn check(settings: &Settings) -> Vec<Finding> {
     bounds(settings, &mut findings);
     disk(&settings.disk, &mut findings);
     clock(settings.clock.max_offset, &mut findings);
+    settings.web.mistakes().into_iter().for_each(|(key, message)| findings.push(&[key], message));
     log_level(&settings.telemetry.log_level, &mut findings);
     if let Err(why) = Location::check(&settings.backups.folder) {
         findings.push(&["backups.folder"], why.to_string());

@@ -106,6 +106,8 @@ keys! {
     "disk.free_alarm", disk.free_alarm, size, "SIZE", "Free disk space below which the host raises an alarm";
     "disk.free_min", disk.free_min, size, "SIZE", "Free disk space below which clients' writes are refused, unless a majority of the hosts has more";
     "clock.max_offset", clock.max_offset, duration, "TIME", "Largest difference between this host's clock and the median of the hosts' clocks while it leads";
+    "web.allowed_origins", web.allowed_origins, texts, "ORIGIN,…", "Origins of the web pages that may call this host, such as https://app.example.com; *: all";
+    "web.allowed_names", web.allowed_names, texts, "NAME,…", "Further DNS names under which GET requests may reach the client port; *: all";
     "telemetry.log_level", telemetry.log_level, text, "LEVEL", "error, warn, info, debug, trace or off; or target=level,…";
     "telemetry.log_format", telemetry.log_format, log_format, "FORMAT", "text or json";
 }

@@ -9,6 +9,7 @@ mod check;
 mod keys;
 mod load;
 mod units;
+mod web;
 
 use std::{fmt, net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -19,6 +20,7 @@ use telegraft_wasm::CompilerProcess;
 pub use keys::{KEYS, Key};
 pub use load::{Loaded, Mistake, Mistakes, Origin, Sources, load};
 pub use units::{format_duration, format_roughly, format_size, parse_duration, parse_size};
+pub use web::WebSettings;
 
 /// All settings of one host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -59,6 +61,8 @@ pub struct Settings {
     pub disk: DiskSettings,
     /// This host's clock.
     pub clock: ClockSettings,
+    /// Which web pages may call this host.
+    pub web: WebSettings,
     /// The host's log output.
     pub telemetry: TelemetrySettings,
     /// The first hosts of the cluster, including this one; the same list on all of them. Read only when the cluster is
@@ -416,6 +420,7 @@ impl Default for Settings {
             },
             disk: DiskSettings { free_alarm: 1024 * MIB, free_min: 512 * MIB },
             clock: ClockSettings { max_offset: Duration::from_secs(10) },
+            web: WebSettings::default(),
             telemetry: TelemetrySettings { log_level: "info".into(), log_format: LogFormat::Text },
             hosts: Vec::new(),
         }

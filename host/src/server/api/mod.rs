@@ -7,6 +7,8 @@
 //! | `modules`, `upload`, `trial_report` | modules: upload, activation, rollback, trials |
 //! | `machines`, `replacing`, `backup`, `select`, `cluster` | machines, their limits, history, backups and data; status, hosts and leadership |
 //! | `health`, `reflection` | gRPC's standard services |
+//! | `web` | Connect and gRPC-Web, as gRPC calls |
+//! | `frames`, `compression`, `aside` | messages in bodies, their compression, and the threads for work on large ones |
 //! | `own` | descriptors of the services that every host has |
 //! | `peer`, `forwarded`, `snapshot` | calls from other hosts |
 //! | `relay` | calls to machines that have no replica on this host |
@@ -14,10 +16,13 @@
 //! | `status` | refusals as gRPC statuses |
 //! | `waiting` | the services of a host that does not belong to a cluster yet |
 
+mod aside;
 mod backup;
 mod client;
 mod cluster;
+mod compression;
 mod forwarded;
+mod frames;
 mod health;
 mod machines;
 mod modules;
@@ -37,6 +42,7 @@ mod telegraft;
 mod trial_report;
 mod upload;
 pub mod waiting;
+pub mod web;
 
 use std::sync::Arc;
 

@@ -25,6 +25,7 @@ use tonic::{
 
 use super::{
     client::Calls,
+    compression::{Compression, compress_replies},
     request::{message_bytes_max, taking_compressed, timeout},
 };
 use crate::server::{
@@ -66,11 +67,16 @@ where
         let method = request.uri().path().trim_start_matches('/').to_owned();
         let limit = message_bytes_max(&self.machines.shared().host.settings);
         let call = NativeCall { service: self.clone(), method };
+        let compression = Compression::of_grpc(request.headers());
         Box::pin(async move {
             let mut grpc = taking_compressed!(Grpc::new(BytesCodec))
                 .max_decoding_message_size(limit)
                 .max_encoding_message_size(usize::MAX);
-            Ok(grpc.unary(call, request).await)
+            let response = grpc.unary(call, request).await;
+            Ok(match compression {
+                Some(compression) => compress_replies(response, compression),
+                None => response,
+            })
         })
     }
 }
@@ -120,7 +126,11 @@ impl NativeService {
 }
 
 /// Whether a method of the machine's active module is a read.
-fn is_query(calls: &Calls, method: &str) -> Result<bool, Refusal> {
+///
+/// # Errors
+///
+/// Fails if there is no such method, or if this host cannot tell.
+pub fn is_query(calls: &Calls, method: &str) -> Result<bool, Refusal> {
     // Writes are forwarded to the leader even if this machine has halted, and reads if it waits for a change of the engine.
     // But its module may be outdated, so this host cannot tell which methods exist and which are reads.
     if let Some(why) = calls.group.halted() {

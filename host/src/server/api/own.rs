@@ -1,10 +1,16 @@
 //! Descriptors of the services that every host has, whichever module is active, and how they are served together with a
 //! module's files, whose names its author chooses.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::LazyLock,
+};
 
 use prost::Message as _;
-use prost_reflect::prost_types::{FileDescriptorProto, FileDescriptorSet};
+use prost_reflect::{
+    DescriptorPool,
+    prost_types::{FileDescriptorProto, FileDescriptorSet},
+};
 
 /// The descriptor sets that clients may ask for: the services, and the details of errors.
 const SETS: [&[u8]; 5] = [
@@ -14,6 +20,10 @@ const SETS: [&[u8]; 5] = [
     tonic_reflection::pb::v1alpha::FILE_DESCRIPTOR_SET,
     tonic_types::pb::FILE_DESCRIPTOR_SET,
 ];
+
+/// The definitions in all [`SETS`]. A test checks that they are complete.
+pub static POOL: LazyLock<DescriptorPool> =
+    LazyLock::new(|| DescriptorPool::from_file_descriptor_set(FileDescriptorSet { file: files() }).unwrap_or_default());
 
 /// Prefix for a file of the host whose name a module's file already has.
 const RENAMED: &str = "telegraft-host/";
@@ -135,6 +145,7 @@ mod tests {
         let none = FileDescriptorSet::default();
         let pool = pool_of([&none, &files_beside(&none)]);
         assert!(pool.get_message_by_name("google.rpc.ErrorInfo").is_some());
+        assert_eq!(POOL.services().len(), services().len());
     }
 
     #[test]

@@ -6,15 +6,19 @@ use std::time::Duration;
 use telegraft_ports::MachineFault;
 use tonic::{Code, Status, metadata::MetadataMap};
 
-use crate::{server::state::refusal::Refusal, settings::Settings};
+use crate::{
+    server::state::refusal::{Cause, Refusal},
+    settings::Settings,
+};
 
-/// Makes a service, or the server of one call, accept the compressions that clients may use. Replies are not
-/// compressed. The size limit applies to the decompressed message.
+/// Makes a service, or the server of one call, accept the compressions that clients may use. The transport does not
+/// compress replies. The size limit applies to the decompressed message.
 macro_rules! taking_compressed {
     ($server:expr) => {
         $server
             .accept_compressed(tonic::codec::CompressionEncoding::Gzip)
             .accept_compressed(tonic::codec::CompressionEncoding::Deflate)
+            .accept_compressed(tonic::codec::CompressionEncoding::Zstd)
     };
 }
 pub(super) use taking_compressed;
@@ -27,9 +31,15 @@ pub fn message_bytes_max(settings: &Settings) -> usize {
 }
 
 /// Replaces the transport's error for an oversized message. The transport reports OUT_OF_RANGE, or RESOURCE_EXHAUSTED
-/// for a compressed message; clients of Telegraft expect INVALID_ARGUMENT.
+/// for a compressed message; clients of Telegraft expect INVALID_ARGUMENT. Also explains its error for an unknown method,
+/// which has no message.
 pub async fn explain_oversize(response: axum::response::Response) -> axum::response::Response {
-    Status::from_header_map(response.headers()).as_ref().and_then(oversize).map_or(response, Status::into_http)
+    let Some(status) = Status::from_header_map(response.headers()) else { return response };
+    if status.code() == Code::Unimplemented && status.message().is_empty() {
+        let message = concat!("this service has no such method in Telegraft ", env!("CARGO_PKG_VERSION"));
+        return Status::from(Refusal::new(Cause::NotServed, message)).into_http();
+    }
+    oversize(&status).map_or(response, Status::into_http)
 }
 
 /// The status for the client, if `status` is the transport's error for an oversized message.

@@ -28,13 +28,17 @@ use tokio::{
 };
 use tonic::{Request, Response, Status, Streaming, body::Body, service::Routes};
 
-use crate::server::{
-    listen::{self, Incoming},
-    state::{
-        connections::Ports,
-        identity::Membership,
-        refusal::{Cause, Refusal},
+use super::web::Web;
+use crate::{
+    server::{
+        listen::{self, Incoming},
+        state::{
+            connections::Ports,
+            identity::Membership,
+            refusal::{Cause, Refusal},
+        },
     },
+    settings::Settings,
 };
 
 /// Message of a host that has no data and no cluster to join.
@@ -92,7 +96,14 @@ struct Service {
 
 impl Waiting {
     /// Starts serving on the host's ports. `address` is where clients reach the host.
-    pub fn start(client: TcpListener, peer: TcpListener, http: TcpListener, ports: &Ports, address: String) -> Self {
+    pub fn start(
+        client: TcpListener,
+        peer: TcpListener,
+        http: TcpListener,
+        ports: &Ports,
+        address: String,
+        settings: &Settings,
+    ) -> Self {
         let why = Arc::new(watch::Sender::new(ALONE.to_owned()));
         let (create_requests, asked) = mpsc::channel(1);
         let member = Arc::<OnceLock<Membership>>::default();
@@ -120,7 +131,11 @@ impl Waiting {
         let others = Incoming::new(peer, ports.peer.clone(), listen::FIRST_BYTE);
         let for_peers = Routes::new(PeerServer::new(service)).prepare();
         let tasks = vec![
-            tokio::spawn(listen::serve_clients(clients, Routes::from(router).prepare(), stopped.clone())),
+            tokio::spawn(listen::serve_clients(
+                clients,
+                Web::new(Routes::from(router).prepare(), settings, None),
+                stopped.clone(),
+            )),
             tokio::spawn(listen::serve_http(monitoring, health, stopped)),
         ];
         let peer_tasks = vec![tokio::spawn(listen::serve_clients(others, for_peers, peers_stopped))];

@@ -3,12 +3,14 @@
 
 mod incoming;
 
-use std::{net::SocketAddr, time::Duration};
+use std::{convert::Infallible, net::SocketAddr, time::Duration};
 
 use anyhow::Context as _;
 use axum::Router;
+use http::{Request, Response};
 use tokio::{net::TcpListener, sync::watch};
-use tonic::{service::Routes, transport::Server};
+use tonic::{body::Body, service::Routes, transport::Server};
+use tower::Service;
 
 pub use self::incoming::{Incoming, Silence};
 
@@ -50,8 +52,13 @@ pub async fn bind(address: SocketAddr, key: &str) -> anyhow::Result<TcpListener>
 /// # Errors
 ///
 /// Fails if the socket fails.
-pub async fn serve_clients(incoming: Incoming, routes: Routes, stopped: Stopped) -> anyhow::Result<()> {
+pub async fn serve_clients<S>(incoming: Incoming, routes: S, stopped: Stopped) -> anyhow::Result<()>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send> + Clone + Send + 'static,
+{
     Server::builder()
+        // For Connect and gRPC-Web. The transport closes a connection on which the head of a request takes 30 s to arrive.
+        .accept_http1(true)
         // Far more than the window of one stream. A stream that is not read for a while must neither block the other calls
         // of its connection, nor exceed the transport's limit of small unread frames, which grows with this window.
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -59,8 +66,7 @@ pub async fn serve_clients(incoming: Incoming, routes: Routes, stopped: Stopped)
         .http2_keepalive_interval(Some(CLIENT_KEEP_ALIVE))
         .http2_keepalive_timeout(Some(CLIENT_KEEP_ALIVE))
         .http2_max_pending_accept_reset_streams(Some(CANCELED_CALLS_MAX))
-        .add_routes(routes)
-        .serve_with_incoming_shutdown(incoming.into_stream(), until(stopped))
+        .serve_with_incoming_shutdown(routes, incoming.into_stream(), until(stopped))
         .await
         .context("the client API failed")
 }

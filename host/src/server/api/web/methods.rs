@@ -1,0 +1,163 @@
+//! Finds the descriptor of a method, which JSON and GET need.
+//!
+//! A caller learns nothing about a module from this that the services would not tell it. A module on this host is looked at
+//! only when a service reads the request, so after the call was admitted. A module on other hosts is described by a call
+//! with the caller's own headers.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use http::request::Parts;
+use prost_reflect::{DescriptorPool, MethodDescriptor};
+use telegraft_proto::{
+    MACHINE_METADATA,
+    v1::{DescribeModule, ModuleDescription},
+};
+use telegraft_wasm::decode_descriptors;
+use tonic::{Status, body::Body};
+
+use super::{head::Head, inside::Inside, json::check_maps};
+use crate::server::{
+    api::{
+        aside,
+        client::Calls,
+        frames::{Frames, PLAIN, framed},
+        native, own,
+    },
+    machines::Machines,
+    peers::refusals,
+    state::refusal::{Cause, Refusal},
+};
+
+/// Maximum number of modules whose descriptors are kept.
+const KEPT_MAX: usize = 64;
+/// Maximum size of a message to the host's own services, in bytes, unless payloads may be larger: the transport's.
+const OWN_MESSAGE_BYTES_MAX: usize = 4 << 20;
+const DESCRIBE: &str = "/telegraft.v1.Modules/Describe";
+
+/// What is known of a request's method before the call is made.
+pub enum Found {
+    /// Its descriptor.
+    Method(MethodDescriptor),
+    /// It belongs to the module of the machine with this name, and [`Methods::here`] finds it.
+    Here(String),
+    /// It belongs to a module, and the request needs no descriptor.
+    NotNeeded,
+}
+
+/// The methods of the host and of the active modules.
+pub struct Methods {
+    machines: Option<Arc<Machines>>,
+    message_bytes_max: usize,
+    /// Descriptors that have passed the check, by the digests of their modules.
+    kept: Mutex<HashMap<String, DescriptorPool>>,
+}
+
+impl Methods {
+    /// Creates the methods of a host whose modules take messages of up to `message_bytes_max` bytes.
+    pub fn new(machines: Option<Arc<Machines>>, message_bytes_max: usize) -> Self {
+        Self { machines, message_bytes_max, kept: Mutex::default() }
+    }
+
+    /// Maximum size of a request's message, in bytes, as it is sent and after decompression.
+    pub fn bytes_max(&self, method: &str) -> usize {
+        let is_own =
+            method.split_once('/').is_some_and(|(service, _)| own::POOL.get_service_by_name(service).is_some());
+        if is_own { self.message_bytes_max.max(OWN_MESSAGE_BYTES_MAX) } else { self.message_bytes_max }
+    }
+
+    /// Looks for the method of a request.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the method does not exist, or if a module on other hosts cannot be described.
+    pub async fn find(&self, head: &Head, request: &Parts, inside: &Inside) -> Result<Found, Status> {
+        let service = head.method.split('/').next().unwrap_or_default();
+        if own::POOL.get_service_by_name(service).is_some() {
+            return Ok(Found::Method(method_in(&own::POOL, &head.method)?));
+        }
+        if head.form.is_stream || (!head.form.is_json && head.in_url.is_none()) {
+            return Ok(Found::NotNeeded);
+        }
+        let machine = request.headers.get(MACHINE_METADATA).and_then(|name| name.to_str().ok()).unwrap_or_default();
+        if self.machines.as_ref().is_none_or(|machines| machines.elsewhere(machine, false).is_none()) {
+            return Ok(Found::Here(machine.to_owned()));
+        }
+        // Asked for each call, since this host does not learn of the machine's activations.
+        let described = describe(machine, request.clone(), inside.clone()).await?;
+        let digest = described.module.unwrap_or_default().digest;
+        let decode = move || {
+            let refuse = |e| Refusal::new(Cause::BadModule, "the module's descriptors cannot be read").caused_by(e);
+            decode_descriptors(&described.service).map_err(refuse)
+        };
+        Ok(Found::Method(method_in(&self.checked(digest, decode).await?, &head.method)?))
+    }
+
+    /// Finds a method of a machine that has a replica on this host.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal that a gRPC call of the method would get.
+    pub async fn here(&self, machine: &str, method: &str) -> Result<MethodDescriptor, Refusal> {
+        let starting = || Refusal::new(Cause::NoCluster, "this host runs no machines yet");
+        let calls = Calls(self.machines.as_ref().ok_or_else(starting)?.named_for_calls(machine).await?);
+        native::is_query(&calls, method)?;
+        let active = calls.reader.active().ok_or_else(|| not_served(method))?;
+        let pool = active.service.pool.clone();
+        method_in(&self.checked(active.record.digest.to_string(), move || Ok(pool)).await?, method)
+    }
+
+    /// The descriptors of a module, which `decode` returns if they are not kept.
+    async fn checked(
+        &self,
+        digest: String,
+        decode: impl FnOnce() -> Result<DescriptorPool, Refusal> + Send + 'static,
+    ) -> Result<DescriptorPool, Refusal> {
+        let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner).get(&digest).cloned();
+        if let Some(pool) = kept {
+            return Ok(pool);
+        }
+        let pool = aside::run(usize::MAX, || decode().and_then(|pool| check_maps(&pool).map(|()| pool))).await?;
+        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        if kept.len() >= KEPT_MAX {
+            kept.clear();
+        }
+        kept.insert(digest, pool.clone());
+        Ok(pool)
+    }
+}
+
+fn method_in(pool: &DescriptorPool, method: &str) -> Result<MethodDescriptor, Refusal> {
+    let found = method
+        .split_once('/')
+        .and_then(|(service, name)| pool.get_service_by_name(service)?.methods().find(|method| method.name() == name));
+    found.ok_or_else(|| not_served(method))
+}
+
+fn not_served(method: &str) -> Refusal {
+    Refusal::new(Cause::NotServed, format!("neither this host nor the active module has a method `{method}`"))
+}
+
+/// Asks for the description of a machine's active module, in the name of a request's caller.
+async fn describe(machine: &str, mut request: Parts, inside: Inside) -> Result<ModuleDescription, Status> {
+    request.uri = http::Uri::from_static(DESCRIBE);
+    let asked = framed(PLAIN, &prost::Message::encode_to_vec(&DescribeModule { machine: machine.to_owned() }));
+    let (head, body) = inside.call(request, Body::new(http_body_util::Full::new(asked))).await.into_parts();
+    if let Some(status) = Status::from_header_map(&head.headers) {
+        // The call itself has not been made, whatever became of this one.
+        let refusal = refusals::of_status(&status);
+        let cause = if refusal.cause == Cause::NoModule { Cause::NotServed } else { refusal.cause };
+        let message = "the machine's module cannot be described";
+        return Err(Refusal::new(cause, format!("{message}: {}", status.message()))
+            .with_leader(&refusal.leader)
+            .into());
+    }
+    let mut frames = Frames::new(body, OWN_MESSAGE_BYTES_MAX);
+    let described = frames.next().await.ok().flatten().and_then(|(_, reply)| prost::Message::decode(reply).ok());
+    // Read the trailers too, or the call would count as canceled.
+    let _ = frames.next().await;
+    let lost = || Refusal::new(Cause::LeaderChanged, "the host that has this machine became unreachable").into();
+    described.ok_or_else(lost)
+}

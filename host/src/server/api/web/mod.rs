@@ -1,0 +1,147 @@
+//! Connect and gRPC-Web on the client port (docs/http.md). This is the outermost layer: it translates such a request to
+//! a gRPC call with the same headers and extensions, and the call's response back. All other code sees only gRPC.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `browsers` | which web pages may call: CORS, and the defense against DNS rebinding |
+//! | `head` | what the URL and the headers of a Connect request say |
+//! | `connect` | Connect's requests and responses, unary and streaming |
+//! | `methods` | finds a method's descriptor, on this host or on one that has the machine |
+//! | `json` | messages to and from JSON |
+//! | `inside` | the gRPC call that stands for a request, and its time limits |
+//! | `failure` | errors in Connect's form |
+
+mod browsers;
+mod connect;
+mod failure;
+mod head;
+mod inside;
+mod json;
+mod methods;
+
+use std::{
+    convert::Infallible,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use futures::{
+    FutureExt as _,
+    future::{BoxFuture, Either},
+};
+use http::{HeaderValue, Request, Response, StatusCode, Version, header};
+use tokio::time::Instant;
+use tonic::{body::Body, metadata::MetadataMap, service::Routes};
+use tonic_web::GrpcWebLayer;
+use tower::{Layer as _, Service, service_fn};
+
+use self::{browsers::Browsers, failure::Failure, inside::Inside, methods::Methods};
+use super::request::{message_bytes_max, timeout};
+use crate::{server::machines::Machines, settings::Settings};
+
+/// The content types of gRPC-Web.
+const GRPC_WEB: [&str; 4] = [
+    "application/grpc-web",
+    "application/grpc-web+proto",
+    "application/grpc-web-text",
+    "application/grpc-web-text+proto",
+];
+/// Maximum size of a request's headers, in bytes: what HTTP/2 accepts, over which the call may be forwarded.
+const HEADER_BYTES_MAX: usize = 16 << 10;
+/// Number of bytes that HTTP/2 counts for a header in addition to its name and value (RFC 9113, section 6.5.2).
+const HEADER_BYTES_EACH: usize = 32;
+
+type Answer = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+
+/// The services of the client port, in all protocols.
+#[derive(Clone)]
+pub struct Web {
+    routes: Routes,
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    browsers: Browsers,
+    methods: Arc<Methods>,
+    /// Time in which a request's body must arrive.
+    body_time_max: Duration,
+}
+
+impl Web {
+    /// Serves gRPC's `routes` in all protocols. `machines` is `None` on a host that does not belong to a cluster yet.
+    pub fn new(routes: Routes, settings: &Settings, machines: Option<Arc<Machines>>) -> Self {
+        let shared = Shared {
+            browsers: Browsers::new(settings),
+            methods: Arc::new(Methods::new(machines, message_bytes_max(settings))),
+            body_time_max: settings.requests.timeout_max,
+        };
+        Self { routes, shared: Arc::new(shared) }
+    }
+
+    /// Answers a request that is not gRPC.
+    fn answer(&self, request: Request<Body>) -> Answer {
+        if let Err(failure) = self.shared.browsers.check(&request).and_then(|()| check_headers(&request)) {
+            return std::future::ready(Ok(failure.into_response())).boxed();
+        }
+        if !request.headers().contains_key(header::ORIGIN) {
+            return self.translate(request);
+        }
+        browsers::cors().layer(service_fn(|request| self.translate(request))).call(request).boxed()
+    }
+
+    fn translate(&self, mut request: Request<Body>) -> Answer {
+        let inside = Inside {
+            routes: self.routes.clone(),
+            arrived: Instant::now(),
+            timeout: None,
+            body_time_max: self.shared.body_time_max,
+        };
+        let content_type = request.headers().get(header::CONTENT_TYPE);
+        let Some(known) = GRPC_WEB.into_iter().find(|known| content_type.is_some_and(|given| given == known)) else {
+            return connect::answer(inside, self.shared.methods.clone(), request).map(Ok).boxed();
+        };
+        // The library chooses between text and binary by this header alone, which many clients leave at its default.
+        if request.headers().get(header::ACCEPT).is_none_or(|accepted| accepted == "*/*") {
+            request.headers_mut().insert(header::ACCEPT, HeaderValue::from_static(known));
+        }
+        let inside = Inside { timeout: timeout(&MetadataMap::from_headers(request.headers().clone())), ..inside };
+        let grpc = service_fn(|request: Request<Body>| -> Answer {
+            let (head, body) = request.into_parts();
+            inside.clone().call(head, inside.timed(body)).map(Ok).boxed()
+        });
+        GrpcWebLayer::new().layer(grpc).call(request).boxed()
+    }
+}
+
+impl Service<Request<Body>> for Web {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = Either<<Routes as Service<Request<Body>>>::Future, Answer>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        if is_grpc(&request) { Either::Left(self.routes.call(request)) } else { Either::Right(self.answer(request)) }
+    }
+}
+
+/// Whether a request is gRPC, and so does not come from a hostile web page. A browser uses HTTP/2 only with TLS, which
+/// defeats DNS rebinding, and it asks before it sends this content type to another origin.
+fn is_grpc(request: &Request<Body>) -> bool {
+    let content_type = request.headers().get(header::CONTENT_TYPE);
+    let rest = content_type.and_then(|given| given.as_bytes().strip_prefix(b"application/grpc"));
+    request.version() == Version::HTTP_2 && matches!(rest, Some([] | [b'+' | b';', ..]))
+}
+
+fn check_headers(request: &Request<Body>) -> Result<(), Failure> {
+    let headers = request.headers().iter().map(|(name, value)| name.as_str().len() + value.len() + HEADER_BYTES_EACH);
+    let bytes = headers.sum::<usize>() + request.uri().path().len();
+    if bytes > HEADER_BYTES_MAX {
+        let message = format!("the headers have {bytes} bytes, at most {HEADER_BYTES_MAX} are allowed");
+        return Err(Failure::of_http(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, message));
+    }
+    Ok(())
+}

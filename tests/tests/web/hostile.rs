@@ -1,0 +1,146 @@
+//! What hostile web pages and hostile HTTP clients try.
+
+use anyhow::{Result, ensure};
+use http::Method;
+use serde_json::json;
+use telegraft_modules::{KV, MIRROR};
+use telegraft_tests::polling::PATIENCE;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
+
+use super::{
+    GET, PUT, STATUS, STREAM, put,
+    wire::{Call, VERSIONS, checked, compressed, framed, one_host},
+};
+
+const APP: &str = "https://app.example.com";
+const INVALID: &str = "invalid_argument";
+
+fn preflight(origin: &str) -> Call {
+    let call = Call::new(Method::OPTIONS, PUT).with("origin", origin).with("access-control-request-method", "POST");
+    call.with("access-control-request-headers", "authorization,content-type,telegraft-machine")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn by_default_no_web_page_can_write_or_read() -> Result<()> {
+    let (cluster, host) = one_host(KV, "").await?;
+    let (write, read) = (Call::json(PUT, &json!({"key": "a"})), Call::get("/kv.v1.Kv/Scan", &json!({})));
+    let framed_put = |content_type| Call::post(PUT, content_type, framed(0, &put("a", b"")));
+    let rebound = format!("evil.example:{}", host.port());
+    let same_origin = |call: Call| call.with("host", &rebound).with("origin", &format!("http://{rebound}"));
+    for (call, words) in [
+        (preflight(APP), "web.allowed_origins"),
+        (Call::post(PUT, "text/plain", r#"{"key": "a"}"#).with("origin", APP), "web.allowed_origins"),
+        (write.clone().with("origin", "null"), "web.allowed_origins"),
+        (read.clone().with("origin", APP), "web.allowed_origins"),
+        (read.clone().with("sec-fetch-site", "cross-site"), "embed"),
+        // After DNS rebinding, a page needs no preflight.
+        (same_origin(write.clone()), "web.allowed_origins"),
+        (same_origin(framed_put("application/grpc-web")), "web.allowed_origins"),
+        (same_origin(framed_put("application/grpc")), "web.allowed_origins"),
+        (read.clone().with("host", &rebound), "web.allowed_names"),
+        (read.clone().with("host", "127.0.0.1.evil.example"), "web.allowed_names"),
+    ] {
+        let refused = call.send(host).await?;
+        refused.error(403, INVALID, words)?;
+        ensure!(refused.header("access-control-allow-origin").is_empty(), "{refused:?}");
+    }
+    for version in VERSIONS {
+        read.clone().with("host", &rebound).send_over(version, host).await?.error(403, INVALID, "evil.example")?;
+        for name in ["localhost:7400", "[::1]:7400", "10.0.0.1"] {
+            let typed = read.clone().with("host", name).with("sec-fetch-site", "none");
+            ensure!(typed.send_over(version, host).await?.reply()? == json!({}), "a write was applied");
+        }
+    }
+    // A program may POST under any name.
+    write.with("host", "db.example.com").send(host).await?.reply()?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pages_of_an_allowed_origin_can_call_and_see_headers_and_errors() -> Result<()> {
+    let tables = format!("[web]\nallowed_origins = [\"{APP}\"]\nallowed_names = [\"db.example.com\"]\n");
+    let (cluster, host) = one_host(KV, &tables).await?;
+    let asked = preflight(APP).send(host).await?;
+    ensure!(asked.status == 200 && asked.header("access-control-allow-origin") == APP, "{asked:?}");
+    ensure!(asked.header("access-control-allow-headers").contains("telegraft-machine"), "{asked:?}");
+    for (call, status) in [
+        (Call::json(PUT, &json!({"key": "a"})), 200),
+        (Call::get(GET, &json!({"key": "missing"})).with("sec-fetch-site", "cross-site"), 404),
+        (Call::post(PUT, "application/grpc-web", framed(0, &put("a", b""))), 200),
+        (Call::post(PUT, "text/plain", ""), 415),
+    ] {
+        let answer = call.with("origin", APP).send(host).await?;
+        ensure!(answer.status == status && answer.header("access-control-allow-origin") == APP, "{answer:?}");
+        ensure!(answer.header("access-control-expose-headers") == "*", "{answer:?}");
+        ensure!(answer.header("access-control-allow-credentials").is_empty(), "{answer:?}");
+    }
+    for other in ["http://app.example.com", "https://app.example.com.evil.example", "https://app.example.com:8443"] {
+        preflight(other).send(host).await?.error(403, INVALID, other)?;
+    }
+    for name in ["db.example.com:7400", "app.example.com"] {
+        Call::get(GET, &json!({"key": "a"})).with("host", name).send(host).await?.reply()?;
+    }
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_and_slow_requests_are_refused() -> Result<()> {
+    let tables = "[requests]\npayload_bytes_max = \"1KiB\"\ntimeout = \"3s\"\ntimeout_max = \"3s\"\n";
+    let (cluster, host) = one_host(KV, tables).await?;
+    let mut slow = Vec::new();
+    for (path, content_type) in
+        [(PUT, "application/json"), (PUT, "application/grpc-web"), ("/telegraft.v1.Modules/Upload", STREAM)]
+    {
+        let mut stream = TcpStream::connect(host).await?;
+        let head =
+            format!("POST {path} HTTP/1.1\r\nhost: a\r\ncontent-type: {content_type}\r\ncontent-length: 9\r\n\r\n\0");
+        stream.write_all(head.as_bytes()).await?;
+        slow.push(stream);
+    }
+
+    let too_long = "far more than this host accepts";
+    let large = Call::post(PUT, "application/proto", vec![0; 70 << 10]);
+    large.send_over(http::Version::HTTP_2, host).await?.error(400, INVALID, too_long)?;
+    for name in ["gzip", "zstd"] {
+        let bomb = compressed(name, &vec![b' '; 8 << 20])?;
+        ensure!(bomb.len() < 60 << 10, "it would be refused for its own size");
+        let unary = Call::post(PUT, "application/json", bomb.clone()).with("content-encoding", name);
+        unary.send(host).await?.error(400, INVALID, too_long)?;
+        let stream = Call::post("/telegraft.v1.Modules/Upload", STREAM, framed(1, &bomb));
+        let (_, end) = stream.with("connect-content-encoding", name).send(host).await?.streamed()?;
+        checked(&end["error"], INVALID, too_long)?;
+    }
+    let announced = Call::post("/telegraft.v1.Modules/Upload", STREAM, &b"\0\xff\xff\xff\xff"[..]);
+    checked(&announced.send(host).await?.streamed()?.1["error"], INVALID, too_long)?;
+    let headers = Call::json(STATUS, &json!({})).with("cookie", &"a".repeat(100 << 10));
+    headers.send(host).await?.error(431, INVALID, "the headers have")?;
+
+    for mut stream in slow {
+        let mut answer = Vec::new();
+        tokio::time::timeout(PATIENCE, stream.read_to_end(&mut answer)).await??;
+        let answer = String::from_utf8_lossy(&answer);
+        ensure!(answer.contains("requests.timeout_max"), "{answer}");
+    }
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deep_messages_do_not_overflow_the_stack() -> Result<()> {
+    let (cluster, host) = one_host(MIRROR, "").await?;
+    let mirror =
+        async |json: String| Call::post("/Odd_Names.V1.Users/Create", "application/json", json).send(host).await;
+    let nested = |open: &str, close: &str, depth| format!("{}{{}}{}", open.repeat(depth), close.repeat(depth));
+    mirror(nested(r#"{"inner":"#, "}", 5)).await?.reply()?;
+    for open in [r#"{"inner":"#, r#"{"struct":"#] {
+        mirror(nested(open, "}", 300)).await?.error(400, INVALID, "recursion limit")?;
+    }
+
+    let any = r#"{"@type": "type.googleapis.com/google.protobuf.Any", "value":"#;
+    let empty = r#"{"@type": "type.googleapis.com/Odd_Names.V1.Words"}"#;
+    let deep = mirror(format!(r#"{{"any": {}{empty}{}}}"#, any.repeat(120), "}".repeat(120))).await?;
+    ensure!(deep.error(400, "failed_precondition", "more than 100 levels")?["metadata"]["applied"] == "yes");
+    cluster.passed()
+}
