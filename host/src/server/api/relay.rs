@@ -43,6 +43,9 @@ use crate::server::{
 
 /// The services of the host itself. All others belong to modules, but for reflection, which also describes these.
 const OF_HOSTS: [&str; 2] = ["/telegraft.v1.", "/grpc.health."];
+/// The services that only hosts may call. A client's call of them is never forwarded: it would arrive on the peer port with
+/// this host's identity and certificate.
+const BETWEEN_HOSTS: &str = "/telegraft.internal.";
 /// The host's own methods whose messages name a machine in their first field.
 const OF_MACHINES: [&str; 10] = [
     "/telegraft.v1.Telegraft/ClientRequest",
@@ -90,6 +93,10 @@ pub async fn forward(State(machines): State<Arc<Machines>>, request: Request, ne
 
 /// Forwards a call to `peer`, and returns its answer, or the refusal if none comes.
 pub async fn send(request: Request, peer: &PeerState, host: &HostState) -> Response {
+    if request.uri().path().starts_with(BETWEEN_HOSTS) {
+        let refusal = Refusal::new(Cause::NotServed, "this service is for hosts, on their peer ports");
+        return Status::from(refusal).into_http();
+    }
     let channel = match peer.for_clients.get() {
         Some(channel) => Ok(channel),
         None => channel(&peer.address.peer).map(|new| peer.for_clients.get_or_init(|| new)),
