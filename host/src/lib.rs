@@ -8,3 +8,4 @@ pub mod cli;
 pub mod location;
 pub mod server;
 pub mod settings;
+pub mod tls;

@@ -79,6 +79,7 @@ fn host(u: &mut Unstructured<'_>) -> Result<HostRecord> {
         version: String::new(),
         level: u.int_in_range(0..=6)?,
         zone: u.choose(&["", "x", "y"])?.to_string(),
+        certificate_name: u.choose(&["", "m", "n"])?.to_string(),
     })
 }
 

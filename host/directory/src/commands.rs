@@ -11,6 +11,7 @@ use telegraft_proto::internal::{
 use telegraft_raft::NodeId;
 
 use crate::{
+    certificates::name_to_record,
     placement::{PLACEMENT_LEVEL, balance, place_all, place_one},
     state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, State, StoredModule},
 };
@@ -145,7 +146,8 @@ fn admit(state: &mut State, host: HostRecord) -> Outcome {
     };
     let before = state.hosts.get(&id).map_or(HostState::Invited, |known| known.state());
     let now = if before == HostState::Invited { HostState::Active } else { before };
-    let record = HostRecord { id, state: now.into(), ..host };
+    let certificate_name = name_to_record(state, id, &host.certificate_name)?;
+    let record = HostRecord { id, state: now.into(), certificate_name, ..host };
     let reply = record.encode_to_vec();
     state.put_host(record);
     if now != before {

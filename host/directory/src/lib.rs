@@ -9,6 +9,7 @@
 //! |---|---|
 //! | `state` | the records, and queries over them |
 //! | `placement` | which hosts should have the replicas of a machine |
+//! | `certificates` | which peer certificate belongs to which member |
 //! | `commands` | what each command changes, and why it may be refused |
 //! | `modules` | the files with the modules' bytes |
 //! | `members` | the next step of a group from its current members to the wanted ones |
@@ -19,6 +20,7 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+mod certificates;
 mod commands;
 mod machine;
 mod members;

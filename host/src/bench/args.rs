@@ -149,6 +149,11 @@ fn or<T: Copy>(given: &[T], default: &[T]) -> Vec<T> {
 }
 
 impl BenchArgs {
+    /// Whether the benchmark starts the cluster itself.
+    pub fn has_own_cluster(&self) -> bool {
+        self.own_cluster || self.comparison.is_some()
+    }
+
     pub(super) fn scenario(&self) -> Scenario {
         self.scenario.unwrap_or(if self.machines.is_some() { Scenario::Many } else { Scenario::Stress })
     }

@@ -22,14 +22,11 @@ use telegraft_proto::{
         telegraft_client::TelegraftClient,
     },
 };
-use tokio::{
-    net::TcpStream,
-    sync::{Mutex, mpsc, oneshot},
-};
+use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
 use tonic::{Code, Status, transport::Endpoint};
 
-use crate::cli::{Failure, endpoint};
+use crate::cli::{Failure, endpoint, open_channel, open_stream};
 
 /// Length of the head of a gRPC message: whether it is compressed, and its length.
 const HEAD_BYTES: usize = 5;
@@ -180,8 +177,7 @@ impl Link {
         {
             return Ok(sender);
         }
-        let socket = TcpStream::connect(self.address()).await.map_err(broken)?;
-        socket.set_nodelay(true).map_err(broken)?;
+        let socket = Box::pin(open_stream(self.address().to_owned())).await.map_err(broken)?;
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES);
         let (sender, driver) = Box::pin(builder.handshake(socket)).await.map_err(broken)?;
@@ -258,7 +254,7 @@ impl Link {
             id += 1;
             sent.send((id, answer)).ok().map(|()| StreamCall { id, timeout_ms, call: Some(call) })
         });
-        let channel = self.endpoint.connect().await.map_err(broken)?;
+        let channel = open_channel(self.endpoint.clone(), PATIENCE).await.map_err(broken)?;
         let mut replies = TelegraftClient::new(channel).client_stream(calls).await?.into_inner();
         tokio::spawn(async move {
             let mut waiting = HashMap::new();

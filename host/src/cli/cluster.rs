@@ -292,20 +292,24 @@ fn print_hosts(hosts: &[HostInfo], output: Output) -> Result<(), Failure> {
                     "host_id": host.host_id, "client_address": host.client_address, "peer_address": host.peer_address,
                     "state": state_name(host.state()), "zone": host.zone, "version": host.version,
                     "connected": host.connected, "replicas": host.replicas, "votes": host.votes,
+                    "certificate_name": host.certificate_name,
                 })
             })
             .collect();
         return output.json(&json!({ "hosts": hosts }));
     }
-    let mut table =
-        output.table(&["host", "client address", "peer address", "state", "zone", "version", "replicas", "connection"]);
+    let mut headings =
+        vec!["host", "client address", "peer address", "state", "zone", "version", "replicas", "connection"];
+    let have_certificates = hosts.iter().any(|host| !host.certificate_name.is_empty());
+    headings.extend(have_certificates.then_some("certificate"));
+    let mut table = output.table(&headings);
     for host in hosts {
         let up = match (host.state(), host.connected) {
             (HostState::Invited, _) => Cell::new("not joined yet"),
             (_, true) => output.good("up"),
             (_, false) => output.bad("down"),
         };
-        table.add_row(vec![
+        let cells = [
             number(host.host_id),
             Cell::new(&host.client_address),
             Cell::new(&host.peer_address),
@@ -314,7 +318,8 @@ fn print_hosts(hosts: &[HostInfo], output: Output) -> Result<(), Failure> {
             Cell::new(&host.version),
             number(host.replicas),
             up,
-        ]);
+        ];
+        table.add_row(cells.into_iter().chain(have_certificates.then(|| Cell::new(&host.certificate_name))));
     }
     output.print_table(&table);
     Ok(())

@@ -15,10 +15,17 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use super::failure::{Failure, Kind, PORT_MAY_BE_FULL};
+use super::{
+    failure::{Failure, Kind, PORT_MAY_BE_FULL},
+    secure,
+};
+use crate::tls::dial::HandshakeError;
 
 /// How long to wait for one address before the next one is tried.
 const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(2);
+
+/// The beginning of an address that demands TLS.
+const HTTPS: &str = "https://";
 
 /// Deadline of most calls, unless `--timeout` sets another.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
@@ -82,8 +89,17 @@ impl Connection {
     ///
     /// Returns the reason as text, without the address.
     pub async fn to(address: &str, timeout: Timeout) -> Result<Self, String> {
-        let endpoint = endpoint(address)?.connect_timeout(timeout.usual().min(CONNECT_TIMEOUT_MAX));
-        let channel = endpoint.connect().await.map_err(|error| root_cause(&error))?;
+        Self::open(address, timeout).await.map_err(|(why, _)| why)
+    }
+
+    /// A failure comes with whether its text has advice about TLS.
+    async fn open(address: &str, timeout: Timeout) -> Result<Self, (String, bool)> {
+        let endpoint = endpoint(address).map_err(|why| (why, address.starts_with(HTTPS)))?;
+        let channel = secure::open_channel(endpoint, timeout.usual().min(CONNECT_TIMEOUT_MAX)).await;
+        let channel = channel.map_err(|error| match HandshakeError::within(&error).and_then(secure::advice) {
+            Some(advice) => (format!("{}; {advice}", root_cause(&error)), true),
+            None => (root_cause(&error), false),
+        })?;
         Ok(Self { channel, timeout, machine: String::new() })
     }
 
@@ -93,15 +109,20 @@ impl Connection {
     ///
     /// Fails if none does. The message lists each address with the reason.
     pub async fn to_any(addresses: &[String], timeout: Timeout) -> Result<Self, Failure> {
-        let mut tried = Vec::new();
+        let (mut tried, mut is_advised) = (Vec::new(), false);
         for address in addresses {
-            match Self::to(address, timeout).await {
+            match Self::open(address, timeout).await {
                 Ok(connection) => return Ok(connection),
-                Err(why) => tried.push(format!("{address}: {why}")),
+                Err((why, has_advice)) => {
+                    tried.push(format!("{address}: {why}"));
+                    is_advised |= has_advice;
+                }
             }
         }
         let mut message = format!("cannot reach any host: {}", tried.join("; "));
-        message.push_str("\n  what to do: start a cluster with `telegraft dev`, or name a host with --host ADDR");
+        if !is_advised {
+            message.push_str("\n  what to do: start a cluster with `telegraft dev`, or name a host with --host ADDR");
+        }
         Err(Failure::new(Kind::Unreachable, message))
     }
 
@@ -148,14 +169,17 @@ impl Connection {
     }
 }
 
-/// Parses an address, `name:port`, with or without `http://`.
+/// Parses an address, `name:port`, with or without `http://` or `https://`.
 ///
 /// # Errors
 ///
 /// Returns a message that says what an address must look like.
 pub fn endpoint(address: &str) -> Result<Endpoint, String> {
     let wrong = || format!("{address:?} is not an address: write HOST:PORT, for example 127.0.0.1:7400");
-    let bare = address.strip_prefix("http://").unwrap_or(address).trim_end_matches('/');
+    if address.starts_with(HTTPS) && !secure::is_on() {
+        return Err("TLS needs the CA of the hosts' certificates: give its file with --ca FILE".to_owned());
+    }
+    let bare = address.strip_prefix("http://").or(address.strip_prefix(HTTPS)).unwrap_or(address).trim_end_matches('/');
     let (name, port) = bare.rsplit_once(':').ok_or_else(wrong)?;
     if name.is_empty() || port.parse::<u16>().map_or(true, |port| port == 0) {
         return Err(wrong());

@@ -19,6 +19,7 @@ use super::{
     local::{LocalCluster, Ports},
     module::info_json,
     output::{Output, counted, grouped, number, quoted, short_digest},
+    secure::ClientFiles,
     streams::stderr_line,
     watch::{Source, Watcher, active, ensure_active, is_worth_watching, wait_until_active},
 };
@@ -64,6 +65,9 @@ pub struct DevArgs {
     /// some
     #[arg(long, requires = "module")]
     activate_reuse: bool,
+    /// Use TLS on all ports, with certificates that are created in the folder for data
+    #[arg(long)]
+    tls: bool,
 }
 
 /// Runs the cluster until a signal arrives.
@@ -88,6 +92,9 @@ pub async fn run(args: &DevArgs, timeout: Timeout, output: Output) -> Result<(),
     };
     let bytes_before = bytes_in(&args.data);
     let mut cluster = LocalCluster::prepare(&args.data, &ports)?;
+    if args.tls {
+        cluster.use_tls(&absolute(&args.data).join("certs"))?;
+    }
     cluster.start()?;
 
     let until_stopped = async {
@@ -178,6 +185,10 @@ fn bytes_in(folder: &Path) -> u64 {
     entries.filter_map(Result::ok).map(bytes).sum()
 }
 
+fn absolute(path: &Path) -> PathBuf {
+    std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
+}
+
 /// Prints the hosts with their addresses, and commands to try. `bytes_before` is the size of the data that earlier runs
 /// left.
 async fn print_introduction(
@@ -189,7 +200,7 @@ async fn print_introduction(
     connection: &Connection,
     output: Output,
 ) -> Result<(), Failure> {
-    let data = std::path::absolute(&args.data).unwrap_or_else(|_| args.data.clone());
+    let data = absolute(&args.data);
     if output.json {
         let hosts: Vec<_> = cluster
             .hosts
@@ -201,8 +212,11 @@ async fn print_introduction(
                 })
             })
             .collect();
+        let tls =
+            cluster.client_files.as_ref().map(|files| json!({ "ca": files.ca, "cert": files.cert, "key": files.key }));
         return output.json(&json!({
             "data": data, "data_bytes": bytes_before, "leader": leader, "module": module.map(info_json), "hosts": hosts,
+            "tls": tls,
         }));
     }
     output.line(&format!("a cluster of {}, data in {}", counted(cluster.hosts.len() as u64, "host"), data.display()));
@@ -248,7 +262,8 @@ async fn suggestions(cluster: &LocalCluster, has_module: bool, connection: &Conn
     let first = address(0);
     let host =
         if first.ends_with(&format!(":{DEFAULT_BASE_PORT}")) { String::new() } else { format!(" --host {first}") };
-    let mut lines = vec![format!("telegraft status{host}"), format!("telegraft module list{host}")];
+    let mut lines: Vec<String> = cluster.client_files.iter().flat_map(ClientFiles::exports).collect();
+    lines.extend([format!("telegraft status{host}"), format!("telegraft module list{host}")]);
     if !has_module {
         lines.push(format!("telegraft module activate FILE{host}"));
         return lines;
@@ -257,7 +272,8 @@ async fn suggestions(cluster: &LocalCluster, has_module: bool, connection: &Conn
     if let Some(method) = service.as_ref().and_then(|service| service.methods().find(|method| !method.query)) {
         let example = method.example();
         lines.push(format!("telegraft call {} '{example}'{host}", method.name));
-        lines.push(format!("grpcurl -plaintext -d '{example}' {} {}", address(1), method.name));
+        let transport = if cluster.client_files.is_some() { "-cacert \"$TELEGRAFT_CA\"" } else { "-plaintext" };
+        lines.push(format!("grpcurl {transport} -d '{example}' {} {}", address(1), method.name));
     }
     lines
 }

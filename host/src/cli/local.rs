@@ -21,9 +21,10 @@ use nix::{
 use telegraft_proto::v1::Role;
 
 use super::{
-    cluster,
+    certs, cluster,
     connect::{Connection, Timeout},
     failure::Failure,
+    secure::ClientFiles,
 };
 use crate::settings::{HostAddress, KEYS, Settings, Sources, load};
 
@@ -89,6 +90,8 @@ pub struct LocalCluster {
     pub hosts: Vec<LocalHost>,
     /// The `telegraft` program that the hosts run; `None` for this one.
     pub program: Option<PathBuf>,
+    /// The files with which clients connect, if the hosts use TLS.
+    pub client_files: Option<ClientFiles>,
     /// Locks the folder while this process uses it.
     _lock: fs::File,
 }
@@ -132,7 +135,23 @@ impl LocalCluster {
                 .map_err(|error| Failure::usage(format!("cannot write {}: {error}", config.display())))?;
             hosts.push(LocalHost { id, settings, config, log, child: None });
         }
-        Ok(Self { hosts, program: None, _lock: lock })
+        Ok(Self { hosts, program: None, client_files: None, _lock: lock })
+    }
+
+    /// Gives all ports TLS, with certificates in `folder`, which are created if they are missing. From then on this process
+    /// connects with TLS.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file cannot be written or used.
+    pub fn use_tls(&mut self, folder: &Path) -> Result<(), Failure> {
+        let (of_hosts, client) = certs::for_local_cluster(folder, self.hosts.len())?;
+        for (host, certificates) in self.hosts.iter_mut().zip(of_hosts) {
+            host.settings.tls.folder = certificates;
+            write_config(host.config.parent().unwrap_or(folder), &host.config, &host.settings)
+                .map_err(|error| Failure::usage(format!("cannot write {}: {error}", host.config.display())))?;
+        }
+        self.client_files.insert(client).apply()
     }
 
     /// Starts all hosts that are not running.
@@ -404,7 +423,7 @@ fn lock(folder: &Path) -> Result<fs::File, Failure> {
 fn settings_from_environment() -> Result<Settings, Failure> {
     let mut sources = Sources::of_process(None);
     let per_host = |name: &String| KEYS.iter().any(|key| key.variable() == *name && PER_HOST_KEYS.contains(&key.path));
-    sources.variables.retain(|(name, _)| !per_host(name));
+    sources.variables.retain(|(name, _)| !per_host(name) && !name.starts_with("TELEGRAFT_TLS_"));
     Ok(load(&sources)?.settings)
 }
 

@@ -4,6 +4,7 @@
 mod author;
 mod backup;
 mod call;
+mod certs;
 mod cluster;
 mod connect;
 mod descriptors;
@@ -20,6 +21,7 @@ mod output;
 mod points;
 mod recover;
 mod replay;
+mod secure;
 mod serve;
 mod sql;
 mod status;
@@ -38,6 +40,7 @@ pub(crate) use failure::{Failure, status_name};
 pub(crate) use local::{LocalCluster, free_ports, tail};
 pub(crate) use module::{activate, digest_of, list, read, upload};
 pub(crate) use output::{Output, counted, grouped, number};
+pub(crate) use secure::{open_channel, open_stream};
 pub(crate) use streams::stderr_line;
 
 use self::{
@@ -59,6 +62,7 @@ Examples:
   telegraft machine create orders --module kv.wasm create another machine, with a module
   telegraft cluster transfer-leader --to 2         make host 2 the leader
   telegraft module new my-poll --language rust     create a project for your own module
+  telegraft certs create                           create certificates for TLS
   telegraft serve --config host.toml               run one host of a real cluster
   telegraft config > host.toml                     print all settings, as a start for your own file
 
@@ -94,6 +98,8 @@ struct Global {
     /// How long to wait for a reply [default: 5s; longer where modules are uploaded, compiled or removed]
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
     timeout: Option<Duration>,
+    #[command(flatten)]
+    tls: secure::TlsFlags,
 }
 
 #[derive(Subcommand, Debug)]
@@ -155,6 +161,9 @@ Examples:
 The statement may use the SQL of a module's reads (docs/sql.md), and changes nothing. It has 60 s, unless --timeout sets \
 less. If a result has more than 100,000 rows or 16 MiB, the first ones are printed, and the exit code is 1.")]
     Sql(sql::SqlArgs),
+    /// Create and revoke certificates for TLS
+    #[command(subcommand)]
+    Certs(certs::CertsCommand),
     /// Print the effective settings, in the format of a settings file
     Config(Box<serve::SettingArgs>),
     /// Put load on a cluster and report its throughput and latency
@@ -164,6 +173,17 @@ less. If a result has more than 100,000 rows or 16 MiB, the first ones are print
     CompileModule,
 }
 
+impl Command {
+    /// Whether the command may call the hosts that `--host` names.
+    fn has_target(&self) -> bool {
+        match self {
+            Self::Serve(_) | Self::Dev(_) | Self::Certs(_) | Self::Config(_) | Self::CompileModule => false,
+            Self::Bench(args) => !args.has_own_cluster(),
+            _ => true,
+        }
+    }
+}
+
 /// Parses the command line and runs the command.
 pub fn run() -> ExitCode {
     let Cli { global, command } = match Cli::try_parse() {
@@ -171,12 +191,18 @@ pub fn run() -> ExitCode {
         Err(error) => return without_command(&error, asks_for_json(std::env::args_os())),
     };
     let output = Output::new(global.json);
+    if command.has_target()
+        && let Err(failure) = global.tls.apply()
+    {
+        return failure.report(output.json);
+    }
     let Global { hosts_to_try: hosts, timeout, machine, .. } = global;
     let timeout = Timeout(timeout);
     let target = &Target { hosts, timeout, machine };
     let result = match &command {
         Command::Serve(args) => serve::serve(args),
         Command::Config(args) => serve::config(args, output),
+        Command::Certs(command) => certs::run(command, output),
         Command::Dev(args) => block_on(dev::run(args, timeout, output)),
         Command::Status(args) => block_on(status::run(target, args, output)),
         Command::Cluster(command) => block_on(cluster::run(target, command, output)),

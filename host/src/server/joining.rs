@@ -3,7 +3,7 @@
 //!
 //! Owns the first write to the data folder. `api::waiting` has the services that the host offers meanwhile.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, bail};
 use telegraft_directory::FEATURE_LEVEL;
@@ -15,6 +15,7 @@ use super::{
     api::waiting::{ALONE, CreateRequest, Waiting},
     peers::{identity::timing, join::Candidate},
     state::{
+        connections::Port,
         identity::{Id, Identity, Membership},
         stop::Stop,
     },
@@ -75,13 +76,14 @@ pub fn record(settings: &Settings, address: &HostAddress, folder_id: Id) -> Host
 pub async fn become_member(
     settings: &Settings,
     waiting: &mut Waiting,
+    peer_port: &Arc<Port>,
     known: Option<Identity>,
     mut stop: Stop,
 ) -> anyhow::Result<Option<Identity>> {
     let address = own_address(settings, settings.host_id)?;
     let listed = settings.hosts.iter().filter(|host| host.id != settings.host_id).map(|host| &host.peer);
-    let candidates =
-        settings.join.iter().chain(listed).map(|other| Candidate::new(other)).collect::<Result<Vec<Candidate>, _>>()?;
+    let candidates = settings.join.iter().chain(listed).map(|other| Candidate::new(other, peer_port));
+    let candidates = candidates.collect::<Result<Vec<Candidate>, _>>()?;
     let folder = known.unwrap_or_else(Identity::new);
     let request = JoinRequest { host: Some(record(settings, &address, folder.folder_id)), timing: timing(settings) };
     if candidates.is_empty() {
@@ -156,6 +158,7 @@ fn first_membership(settings: &Settings, name: String) -> Membership {
         founder: host_id,
         hosts: Vec::new(),
         as_of: 0,
+        certificate_names: BTreeMap::new(),
     }
 }
 
@@ -206,7 +209,9 @@ async fn join(request: &JoinRequest, candidates: &[Candidate], why: &watch::Send
 fn membership(settings: &Settings, reply: JoinReply) -> anyhow::Result<Membership> {
     let address = |host: HostRecord| HostAddress { id: host.id, client: host.client_address, peer: host.peer_address };
     let host = reply.host.context("the cluster's answer does not say who this host is")?;
+    let named = reply.hosts.iter().filter(|host| !host.certificate_name.is_empty());
     Ok(Membership {
+        certificate_names: named.map(|host| (host.id, host.certificate_name.clone())).collect(),
         cluster_id: reply.cluster_id.parse().context("the cluster's id")?,
         cluster: reply.cluster,
         host_id: host.id,

@@ -19,7 +19,7 @@
 //! |---|---|
 //! | `state` | what belongs to the host, what belongs to one machine, refusals, faults |
 //! | `group` | the Raft groups: the tasks of each, the threads that run them, the queues between them, the choice of the next leader |
-//! | `listen` | sockets and the transport's settings |
+//! | `listen` | sockets, TLS handshakes and the transport's settings |
 //! | `peers` | connections to the other hosts, Raft messages, decoding of other hosts' refusals |
 //! | `calls` | writes to the leader and back, reads |
 //! | `operations` | changes of the cluster's hosts, members of groups, leadership transfers, checkpoints, trials |
@@ -62,7 +62,7 @@ use tokio::{
     sync::{mpsc, watch},
 };
 
-pub use self::peers::wire;
+pub use self::{listen::Remote, peers::wire};
 
 use self::{
     api::{ForOthers, Services, waiting::Waiting, web::Web},
@@ -76,12 +76,12 @@ use self::{
     operations::{hosts::Hosts, members},
     peers::{fetch::Fetches, roster::Roster},
     state::{
-        condition,
+        certificate_names, condition,
         connections::{self, Ports},
         disk,
         faults::{Fault, Faults, spawn_task},
         host::HostState,
-        identity::{Identity, Membership, Recovery},
+        identity::{Identity, Recovery},
         stop::Stop,
     },
 };
@@ -156,10 +156,10 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     let mut stop = Stop::listen().context("cannot listen for signals")?;
     // Bind the sockets first: a host that cannot be reached should not touch its data.
     let (sockets, waiting_sockets) = Sockets::bind(&settings).await?.share()?;
+    let ports = Arc::new(Ports::new(&settings).with_tls(&settings)?);
     if settings.log == LogKind::Memory {
         start::forget(&settings.data_dir)?;
     }
-    let ports = Arc::new(Ports::new(&settings));
     let known = Identity::read(&settings.data_dir)?;
     if known.as_ref().is_none_or(|identity| identity.member.is_none()) {
         start::refuse_unidentified_data(&settings.data_dir)?;
@@ -170,7 +170,7 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     let mut waiting = Waiting::start(client, peer, http, &ports, address, &settings);
     let identity = match known {
         Some(identity) if identity.member.is_some() => Some(identity),
-        known => become_member(&settings, &mut waiting, known, stop.clone()).await?,
+        known => become_member(&settings, &mut waiting, &ports.peer, known, stop.clone()).await?,
     };
     let Some(Identity { member: Some(member), folder_id, has_log, recovery, .. }) = identity else { return Ok(()) };
     check_folder(&settings, &member)?;
@@ -249,7 +249,7 @@ impl Host {
         spawn_task("missing modules", faults.clone(), fetches.clone().fetch_missing_modules());
         spawn_task("engines", faults.clone(), engines::follow_versions(machines.clone(), fetches.clone()));
         let own = record(settings, &host.address, host.folder_id);
-        let creation = (host.id() == host.member.founder).then(|| create_cluster(&host.member, settings, own.clone()));
+        let creation = (host.id() == host.member.founder).then(|| create_cluster(&host, own.clone()));
         spawn_task("known", faults.clone(), hosts.clone().keep_known(own, creation));
         let for_others = ForOthers::default();
         let services = Services { host, roster, machines, hosts, directory, compiler, for_others, fetches };
@@ -383,7 +383,10 @@ fn open_log(host: &HostState, has_log: bool) -> anyhow::Result<(Logs, Box<dyn Lo
 }
 
 /// The first command of the directory, which creates the cluster.
-fn create_cluster(member: &Membership, settings: &Settings, own: HostRecord) -> Body {
+fn create_cluster(host: &HostState, own: HostRecord) -> Body {
+    let (member, settings) = (&host.member, &host.settings);
+    let own =
+        HostRecord { certificate_name: certificate_names::own(host).as_deref().unwrap_or_default().into(), ..own };
     let others = settings.hosts.iter().filter(|host| host.id != member.host_id).map(|host| HostRecord {
         id: host.id,
         client_address: host.client.clone(),

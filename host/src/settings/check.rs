@@ -43,6 +43,7 @@ pub(super) fn check(settings: &Settings) -> Vec<Finding> {
     identity(settings, &mut findings);
     listeners(settings, &mut findings);
     hosts(settings, &mut findings);
+    settings.tls.mistakes().into_iter().for_each(|(key, message)| findings.push(&[key], message));
     times(settings, &mut findings);
     bounds(settings, &mut findings);
     disk(&settings.disk, &mut findings);

@@ -3,7 +3,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use super::{HostAddress, LogFormat, LogKind, ReadKind, Settings, parse_duration, parse_size};
+use super::{HostAddress, LogFormat, LogKind, Plaintext, ReadKind, Settings, parse_duration, parse_size};
 
 /// A value in the form in which its source has it.
 pub(super) enum Input<'a> {
@@ -64,6 +64,21 @@ keys! {
     "client_address", client_address, text, "ADDR", "Address under which clients reach this host, if it is not client_listen";
     "peer_address", peer_address, text, "ADDR", "Address under which other hosts reach this host, if it is not peer_listen";
     "hosts", hosts, hosts, "ID=CLIENT/PEER,…", "The first hosts of the cluster, read when it is created";
+    "tls.folder", tls.folder, path, "DIR", "This host's folder from `telegraft certs create`: TLS on all ports, with its files for those that are not set";
+    "tls.require_client_cert", tls.require_client_cert, boolean, "BOOL", "Refuse clients without a certificate of a CA in tls.client.ca";
+    "tls.expiry_alarm", tls.expiry_alarm, duration, "TIME", "Time before a certificate's expiry at which the host raises an alarm; at most a quarter of its life";
+    "tls.client.cert", tls.client.cert, path, "FILE", "Certificate that the client port presents";
+    "tls.client.key", tls.client.key, path, "FILE", "Private key of tls.client.cert";
+    "tls.client.ca", tls.client.ca, path, "FILE", "CAs of clients' certificates, and their revocation lists";
+    "tls.client.plaintext", tls.client.plaintext, plaintext, "MODE", "Connections without TLS to a client port that has it: refuse or accept";
+    "tls.peer.cert", tls.peer.cert, path, "FILE", "Certificate that this host presents to other hosts; its common name identifies the member";
+    "tls.peer.key", tls.peer.key, path, "FILE", "Private key of tls.peer.cert";
+    "tls.peer.ca", tls.peer.ca, path, "FILE", "CAs of hosts' certificates, and their revocation lists; whoever has such a certificate may join";
+    "tls.peer.plaintext", tls.peer.plaintext, plaintext, "MODE", "Connections without TLS between hosts: refuse; or, while a cluster moves to TLS, accept, or also send";
+    "tls.http.cert", tls.http.cert, path, "FILE", "Certificate that the HTTP port presents";
+    "tls.http.key", tls.http.key, path, "FILE", "Private key of tls.http.cert";
+    "tls.http.ca", tls.http.ca, path, "FILE", "If set, the HTTP port requires a certificate of one of these CAs";
+    "tls.http.plaintext", tls.http.plaintext, plaintext, "MODE", "Connections without TLS to an HTTP port that has it: refuse or accept";
     "raft.tick", raft.tick, duration, "TIME", "One tick of consensus; the other raft times are multiples of it";
     "raft.heartbeat", raft.heartbeat, duration, "TIME", "Interval of a leader's heartbeats to its followers";
     "raft.election_min", raft.election_min, duration, "TIME", "Shortest time without a leader's message before a follower campaigns";
@@ -217,6 +232,15 @@ fn read_kind(input: &Input<'_>) -> Result<ReadKind, String> {
         "read-index" => Ok(ReadKind::ReadIndex),
         "lease" => Ok(ReadKind::Lease),
         other => Err(format!("must be read-index or lease, not {other:?}")),
+    }
+}
+
+fn plaintext(input: &Input<'_>) -> Result<Plaintext, String> {
+    match string(input, "\"refuse\", \"accept\" or \"send\"")? {
+        "refuse" => Ok(Plaintext::Refuse),
+        "accept" => Ok(Plaintext::Accept),
+        "send" => Ok(Plaintext::Send),
+        other => Err(format!("must be refuse, accept or send, not {other:?}")),
     }
 }
 

@@ -8,6 +8,7 @@
 mod check;
 mod keys;
 mod load;
+mod tls;
 mod units;
 mod web;
 
@@ -19,6 +20,7 @@ use telegraft_wasm::CompilerProcess;
 
 pub use keys::{KEYS, Key};
 pub use load::{Loaded, Mistake, Mistakes, Origin, Sources, load};
+pub use tls::{Plaintext, PortTlsSettings, TlsSettings, host_files};
 pub use units::{format_duration, format_roughly, format_size, parse_duration, parse_size};
 pub use web::WebSettings;
 
@@ -47,6 +49,8 @@ pub struct Settings {
     pub client_address: String,
     /// `name:port` under which the other hosts reach this host; empty: `peer_listen`.
     pub peer_address: String,
+    /// TLS on the three ports.
+    pub tls: TlsSettings,
     /// Times and limits of consensus.
     pub raft: RaftSettings,
     /// Limits of client requests.
@@ -372,6 +376,7 @@ impl Default for Settings {
             http_listen: loopback(7402),
             client_address: String::new(),
             peer_address: String::new(),
+            tls: TlsSettings::default(),
             raft: RaftSettings {
                 tick: Duration::from_millis(10),
                 heartbeat: Duration::from_millis(50),

@@ -110,6 +110,7 @@ impl Cluster for ClusterService {
                 }
                 .into(),
                 zone: host.zone.clone(),
+                certificate_name: host.certificate_name.clone(),
                 version: host.version.clone(),
                 connected: is_self || self.host.peer(id).is_some_and(|peer| peer.connected()),
                 replicas: count(&|group| group.has_replica(id)),

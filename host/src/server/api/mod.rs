@@ -10,7 +10,7 @@
 //! | `web` | Connect and gRPC-Web, as gRPC calls |
 //! | `frames`, `compression`, `aside` | messages in bodies, their compression, and the threads for work on large ones |
 //! | `own` | descriptors of the services that every host has |
-//! | `peer`, `forwarded`, `snapshot` | calls from other hosts |
+//! | `peer`, `peer_certificate`, `forwarded`, `snapshot` | calls from other hosts |
 //! | `relay` | calls to machines that have no replica on this host |
 //! | `request`, `record` | code that several services share to read requests and to write replies |
 //! | `status` | refusals as gRPC statuses |
@@ -29,6 +29,7 @@ mod modules;
 mod native;
 mod own;
 mod peer;
+mod peer_certificate;
 mod record;
 mod reflection;
 mod relay;
@@ -144,6 +145,6 @@ impl Services {
             .max_encoding_message_size(usize::MAX);
         let (for_others, host) = (self.for_others.clone(), self.host.clone());
         let forwarded = move |request| for_others.clone().answer(host.clone(), request);
-        Routes::from(Routes::new(server).into_axum_router().fallback(forwarded))
+        Routes::from(peer_certificate::checked(Routes::new(server).into_axum_router().fallback(forwarded), &self.host))
     }
 }

@@ -20,7 +20,7 @@ use telegraft_proto::{
 use telegraft_wasm::Compiler;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{forwarded, snapshot};
+use super::{forwarded, peer_certificate, snapshot};
 use crate::server::{
     machines::{Machines, engines, replica::Replica, unneeded},
     operations::hosts::Hosts,
@@ -205,6 +205,7 @@ impl Peer for PeerService {
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
         let deadline = Instant::now() + JOIN_TIMEOUT;
-        Ok(Response::new(self.hosts.join(request.into_inner(), deadline).await?))
+        let name = peer_certificate::name(request.extensions());
+        Ok(Response::new(self.hosts.join(request.into_inner(), name.as_deref(), deadline).await?))
     }
 }

@@ -34,7 +34,10 @@ use tower::Service as _;
 
 use crate::server::{
     machines::Machines,
-    peers::identity::{add_identity, channel, identify, is_introduced},
+    peers::{
+        dial::Callee,
+        identity::{add_identity, channel, identify, is_introduced},
+    },
     state::{
         host::{HostState, PeerState},
         refusal::{Applied, Cause, Refusal},
@@ -99,7 +102,8 @@ pub async fn send(request: Request, peer: &PeerState, host: &HostState) -> Respo
     }
     let channel = match peer.for_clients.get() {
         Some(channel) => Ok(channel),
-        None => channel(&peer.address.peer).map(|new| peer.for_clients.get_or_init(|| new)),
+        None => channel(&peer.address.peer, Callee::member(host, peer.address.id))
+            .map(|new| peer.for_clients.get_or_init(|| new)),
     };
     let mut channel = match channel {
         Ok(channel) => channel.clone(),

@@ -63,6 +63,7 @@ pub fn render(host: &HostState, directory: Option<&GroupState>, machines: &[Arc<
         let _ = writeln!(text, "telegraft_peer_connected{{peer=\"{id}\"}} {}", u8::from(peer.connected()));
     }
     render_ports(host, &mut text);
+    super::tls::render(&host.ports, &mut text);
     text
 }
 

@@ -1,6 +1,7 @@
 //! HTTP without gRPC: `/metrics`, `/livez` and `/readyz`.
 
 mod metrics;
+mod tls;
 
 use std::sync::Arc;
 

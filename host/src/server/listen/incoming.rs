@@ -13,12 +13,19 @@ use std::{
 use futures::Stream;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::{TcpListener, TcpStream},
+    net::TcpListener,
     time::{Instant, Sleep},
 };
-use tonic::transport::server::{Connected, TcpConnectInfo};
+use tonic::transport::server::Connected;
 
-use crate::server::state::connections::{Place, Port};
+use super::{
+    handshakes::{Accepted, Handshakes, Presented},
+    remote::Remote,
+};
+use crate::{
+    server::state::connections::{Place, Port},
+    tls::stream::Stream as Socket,
+};
 
 /// Pause after the system failed to accept a connection, for example for lack of file descriptors. The next attempt
 /// would fail too.
@@ -38,23 +45,38 @@ pub struct Incoming {
     listener: TcpListener,
     port: Arc<Port>,
     silence: Silence,
+    handshakes: Handshakes,
 }
 
 impl Incoming {
     /// Creates the stream of connections. Nothing is accepted until it is polled.
     pub fn new(listener: TcpListener, port: Arc<Port>, silence: Silence) -> Self {
-        Self { listener, port, silence }
+        Self { listener, port, silence, handshakes: Handshakes::default() }
     }
 
-    async fn next(&self) -> (Connection, SocketAddr) {
+    async fn next(&mut self) -> (Connection, SocketAddr) {
+        let accepted = self.admit().await;
+        let address = accepted.remote.address();
+        (Connection::new(accepted, self.silence), address)
+    }
+
+    async fn admit(&mut self) -> Accepted {
         loop {
-            match self.listener.accept().await {
+            let socket = tokio::select! {
+                biased;
+                Some(accepted) = self.handshakes.next() => return accepted,
+                socket = self.listener.accept() => socket,
+            };
+            match socket {
                 Ok((stream, address)) => {
                     if let Some(place) = self.port.admit() {
                         // Replies are small and must not wait for each other. If the socket has already failed, reading
                         // from it reports that.
                         let _ = stream.set_nodelay(true);
-                        return (Connection::new(stream, place, self.silence), address);
+                        match self.port.tls() {
+                            Some(tls) => self.handshakes.begin((stream, address), place, &self.port, tls).await,
+                            None => return Accepted::plain(stream, address, place, &self.port),
+                        }
                     }
                 }
                 // The client is gone already.
@@ -72,7 +94,7 @@ impl Incoming {
 
     /// A stream of all connections, in the form that tonic takes.
     pub fn into_stream(self) -> impl Stream<Item = io::Result<Connection>> {
-        futures::stream::unfold(self, async |incoming| {
+        futures::stream::unfold(self, async |mut incoming| {
             let (connection, _) = incoming.next().await;
             Some((Ok(connection), incoming))
         })
@@ -94,7 +116,9 @@ impl axum::serve::Listener for Incoming {
 
 /// An open connection. It occupies a place of its port until it is closed.
 pub struct Connection {
-    stream: TcpStream,
+    stream: Socket,
+    remote: Remote,
+    presented: Option<Box<Presented>>,
     silence: Silence,
     /// When the connection is closed if it stays silent.
     end: Option<Pin<Box<Sleep>>>,
@@ -102,9 +126,9 @@ pub struct Connection {
 }
 
 impl Connection {
-    fn new(stream: TcpStream, place: Place, silence: Silence) -> Self {
+    fn new(Accepted { stream, place, remote, presented }: Accepted, silence: Silence) -> Self {
         let (Silence::AtFirst(most) | Silence::Ever(most)) = silence;
-        Self { stream, silence, end: Some(Box::pin(tokio::time::sleep(most))), _place: place }
+        Self { stream, remote, presented, silence, end: Some(Box::pin(tokio::time::sleep(most))), _place: place }
     }
 
     /// Restarts or ends the limit on silence, after a byte has arrived.
@@ -117,15 +141,18 @@ impl Connection {
 }
 
 impl Connected for Connection {
-    type ConnectInfo = TcpConnectInfo;
+    type ConnectInfo = Remote;
 
-    fn connect_info(&self) -> TcpConnectInfo {
-        self.stream.connect_info()
+    fn connect_info(&self) -> Remote {
+        self.remote.clone()
     }
 }
 
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if let Some(presented) = &mut self.presented {
+            presented.check()?;
+        }
         let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
         if read.is_ready() {
             self.is_heard();
@@ -164,7 +191,10 @@ impl AsyncWrite for Connection {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpStream,
+    };
 
     use super::*;
 
@@ -173,7 +203,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let port = Port::new("client", 2);
-        let incoming = Incoming::new(listener, port.clone(), Silence::AtFirst(Duration::from_millis(50)));
+        let mut incoming = Incoming::new(listener, port.clone(), Silence::AtFirst(Duration::from_millis(50)));
         let (_silent, mut speaks) =
             (TcpStream::connect(address).await.unwrap(), TcpStream::connect(address).await.unwrap());
         let ((mut first, _), (mut second, _)) = (incoming.next().await, incoming.next().await);

@@ -1,7 +1,9 @@
 //! Binds the host's sockets, before anything else is touched, and serves them until the host stops. Owns the settings
 //! of the transport.
 
+mod handshakes;
 mod incoming;
+mod remote;
 
 use std::{convert::Infallible, net::SocketAddr, time::Duration};
 
@@ -12,7 +14,10 @@ use tokio::{net::TcpListener, sync::watch};
 use tonic::{body::Body, service::Routes, transport::Server};
 use tower::Service;
 
-pub use self::incoming::{Incoming, Silence};
+pub use self::{
+    incoming::{Incoming, Silence},
+    remote::Remote,
+};
 
 /// Interval at which a silent client's connection is probed, and time limit for the client's answer.
 const CLIENT_KEEP_ALIVE: Duration = Duration::from_secs(20);

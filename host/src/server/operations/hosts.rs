@@ -7,7 +7,7 @@ use std::{
 };
 
 use prost::Message as _;
-use telegraft_directory::{BALANCE_LEVEL, State, command, is_everywhere};
+use telegraft_directory::{ACCESS_LEVEL, BALANCE_LEVEL, State, command, is_everywhere};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{
     AdmitHost, BalanceReplicas, BalancedReplicas, HostRecord, HostState as Standing, JoinReply, JoinRequest,
@@ -20,6 +20,7 @@ use crate::server::{
     calls::writes::Writes,
     peers::{identity::timing, join::Candidate},
     state::{
+        certificate_names,
         host::HostState,
         refusal::{Cause, Refusal},
     },
@@ -58,12 +59,18 @@ impl Hosts {
         Self { host, directory }
     }
 
-    /// Admits a host to the cluster. The directory's leader may be any host.
+    /// Admits a host to the cluster. The directory's leader may be any host. `certificate_name` is the one that the caller's
+    /// connection has proven: what the request says about it does not count.
     ///
     /// # Errors
     ///
     /// Returns the refusal to send to the joining host.
-    pub async fn join(&self, request: JoinRequest, deadline: Instant) -> Result<JoinReply, Refusal> {
+    pub async fn join(
+        &self,
+        request: JoinRequest,
+        certificate_name: Option<&str>,
+        deadline: Instant,
+    ) -> Result<JoinReply, Refusal> {
         let JoinRequest { host, timing: theirs } = request;
         let ours = timing(&self.host.settings);
         if theirs != ours {
@@ -73,7 +80,12 @@ impl Hosts {
             return Err(Refusal::new(Cause::NoMember, message));
         }
         let state = self.host.directory.borrow().clone();
-        let host = host.unwrap_or_default();
+        if certificate_name.is_some() && state.cluster_id.is_empty() {
+            return Err(Refusal::new(Cause::Stopping, "it is a member and is still starting"));
+        }
+        // Members with an older version could not read the name.
+        let certificate_name = certificate_name.filter(|_| state.level >= ACCESS_LEVEL).unwrap_or_default().to_owned();
+        let host = HostRecord { certificate_name, ..host.unwrap_or_default() };
         let is_known = state.present().any(|known| known.folder_id == host.folder_id);
         if !is_known && state.present().count() >= HOSTS_MAX {
             return Err(Refusal::new(Cause::NotChanged, format!("a cluster has at most {HOSTS_MAX} hosts")));
@@ -97,6 +109,7 @@ impl Hosts {
         let mut directory = self.host.directory.subscribe();
         loop {
             let (state, deadline) = (directory.borrow_and_update().clone(), Instant::now() + KNOWN_TIMEOUT);
+            let own = HostRecord { certificate_name: certificate_names::to_record(&self.host, &state), ..own.clone() };
             let done = match (&creation, state.hosts.get(&own.id)) {
                 (Some(creation), None) if state.cluster_id.is_empty() => {
                     self.directory.submit(command(creation.clone()), deadline).await.map(drop)
@@ -127,7 +140,7 @@ impl Hosts {
         let request = JoinRequest { host: Some(own.clone()), timing: timing(settings) };
         for address in settings.join.iter().chain(settings.hosts.iter().map(|host| &host.peer)) {
             if *address != own.peer_address
-                && let Ok(candidate) = Candidate::new(address)
+                && let Ok(candidate) = Candidate::new(address, &self.host.ports.peer)
                 && candidate.ask(&request).await.is_ok()
             {
                 return;

@@ -231,7 +231,8 @@ mod tests {
         let compiler = Compiler::new(CompilerOptions::new(folder.path())).unwrap();
         let host = HostState::alone(Settings::default());
         let peers = (2..).zip(others).map(|(id, address)| {
-            let channel = identity::channel(&address.to_string()).unwrap();
+            let channel =
+                identity::channel(&address.to_string(), crate::server::peers::dial::Callee::member(&host, id)).unwrap();
             let address = HostAddress { id, client: String::new(), peer: address.to_string() };
             (id, (Arc::new(PeerState::new(address, 0, channel)), mpsc::channel(1).0))
         });

@@ -16,6 +16,7 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
+use super::dial::Callee;
 use crate::{
     server::{
         listen::{CONNECTION_WINDOW_BYTES, STREAM_WINDOW_BYTES},
@@ -57,17 +58,16 @@ pub struct Caller {
 /// # Errors
 ///
 /// Fails if the address is malformed.
-pub fn channel(address: &str) -> anyhow::Result<Channel> {
+pub fn channel(address: &str, callee: Callee) -> anyhow::Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .with_context(|| format!("`{address}` is not a host and a port"))?
-        .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .tcp_nodelay(true);
-    Ok(endpoint.connect_lazy())
+    Ok(callee.channel(endpoint, CONNECT_TIMEOUT))
 }
 
 /// The refusal for a host that was removed from the cluster.
@@ -96,6 +96,11 @@ pub fn introduce<T>(request: &mut Request<T>, host: &HostState) {
 /// Whether the caller claims to be a host.
 pub fn is_introduced(headers: &HeaderMap) -> bool {
     headers.contains_key(FROM_KEY)
+}
+
+/// The host that the caller claims to be, as [`identify`] reads it.
+pub fn claimed_id(headers: &HeaderMap) -> Option<NodeId> {
+    headers.get(FROM_KEY)?.to_str().ok()?.parse().ok()
 }
 
 /// Adds this host's identity to the metadata of a call.

@@ -1,12 +1,15 @@
 //! Asks another host to admit this one to its cluster.
 
-use std::time::Duration;
+use std::{error::Error as _, sync::Arc, time::Duration};
 
 use telegraft_proto::internal::{JoinReply, JoinRequest, peer_client::PeerClient};
 use tonic::{Code, Status, transport::Channel};
 
-use super::{identity::channel, refusals};
-use crate::server::state::refusal::Cause;
+use super::{dial::Callee, identity::channel, refusals};
+use crate::{
+    server::state::{connections::Port, refusal::Cause},
+    tls::dial::HandshakeError,
+};
 
 /// Time limit for one host's answer to a request to join.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -27,13 +30,13 @@ pub struct Candidate {
 }
 
 impl Candidate {
-    /// Creates the candidate without connecting to it.
+    /// Creates the candidate without connecting to it. `port` is this host's peer port.
     ///
     /// # Errors
     ///
     /// Fails if the address is malformed.
-    pub fn new(address: &str) -> anyhow::Result<Self> {
-        Ok(Self { address: address.to_owned(), client: PeerClient::new(channel(address)?) })
+    pub fn new(address: &str, port: &Arc<Port>) -> anyhow::Result<Self> {
+        Ok(Self { address: address.to_owned(), client: PeerClient::new(channel(address, Callee::any_host(port))?) })
     }
 
     /// Asks the host once to admit this one.
@@ -52,11 +55,18 @@ impl Candidate {
 }
 
 fn refused(status: &Status) -> NotAdmitted {
+    if let Some(error) = status.source().and_then(HandshakeError::within) {
+        return NotAdmitted { why: error.to_string(), is_member: true };
+    }
     match refusals::said_by_host(status) {
         Some(refusal) => NotAdmitted { is_member: refusal.cause != Cause::NoCluster, why: refusal.message },
         None if status.code() == Code::Unimplemented => {
             let why = "this is not the port for other hosts: give the peer address (`peer_listen`)";
             NotAdmitted { why: why.to_owned(), is_member: true }
+        }
+        // A status without a source comes from the other side: its port accepts only TLS.
+        None if status.code() == Code::Unavailable && status.source().is_none() => {
+            NotAdmitted { why: status.message().to_owned(), is_member: true }
         }
         None => NotAdmitted { why: format!("it cannot be reached ({})", status.message()), is_member: false },
     }

@@ -1,5 +1,6 @@
 //! The other hosts: connections to them, Raft messages, snapshots that they offer, and the refusals that they send.
 
+pub mod dial;
 pub mod fetch;
 mod frame;
 pub mod identity;

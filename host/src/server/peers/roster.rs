@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use tonic::Request;
 
 use super::{
+    dial::Callee,
     identity::{Caller, channel, introduce},
     silence,
     streams::{OUTBOX_MAX, Sender},
@@ -101,7 +102,7 @@ impl Roster {
                 continue;
             }
             for address in &addresses {
-                let Ok(channel) = channel(address) else { continue };
+                let Ok(channel) = channel(address, Callee::any_host(&self.host.ports.peer)) else { continue };
                 let mut request =
                     Request::new(ConditionRequest { group: DIRECTORY_GROUP, ..ConditionRequest::default() });
                 introduce(&mut request, &self.host);
@@ -139,7 +140,8 @@ impl Roster {
         if list.get(&address.id).is_some_and(|(known, _)| known.address == *address || known.as_of > as_of) {
             return;
         }
-        let (of_calls, of_messages) = match (channel(&address.peer), channel(&address.peer)) {
+        let connect = || channel(&address.peer, Callee::member(&self.host, address.id));
+        let (of_calls, of_messages) = match (connect(), connect()) {
             (Ok(of_calls), Ok(of_messages)) => (of_calls, of_messages),
             (Err(error), _) | (_, Err(error)) => {
                 tracing::error!(peer = address.id, "a host's address cannot be used: {}", chain(&*error));

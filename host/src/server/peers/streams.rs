@@ -5,6 +5,7 @@
 //! the core, and a broken stream is opened again after increasing pauses.
 
 use std::{
+    error::Error as _,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
@@ -22,13 +23,16 @@ use super::{
     identity::{introduce, removed},
     refusals, wire,
 };
-use crate::server::{
-    group::groups::Groups,
-    state::{
-        condition,
-        host::{HostState, Outgoing, PeerState},
-        refusal::{Cause, Refusal},
+use crate::{
+    server::{
+        group::groups::Groups,
+        state::{
+            condition,
+            host::{HostState, Outgoing, PeerState},
+            refusal::{Cause, Refusal},
+        },
     },
+    tls::dial::HandshakeError,
 };
 
 /// Maximum number of messages that wait for a peer's stream.
@@ -157,6 +161,9 @@ impl Sender {
                 refusal.filter(|refusal| matches!(refusal.cause, Cause::NoMember | Cause::WrongCluster))
             {
                 self.peer.refuses(&refusal.message);
+            }
+            if let Some(error @ HandshakeError::Refused(_)) = status.source().and_then(HandshakeError::within) {
+                self.peer.refuses(&error.to_string());
             }
             tracing::debug!(peer = self.id(), %status, "the stream to a peer ended");
         }

@@ -5,7 +5,7 @@
 use std::{
     io,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex, OnceLock, PoisonError,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
@@ -14,6 +14,7 @@ use std::{
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use telegraft_machine::IDLE_READERS_MAX;
 
+use super::tls::{self, PortTls};
 use crate::settings::{MachineSettings, Settings};
 
 /// Files reserved for the host itself: about 150 of the log, temporary files, copies for trials, and the connections of
@@ -75,6 +76,20 @@ impl Ports {
         }
     }
 
+    /// Gives the ports the TLS that the settings ask for. Must be called within the runtime, before they are served.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file cannot be used.
+    pub fn with_tls(self, settings: &Settings) -> anyhow::Result<Self> {
+        for (port, tls) in self.all().into_iter().zip(tls::start(&settings.tls)?) {
+            if let Some(tls) = tls {
+                port.tls.get_or_init(|| tls);
+            }
+        }
+        Ok(self)
+    }
+
     /// All ports.
     pub fn all(&self) -> [&Port; 3] {
         [&self.client, &self.peer, &self.http]
@@ -119,12 +134,30 @@ pub struct Port {
     open: AtomicU64,
     refused: AtomicU64,
     logged: Mutex<Option<Instant>>,
+    tls: OnceLock<Arc<PortTls>>,
 }
 
 impl Port {
     /// Creates a port without connections.
     pub fn new(name: &'static str, max: u64) -> Arc<Self> {
-        Arc::new(Self { name, max, open: AtomicU64::new(0), refused: AtomicU64::new(0), logged: Mutex::new(None) })
+        Arc::new(Self {
+            name,
+            max,
+            open: AtomicU64::new(0),
+            refused: AtomicU64::new(0),
+            logged: Mutex::new(None),
+            tls: OnceLock::new(),
+        })
+    }
+
+    /// The port's TLS, if it has any.
+    pub fn tls(&self) -> Option<&Arc<PortTls>> {
+        self.tls.get()
+    }
+
+    /// Whether this is the port for other hosts.
+    pub fn is_for_peers(&self) -> bool {
+        self.name == "peer"
     }
 
     /// Number of open connections.

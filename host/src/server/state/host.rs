@@ -202,6 +202,7 @@ impl HostState {
             founder: 1,
             hosts: Vec::new(),
             as_of: 0,
+            certificate_names: BTreeMap::new(),
         };
         let address = HostAddress { id: 1, client: "127.0.0.1:7400".into(), peer: "127.0.0.1:7401".into() };
         let ports = Arc::new(Ports::new(&settings));

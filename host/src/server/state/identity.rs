@@ -6,6 +6,7 @@
 //! says that the host had a log and the log is missing, the host refuses to start.
 
 use std::{
+    collections::BTreeMap,
     fmt,
     fs::{self, File},
     io::{self, Write as _},
@@ -117,6 +118,9 @@ pub struct Membership {
     pub hosts: Vec<HostAddress>,
     /// Index of the directory's entry that `hosts` comes from.
     pub as_of: Index,
+    /// The names of those hosts' peer certificates.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub certificate_names: BTreeMap<NodeId, String>,
 }
 
 impl Identity {
@@ -214,6 +218,7 @@ mod tests {
             host_id: 3,
             listed_id: 2,
             listed_cluster: "telegraft".into(),
+            certificate_names: [(1, "db1".to_owned())].into(),
             founder: 1,
             hosts: vec![address],
             as_of: 7,

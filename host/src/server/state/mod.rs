@@ -3,6 +3,7 @@
 
 pub mod archive;
 pub mod backups;
+pub mod certificate_names;
 pub mod clock;
 pub mod condition;
 pub mod connections;
@@ -23,5 +24,6 @@ pub mod simulated;
 pub mod snapshots;
 pub mod space;
 pub mod stop;
+pub mod tls;
 pub mod troubles;
 pub mod visible;

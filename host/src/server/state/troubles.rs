@@ -3,7 +3,7 @@
 
 use telegraft_machine::MachineReader;
 
-use super::{clock, condition, doubts, group::GroupState, host::HostState, space::Level};
+use super::{certificate_names, clock, condition, doubts, group::GroupState, host::HostState, space::Level};
 
 /// Lists what an operator should know about this host although it is not a problem yet.
 pub fn alarms(host: &HostState) -> Vec<String> {
@@ -14,7 +14,17 @@ pub fn alarms(host: &HostState) -> Vec<String> {
         .into_iter()
         .flatten()
         .chain(damage)
+        .chain(of_tls(host))
         .collect()
+}
+
+fn of_tls(host: &HostState) -> Vec<String> {
+    let ports = &host.ports;
+    let is_exposed = ports.peer.tls().is_none() && !host.settings.peer_listen.ip().is_loopback();
+    let exposed = (is_exposed && ports.client.tls().is_some()).then(|| {
+        "the client port has TLS, but the peer port has none: whoever reaches it can join the cluster and read all data".to_owned()
+    });
+    ports.all().into_iter().filter_map(|port| port.tls()).flat_map(|tls| tls.alarms()).chain(exposed).collect()
 }
 
 /// Lists the problems of this host and of one group. Empty if there are none.
@@ -31,5 +41,6 @@ pub fn troubles(host: &HostState, group: &GroupState, machine: &MachineReader) -
     let moves = group.moves_here(host);
     let of_group =
         doubt.into_iter().chain(moves).chain(unsettled).chain(group.lacks_module()).chain(clock::trouble(machine));
-    host.refused().into_iter().chain(of_group).chain(full).chain(space).chain(clock).collect()
+    let refused = host.refused().or_else(|| certificate_names::trouble(host));
+    refused.into_iter().chain(of_group).chain(full).chain(space).chain(clock).collect()
 }

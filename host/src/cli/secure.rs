@@ -1,0 +1,157 @@
+//! TLS from the command line to hosts: its flags, and advice when it fails. A process calls one cluster, so all of its
+//! connections share one configuration.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use clap::Args;
+use rustls::{AlertDescription, CertificateError, ClientConfig};
+use telegraft_ports::chain;
+use tonic::transport::{Channel, Endpoint};
+
+use super::{failure::Failure, output::quoted};
+use crate::tls::{
+    credentials,
+    dial::{self, DialError, HandshakeError},
+    pem::Pem,
+    stream::Stream,
+};
+
+/// Time limit for connecting if the caller has none.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+static CONFIG: OnceLock<Arc<ClientConfig>> = OnceLock::new();
+
+/// The files with which the command line uses TLS.
+#[derive(Args, Clone, Debug, Default)]
+pub struct TlsFlags {
+    /// Connect with TLS, and trust the CAs in this file
+    #[arg(long = "ca", global = true, value_name = "FILE", env = "TELEGRAFT_CA")]
+    tls_ca: Option<String>,
+    /// Client certificate to present to hosts; needs --key and --ca
+    #[arg(long = "cert", global = true, value_name = "FILE", env = "TELEGRAFT_CERT")]
+    tls_cert: Option<String>,
+    /// Private key of the client certificate
+    #[arg(long = "key", global = true, value_name = "FILE", env = "TELEGRAFT_KEY")]
+    tls_key: Option<String>,
+}
+
+impl TlsFlags {
+    /// Makes all connections of this process use TLS, if the flags ask for it. An empty value counts as none.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a flag is missing, or if a file cannot be used.
+    pub fn apply(&self) -> Result<(), Failure> {
+        let path = |flag: &Option<String>| flag.as_ref().filter(|path| !path.is_empty()).map(PathBuf::from);
+        match (path(&self.tls_ca), path(&self.tls_cert), path(&self.tls_key)) {
+            (None, None, None) => Ok(()),
+            (Some(ca), None, None) => trust(&ca, None),
+            (Some(ca), Some(cert), Some(key)) => trust(&ca, Some((&cert, &key))),
+            (None, ..) => {
+                Err(Failure::usage("--cert and --key need --ca FILE, with the CA of the hosts' certificates"))
+            }
+            _ => Err(Failure::usage("--cert and --key must be given together")),
+        }
+    }
+}
+
+/// The files of a client with a certificate.
+#[derive(Clone, Debug)]
+pub struct ClientFiles {
+    /// The CAs of the hosts' certificates.
+    pub ca: PathBuf,
+    /// The client's certificate.
+    pub cert: PathBuf,
+    /// The certificate's private key.
+    pub key: PathBuf,
+}
+
+impl ClientFiles {
+    /// Makes all connections of this process use these files.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file cannot be used.
+    pub fn apply(&self) -> Result<(), Failure> {
+        trust(&self.ca, Some((&self.cert, &self.key)))
+    }
+
+    /// The commands of a shell after which the command line uses these files.
+    pub fn exports(&self) -> [String; 3] {
+        [("CA", &self.ca), ("CERT", &self.cert), ("KEY", &self.key)]
+            .map(|(name, path)| format!("export TELEGRAFT_{name}={}", quoted(path)))
+    }
+}
+
+fn trust(ca: &Path, identity: Option<(&Path, &Path)>) -> Result<(), Failure> {
+    let load = || {
+        let identity = identity.map(|(cert, key)| anyhow::Ok((Pem::read(cert)?, Pem::read(key)?))).transpose()?;
+        credentials::of_client(&Pem::read(ca)?, identity.as_ref().map(|(cert, key)| (cert, key)))
+    };
+    let config = load().map_err(|error| Failure::usage(format!("cannot use TLS: {}", chain(&*error))))?;
+    CONFIG.get_or_init(|| config);
+    Ok(())
+}
+
+/// Whether this process connects with TLS.
+pub fn is_on() -> bool {
+    CONFIG.get().is_some()
+}
+
+/// Opens a connection to `name:port` for HTTP/2, with TLS if that is on.
+///
+/// # Errors
+///
+/// Fails if the host cannot be reached, or if either side does not accept the other.
+pub async fn open_stream(address: String) -> Result<Stream, DialError> {
+    stream_within(address, CONNECT_TIMEOUT).await
+}
+
+async fn stream_within(address: String, timeout: Duration) -> Result<Stream, DialError> {
+    let socket = dial::socket(&address, timeout).await?;
+    match CONFIG.get() {
+        Some(config) => Ok(dial::handshake(socket, &address, config.clone(), timeout).await?.0),
+        None => Ok(Stream::Plain(socket)),
+    }
+}
+
+/// Connects to an endpoint, with TLS if that is on. `timeout` applies to connecting, and again to the handshake.
+///
+/// # Errors
+///
+/// As for [`open_stream`].
+pub async fn open_channel(endpoint: Endpoint, timeout: Duration) -> Result<Channel, tonic::transport::Error> {
+    if !is_on() {
+        return endpoint.connect_timeout(timeout).connect().await;
+    }
+    let connector = dial::connector(move |address| stream_within(address, timeout));
+    dial::as_https(endpoint).connect_with_connector(connector).await
+}
+
+/// What the user can do about a failed handshake.
+pub fn advice(error: &HandshakeError) -> Option<&'static str> {
+    use AlertDescription::{CertificateRequired, NoApplicationProtocol};
+    use CertificateError::{BadSignature, ExpiredContext, NotValidForNameContext, NotValidYetContext, UnknownIssuer};
+    Some(match error {
+        HandshakeError::Plaintext | HandshakeError::Closed => {
+            "if this cluster is meant to run without TLS, leave out --ca and TELEGRAFT_CA"
+        }
+        HandshakeError::Untrusted(UnknownIssuer | BadSignature) => {
+            "check that this is the client port, and that --ca is this cluster's client-ca.pem"
+        }
+        HandshakeError::Untrusted(NotValidForNameContext { .. }) => {
+            "use one of these in --host, or give the host a certificate for this address"
+        }
+        HandshakeError::Untrusted(ExpiredContext { .. } | NotValidYetContext { .. }) => {
+            "check this computer's clock, or replace the host's certificate"
+        }
+        HandshakeError::Refused(CertificateRequired) => "give one with --cert FILE --key FILE",
+        HandshakeError::Refused(NoApplicationProtocol) => "name the host's client port",
+        HandshakeError::Refused(_) => "give a valid client certificate of this cluster with --cert and --key",
+        _ => return None,
+    })
+}

@@ -1,0 +1,185 @@
+//! The settings of TLS (docs/tls.md), and their rules.
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use serde::Serialize;
+
+use super::units;
+
+/// The files in a host's folder of certificates, which `telegraft certs create` writes and `tls.folder` names.
+pub mod host_files {
+    /// The certificate that the host presents to clients and monitoring, and its key.
+    pub const SERVER: [&str; 2] = ["server.pem", "server.key"];
+    /// The certificate that the host presents to other hosts, and its key.
+    pub const PEER: [&str; 2] = ["peer.pem", "peer.key"];
+    /// The CAs of clients.
+    pub const CLIENT_CA: &str = "client-ca.pem";
+    /// The CAs of hosts.
+    pub const PEER_CA: &str = "peer-ca.pem";
+}
+
+/// TLS on the three ports.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct TlsSettings {
+    /// A folder with the [`host_files`], for the files that are not set. Empty: none.
+    pub folder: PathBuf,
+    /// Whether clients must present a certificate.
+    pub require_client_cert: bool,
+    /// Time before a certificate's expiry at which the host raises an alarm, unless a quarter of its life is less.
+    #[serde(serialize_with = "units::serialize_duration")]
+    pub expiry_alarm: Duration,
+    /// The port for clients.
+    pub client: PortTlsSettings,
+    /// The port for other hosts, and the connections to them.
+    pub peer: PortTlsSettings,
+    /// The port for metrics and health.
+    pub http: PortTlsSettings,
+}
+
+/// TLS on one port. An empty path is not set.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct PortTlsSettings {
+    /// The port's certificate, followed by those of intermediate CAs. Without one the port has no TLS.
+    pub cert: PathBuf,
+    /// The certificate's private key.
+    pub key: PathBuf,
+    /// The CAs of those who connect, and their revocation lists.
+    pub ca: PathBuf,
+    /// What becomes of connections without TLS.
+    pub plaintext: Plaintext,
+}
+
+/// What a port with a certificate does about connections without TLS.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Plaintext {
+    /// It refuses them.
+    #[default]
+    Refuse,
+    /// It accepts them too.
+    Accept,
+    /// It accepts them too, and this host connects to others without TLS. Only for the peer port.
+    Send,
+}
+
+impl Default for TlsSettings {
+    fn default() -> Self {
+        Self {
+            folder: PathBuf::new(),
+            require_client_cert: false,
+            expiry_alarm: Duration::from_secs(30 * 86_400),
+            client: PortTlsSettings::default(),
+            peer: PortTlsSettings::default(),
+            http: PortTlsSettings::default(),
+        }
+    }
+}
+
+fn is_set(path: &Path) -> bool {
+    !path.as_os_str().is_empty()
+}
+
+impl PortTlsSettings {
+    /// Whether the port has TLS.
+    pub fn is_on(&self) -> bool {
+        is_set(&self.cert)
+    }
+
+    /// The file with the CAs, if there is one.
+    pub fn ca(&self) -> Option<&Path> {
+        is_set(&self.ca).then_some(&*self.ca)
+    }
+}
+
+impl TlsSettings {
+    /// The settings of the client port, the peer port and the HTTP port, completed with the files of `folder`.
+    pub fn ports(&self) -> [PortTlsSettings; 3] {
+        let completed = |port: &PortTlsSettings, [cert, key]: [&str; 2], ca: Option<&str>| {
+            let mut port = port.clone();
+            if is_set(&self.folder) && !is_set(&port.cert) && !is_set(&port.key) {
+                (port.cert, port.key) = (self.folder.join(cert), self.folder.join(key));
+            }
+            if let Some(ca) = ca.filter(|_| is_set(&self.folder) && !is_set(&port.ca)) {
+                port.ca = self.folder.join(ca);
+            }
+            port
+        };
+        [
+            completed(&self.client, host_files::SERVER, Some(host_files::CLIENT_CA)),
+            completed(&self.peer, host_files::PEER, Some(host_files::PEER_CA)),
+            completed(&self.http, host_files::SERVER, None),
+        ]
+    }
+
+    /// The rules that the settings break, each with the key to change.
+    pub(super) fn mistakes(&self) -> Vec<(&'static str, String)> {
+        const KEYS: [[&str; 4]; 3] = [
+            ["tls.client.cert", "tls.client.key", "tls.client.ca", "tls.client.plaintext"],
+            ["tls.peer.cert", "tls.peer.key", "tls.peer.ca", "tls.peer.plaintext"],
+            ["tls.http.cert", "tls.http.key", "tls.http.ca", "tls.http.plaintext"],
+        ];
+        let ports = self.ports();
+        let mut found = Vec::new();
+        for (port, [cert, key, ca, plaintext]) in ports.iter().zip(KEYS) {
+            if port.is_on() && !is_set(&port.key) {
+                found.push((key, format!("must be set together with {cert}")));
+            } else if !port.is_on() && (is_set(&port.key) || is_set(&port.ca)) {
+                let other = if is_set(&port.key) { key } else { ca };
+                found.push((cert, format!("must be set together with {other}: without it the port has no TLS")));
+            }
+            if port.plaintext == Plaintext::Send && plaintext != "tls.peer.plaintext" {
+                found.push((plaintext, "must be refuse or accept: only the peer port sends".to_owned()));
+            }
+        }
+        let [client, peer, http] = &ports;
+        if peer.is_on() && peer.ca().is_none() {
+            found.push(("tls.peer.ca", "must be set together with tls.peer.cert: hosts verify each other".to_owned()));
+        }
+        if self.require_client_cert && client.ca().is_none() {
+            found.push(("tls.client.ca", "must be set, because tls.require_client_cert is true".to_owned()));
+        }
+        if self.require_client_cert && client.plaintext != Plaintext::Refuse {
+            found.push(("tls.client.plaintext", "must be refuse, because tls.require_client_cert is true".to_owned()));
+        }
+        if http.ca().is_some() && http.plaintext != Plaintext::Refuse {
+            found.push(("tls.http.plaintext", "must be refuse, because tls.http.ca requires certificates".to_owned()));
+        }
+        found
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn keys(change: impl FnOnce(&mut TlsSettings)) -> Vec<&'static str> {
+        let mut settings = TlsSettings::default();
+        change(&mut settings);
+        settings.mistakes().into_iter().map(|(key, _)| key).collect()
+    }
+
+    #[test]
+    fn settings_that_would_leave_a_port_open_by_mistake_are_refused() {
+        assert!(keys(|_| {}).is_empty() && keys(|tls| tls.folder = "tls".into()).is_empty());
+        assert_eq!(keys(|tls| tls.client.ca = "ca.pem".into()), ["tls.client.cert"]);
+        assert_eq!(keys(|tls| tls.peer.cert = "peer.pem".into()), ["tls.peer.key", "tls.peer.ca"]);
+        assert_eq!(keys(|tls| tls.require_client_cert = true), ["tls.client.ca"]);
+        assert_eq!(keys(|tls| tls.http.plaintext = Plaintext::Send), ["tls.http.plaintext"]);
+        let required_and_open = |tls: &mut TlsSettings| {
+            (tls.folder, tls.require_client_cert, tls.client.plaintext) = ("tls".into(), true, Plaintext::Accept);
+        };
+        assert_eq!(keys(required_and_open), ["tls.client.plaintext"]);
+    }
+
+    #[test]
+    fn a_file_that_is_set_takes_precedence_over_the_folder() {
+        let mut settings = TlsSettings { folder: "tls".into(), ..TlsSettings::default() };
+        (settings.client.cert, settings.client.key) = ("public.pem".into(), "public.key".into());
+        let [client, peer, http] = settings.ports();
+        assert_eq!((&*client.cert, client.ca()), (Path::new("public.pem"), Some(Path::new("tls/client-ca.pem"))));
+        assert_eq!((&*peer.key, http.ca()), (Path::new("tls/peer.key"), None));
+    }
+}

@@ -1,0 +1,242 @@
+//! What a port or a client presents, and whom it trusts: from the content of files to the configurations of rustls.
+//!
+//! Sessions are never resumed, so every connection proves its certificate against the current CAs.
+
+use std::{
+    sync::Arc,
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use anyhow::{Context as _, anyhow};
+use rustls::{
+    ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig, SignatureScheme,
+    client::{
+        Resumption,
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    },
+    crypto::CryptoProvider,
+    pki_types::{CertificateDer, ServerName, UnixTime},
+    server::{NoServerSessionStorage, WebPkiClientVerifier, danger::ClientCertVerifier},
+    sign::{CertifiedKey, SingleCertAndKey},
+    version::TLS13,
+};
+
+use super::pem::{Facts, Pem};
+
+/// The names of HTTP's versions in ALPN (RFC 7301).
+const HTTP_2: &[u8] = b"h2";
+const HTTP_1: &[u8] = b"http/1.1";
+
+/// Whom a port serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Audience {
+    /// Clients. They may present a certificate if the port has a CA.
+    Clients {
+        /// Whether they must.
+        need_certificates: bool,
+    },
+    /// The other hosts, which must present a certificate.
+    Peers,
+    /// Monitoring, which must present a certificate if the port has a CA.
+    Monitoring,
+}
+
+/// The content of a port's files.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Files {
+    /// The port's certificate, followed by those of intermediate CAs.
+    pub cert: Pem,
+    /// The certificate's private key.
+    pub key: Pem,
+    /// The CAs of those who connect, and their revocation lists.
+    pub ca: Option<Pem>,
+}
+
+/// What a port presents, and whom it trusts.
+pub struct Credentials {
+    /// The content that they were made from.
+    pub files: Files,
+    /// For accepting connections.
+    pub server: Arc<ServerConfig>,
+    /// For connecting to other hosts; only the peer port has it.
+    pub dialer: Option<Arc<ClientConfig>>,
+    /// What the port's own certificate says.
+    pub own: Facts,
+    /// What the certificates of the CAs say.
+    pub authorities: Vec<Facts>,
+    verifier: Option<Arc<dyn ClientCertVerifier>>,
+}
+
+impl Credentials {
+    /// Checks the files of a port. A certificate that has expired passes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file is damaged, if the key is not that of the certificate, or if other hosts would refuse a peer
+    /// certificate. The message names the file.
+    pub fn new(files: Files, audience: Audience) -> anyhow::Result<Self> {
+        let (_, own) = files.cert.first()?;
+        let presented = presented(&files.cert, &files.key)?;
+        let is_optional = audience == Audience::Clients { need_certificates: false };
+        let (verifier, authorities) = match &files.ca {
+            Some(ca) => verifier(ca, is_optional).map(|(verifier, authorities)| (Some(verifier), authorities))?,
+            None if is_optional || audience == Audience::Monitoring => (None, Vec::new()),
+            None => return Err(anyhow!("certificates are required, but there is no CA to verify them")),
+        };
+        let builder = ServerConfig::builder_with_provider(provider());
+        let builder = match audience {
+            Audience::Peers => builder.with_protocol_versions(&[&TLS13])?,
+            _ => builder.with_safe_default_protocol_versions()?,
+        };
+        let mut server = builder
+            .with_client_cert_verifier(verifier.clone().unwrap_or_else(WebPkiClientVerifier::no_client_auth))
+            .with_cert_resolver(presented.clone());
+        server.session_storage = Arc::new(NoServerSessionStorage {});
+        server.send_tls13_tickets = 0;
+        server.alpn_protocols = match audience {
+            Audience::Clients { .. } => vec![HTTP_2.to_vec(), HTTP_1.to_vec()],
+            Audience::Peers => vec![HTTP_2.to_vec()],
+            Audience::Monitoring => vec![HTTP_1.to_vec()],
+        };
+        let dialer = match &verifier {
+            Some(verifier) if audience == Audience::Peers => Some(peer_dialer(verifier.clone(), presented)?),
+            _ => None,
+        };
+        let credentials = Self { files, server: Arc::new(server), dialer, own, authorities, verifier };
+        if audience == Audience::Peers {
+            credentials.check_own()?;
+        }
+        Ok(credentials)
+    }
+
+    /// Verifies a chain of certificates that another side has presented, as of the time `at`.
+    ///
+    /// # Errors
+    ///
+    /// Returns why the port does not trust it.
+    pub fn verify(&self, chain: &[CertificateDer<'_>], at: SystemTime) -> Result<(), Error> {
+        let (Some(verifier), Some((first, others))) = (&self.verifier, chain.split_first()) else {
+            return Err(Error::NoCertificatesPresented);
+        };
+        let at = UnixTime::since_unix_epoch(at.duration_since(UNIX_EPOCH).unwrap_or_default());
+        verifier.verify_client_cert(first, others, at).map(drop)
+    }
+
+    /// Checks this host's peer certificate as the other hosts will, but for its expiry.
+    fn check_own(&self) -> anyhow::Result<()> {
+        let cert = self.files.cert.path.display();
+        self.own.host_name().with_context(|| format!("{cert} cannot be used"))?;
+        let at = SystemTime::now().min(self.own.expires).max(self.own.begins);
+        let ca = self.files.ca.as_ref().map(|ca| ca.path.display().to_string()).unwrap_or_default();
+        self.verify(&self.files.cert.certificates()?, at)
+            .with_context(|| format!("the CAs in {ca} do not accept {cert}"))
+    }
+}
+
+/// The configuration of a client that trusts the CAs in `ca`. `identity` is its certificate and its key.
+///
+/// # Errors
+///
+/// Fails if a file is damaged, or if the key is not that of the certificate.
+pub fn of_client(ca: &Pem, identity: Option<(&Pem, &Pem)>) -> anyhow::Result<Arc<ClientConfig>> {
+    let mut roots = RootCertStore::empty();
+    // A system's list may have some that cannot be used.
+    roots.add_parsable_certificates(ca.certificates()?);
+    let verifier = rustls::client::WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider())
+        .with_crls(ca.revocation_lists()?)
+        .allow_unknown_revocation_status()
+        .build()
+        .with_context(|| ca.damaged())?;
+    let builder = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()?
+        .with_webpki_verifier(verifier);
+    Ok(for_grpc(match identity {
+        Some((cert, key)) => builder.with_client_cert_resolver(presented(cert, key)?),
+        None => builder.with_no_client_auth(),
+    }))
+}
+
+#[expect(deprecated, reason = "it lacks post-quantum algorithms, but the other provider takes minutes to compile")]
+fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+fn for_grpc(mut config: ClientConfig) -> Arc<ClientConfig> {
+    config.alpn_protocols = vec![HTTP_2.to_vec()];
+    config.resumption = Resumption::disabled();
+    Arc::new(config)
+}
+
+fn presented(cert: &Pem, key: &Pem) -> anyhow::Result<Arc<SingleCertAndKey>> {
+    let (cert_path, key_path) = (cert.path.display(), key.path.display());
+    match CertifiedKey::from_der(cert.certificates()?, key.key()?, &provider()) {
+        Ok(certified) => Ok(Arc::new(certified.into())),
+        Err(Error::InconsistentKeys(_)) => Err(anyhow!("{key_path} is not the key of the certificate {cert_path}")),
+        Err(error) => Err(error).with_context(|| format!("{cert_path} with the key {key_path} cannot be used")),
+    }
+}
+
+/// The verifier of those who connect, and what the certificates of its CAs say.
+fn verifier(ca: &Pem, is_optional: bool) -> anyhow::Result<(Arc<dyn ClientCertVerifier>, Vec<Facts>)> {
+    let (mut roots, mut authorities) = (RootCertStore::empty(), Vec::new());
+    for certificate in ca.certificates()? {
+        authorities.push(Facts::of(&certificate).with_context(|| ca.damaged())?);
+        roots.add(certificate).with_context(|| ca.damaged())?;
+    }
+    let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider())
+        .with_crls(ca.revocation_lists()?)
+        // A CA need not have a list.
+        .allow_unknown_revocation_status();
+    let builder = if is_optional { builder.allow_unauthenticated() } else { builder };
+    Ok((builder.build().with_context(|| ca.damaged())?, authorities))
+}
+
+fn peer_dialer(
+    verifier: Arc<dyn ClientCertVerifier>,
+    presented: Arc<SingleCertAndKey>,
+) -> anyhow::Result<Arc<ClientConfig>> {
+    let builder = ClientConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13])?;
+    let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(AnyHost(verifier)));
+    Ok(for_grpc(builder.with_client_cert_resolver(presented)))
+}
+
+/// Verifies a host that this one connects to by the same rules as one that connects to this one. The address is not
+/// compared with the certificate, because hosts move. Instead, the caller compares the common name with the one that the
+/// directory records for the member.
+#[derive(Debug)]
+struct AnyHost(Arc<dyn ClientCertVerifier>);
+
+impl ServerCertVerifier for AnyHost {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        self.0.verify_client_cert(certificate, intermediates, now).map(|_| ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.0.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.0.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_verify_schemes()
+    }
+}

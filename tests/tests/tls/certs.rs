@@ -1,0 +1,127 @@
+//! `telegraft certs`, `telegraft dev --tls`, and files with which a host does not start.
+
+use std::{
+    fs::{self, File},
+    os::unix::fs::PermissionsExt as _,
+    process::{Command, Stdio},
+};
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::Value;
+use telegraft_tests::{
+    command::telegraft,
+    host,
+    polling::{PATIENCE, until},
+    ports::PortBlock,
+    process,
+};
+
+use crate::site::{certs, failed, text};
+
+#[tokio::test]
+async fn certificates_are_added_later_and_never_overwritten() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let root = folder.path().join("certs");
+    let first = certs(&root, &["create"]).await?.json()?;
+    ensure!(first["new_cas"] == true && first["created"].as_array().map(Vec::len) == Some(4), "{first}");
+    let keys = [
+        "client-ca.key",
+        "peer-ca.key",
+        "hosts/host-3/peer.key",
+        "hosts/host-3/server.key",
+        "clients/admin/client.key",
+    ];
+    for key in keys {
+        ensure!(fs::metadata(root.join(key))?.permissions().mode() & 0o777 == 0o600, "others can read {key}");
+    }
+    let read = || keys.iter().map(|key| fs::read(root.join(key))).collect::<Result<Vec<_>, _>>();
+    let before = read()?;
+    failed(&certs(&root, &["create", "--for-host", "new", "--for-client", "admin"]).await?, 2, &["exists already"])?;
+    ensure!(!root.join("hosts/new").exists(), "a command that is refused creates nothing");
+    let later = certs(&root, &["create", "--for-host", "new=10.0.0.9,new.example"]).await?.json()?;
+    ensure!(later["new_cas"] == false && read()? == before, "{later}");
+    ensure!(fs::read(root.join("hosts/new/peer-ca.pem"))? == fs::read(root.join("peer-ca.pem"))?);
+    for (wrong, why) in [("--for-client=../up", "a name has"), ("--for-host=a=10.0.0.1:7400", "without a port")] {
+        failed(&certs(&root, &["create", wrong]).await?, 2, &[why])?;
+    }
+    fs::remove_file(root.join("peer-ca.key"))?;
+    failed(&certs(&root, &["create", "--for-host", "other"]).await?, 1, &["peer-ca.key cannot be read"])
+}
+
+#[tokio::test]
+async fn a_host_does_not_start_with_files_that_are_wrong_or_unsafe() -> Result<()> {
+    let (folder, ports) = (tempfile::tempdir()?, PortBlock::reserve()?);
+    let (root, data, at) = (folder.path().join("certs"), folder.path().join("data"), ports.addresses(1));
+    certs(&root, &["create"]).await?.json()?;
+    for (flag, file, why) in [
+        ("--tls-peer-ca", "client-ca.pem", "do not accept"),
+        ("--tls-client-ca", "peer-ca.pem", "a client could join the cluster"),
+        ("--tls-client-ca", "client-ca.key", "has no certificate"),
+        ("--tls-http-ca", "missing.pem", "missing.pem cannot be read"),
+    ] {
+        let arguments = [
+            "serve".to_owned(),
+            format!("--data-dir={}", data.display()),
+            format!("--client-listen={}", at.client),
+            format!("--peer-listen={}", at.peer),
+            format!("--http-listen={}", at.http),
+            format!("--tls-folder={}", root.join("hosts/host-1").display()),
+            format!("{flag}={}", root.join(file).display()),
+        ];
+        failed(&telegraft(&arguments).await?, 1, &[why])?;
+    }
+    ensure!(!data.exists(), "the host has touched its data folder");
+    Ok(())
+}
+
+#[tokio::test]
+async fn dev_runs_with_tls_and_the_benchmark_connects_to_it() -> Result<()> {
+    let (folder, ports) = (tempfile::tempdir()?, PortBlock::reserve()?);
+    let (module, printed, address) =
+        (folder.path().join("chat.wasm"), folder.path().join("dev.out"), ports.addresses(1).client);
+    fs::write(&module, telegraft_modules::CHAT)?;
+    let mut command = Command::new(host::binary()?);
+    command.args(["dev", "--json", "--tls", "--hosts", "1", "--base-port", &address.port().to_string()]);
+    command.args(["--module", text(&module), "--data", text(&folder.path().join("data"))]);
+    process::prepare(&mut command);
+    command.stdin(Stdio::null()).stdout(File::create(&printed)?);
+    let mut dev = process::spawn(command)?;
+    let checked = async {
+        let read = async || Ok(serde_json::from_str::<Value>(&fs::read_to_string(&printed)?)?);
+        let introduction = until("the cluster of dev", PATIENCE * 4, read).await?;
+        let file =
+            |name: &str| introduction["tls"][name].as_str().with_context(|| format!("no {name}: {introduction}"));
+        let host = format!("--host=https://{address}");
+        failed(&telegraft(&["module", "list", &host]).await?, 3, &["--ca FILE"])?;
+
+        let mut status = Command::new(host::binary()?);
+        process::prepare(&mut status);
+        status.args(["status", &host]).env("TELEGRAFT_CA", file("ca")?);
+        let status = status.env("TELEGRAFT_CERT", file("cert")?).env("TELEGRAFT_KEY", file("key")?).output()?;
+        ensure!(status.status.success(), "{status:?}");
+
+        let bench = [
+            "bench",
+            &host,
+            "--ca",
+            file("ca")?,
+            "--clients",
+            "2",
+            "--seconds",
+            "1",
+            "--warmup",
+            "0",
+            "--timeout",
+            "20s",
+        ];
+        for transport in [&[][..], &["stream"]] {
+            let run = telegraft(&[&bench[..], transport].concat()).await?.json()?;
+            ensure!(run["operations"].as_u64() > Some(0), "{run}");
+        }
+        Ok(())
+    }
+    .await;
+    dev.kill()?;
+    dev.wait()?;
+    checked
+}

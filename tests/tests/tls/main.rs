@@ -1,0 +1,6 @@
+//! Whole-cluster tests of TLS (docs/tls.md), with certificates from `telegraft certs`.
+
+mod certs;
+mod clients;
+mod peers;
+mod site;

@@ -1,0 +1,230 @@
+//! The peer port: strangers, hosts that claim to be another member, changes of members, and the move from plaintext.
+
+use std::{fs, path::Path, sync::Arc};
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::Value;
+use telegraft_proto::{
+    internal::{HostRecord, JoinRequest, RaftFrames, peer_client::PeerClient},
+    v1::{GetStatus, cluster_client::ClusterClient},
+};
+use telegraft_tests::{
+    client::HostClient,
+    cluster::Cluster,
+    command::at,
+    polling::{PATIENCE, until},
+};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpListener,
+};
+use tokio_rustls::{
+    TlsAcceptor,
+    rustls::{
+        ServerConfig,
+        pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
+    },
+};
+use tonic::{Code, Request, Status, transport::Channel};
+
+use crate::site::{Site, certs, channel, failed, provider, text};
+
+const TIMING: &str = "raft.read=read-index";
+
+/// The content of a host's file `identity`. An attacker who was a member knows all of it.
+fn identity(cluster: &Cluster, id: u64) -> Result<Value> {
+    Ok(serde_json::from_slice(&fs::read(cluster.host(id)?.data_dir().join("identity"))?)?)
+}
+
+/// A request with exactly the metadata of host 2, but for the id.
+fn claiming<T>(cluster: &Cluster, id: u64, message: T) -> Result<Request<T>> {
+    let (known, addresses, mut request) = (identity(cluster, 2)?, cluster.host(2)?.addresses(), Request::new(message));
+    for (key, value) in [
+        ("telegraft-cluster", known["member"]["cluster_id"].as_str().context("no cluster")?),
+        ("telegraft-folder", known["folder_id"].as_str().context("no folder")?),
+        ("telegraft-from", &id.to_string()),
+        ("telegraft-client-address", &addresses.client.to_string()),
+        ("telegraft-peer-address", &addresses.peer.to_string()),
+        ("telegraft-directory", "0"),
+        ("telegraft-timing", TIMING),
+    ] {
+        request.metadata_mut().insert(key, value.parse()?);
+    }
+    Ok(request)
+}
+
+/// Opens a stream of Raft messages as host `id`, sends an empty frame, and ends it.
+async fn speak(cluster: &Cluster, channel: Channel, id: u64) -> Result<Result<(), Status>> {
+    let request = claiming(cluster, id, tokio_stream::once(RaftFrames::default()))?;
+    Ok(PeerClient::new(channel).raft(request).await.map(drop))
+}
+
+fn refused<T: std::fmt::Debug>(answer: Result<T, Status>, why: &str) -> Result<()> {
+    ensure!(answer.as_ref().is_err_and(|status| status.message().contains(why)), "not {why:?}: {answer:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_certificate_of_a_member_speaks_as_that_member() -> Result<()> {
+    let mut site = Site::start(3).await?;
+    let (cluster, other) = (&site.cluster, site.cluster.folder()?.join("other"));
+    certs(&other, &["create"]).await?.json()?;
+    let (target, ca) = (cluster.host(1)?.addresses().peer, site.certs.join("peer-ca.pem"));
+    let with = |stem: &Path| channel(target, &ca, Some(stem));
+    let of_host = |id| with(&site.of_host(id).join("peer"));
+    speak(cluster, of_host(2)?, 2).await?.context("the true certificate with the same metadata")?;
+
+    refused(speak(cluster, HostClient::new(target).channel(), 2).await?, "accepts only TLS")?;
+    let strangers =
+        [other.join("hosts/host-2/peer"), site.certs.join("clients/alice/client"), site.of_host(2).join("server")];
+    for stranger in strangers.iter().map(|stem| with(stem)).chain([channel(target, &ca, None)]) {
+        let answer = speak(cluster, stranger?, 2).await?;
+        ensure!(answer.as_ref().is_err_and(|status| status.details().is_empty()), "it reached a service: {answer:?}");
+    }
+    for holder in [3, 4] {
+        refused(speak(cluster, of_host(holder)?, 2).await?, "must have the name `host-2`")?;
+        let relayed = ClusterClient::new(of_host(holder)?).status(claiming(cluster, 2, GetStatus::default())?).await;
+        refused(relayed, "must have the name `host-2`")?;
+    }
+    refused(speak(cluster, of_host(3)?, 9).await?, "is that of host 3")?;
+
+    // Host 3 tries to take over the record of host 2, and to get a second vote. What it says about its name does not count.
+    let stolen = identity(cluster, 2)?["folder_id"].as_str().context("no folder")?.to_owned();
+    for (folder_id, why) in [(stolen, "must have the name `host-2`"), ("7".repeat(32), "is that of host 3")] {
+        let (client_address, peer_address) = ("127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned());
+        let certificate_name = "host-2".to_owned();
+        let host =
+            HostRecord { folder_id, client_address, peer_address, certificate_name, level: 99, ..Default::default() };
+        let request = JoinRequest { host: Some(host), timing: TIMING.to_owned() };
+        let mut client = PeerClient::new(of_host(3)?);
+        until("the refusal", PATIENCE, async || refused(client.join(request.clone()).await, why)).await?;
+    }
+
+    site.cluster.kill(3)?;
+    ensure!(bytes_sent_to(&site, 3, 2).await? == PREFACE_BYTES, "a host has called host 2 at the address of host 3");
+    until("a call", PATIENCE, async || {
+        ensure!(bytes_sent_to(&site, 3, 3).await? > PREFACE_BYTES, "the true certificate gets no call either");
+        Ok(())
+    })
+    .await?;
+
+    site.configure(3, 4, "")?;
+    site.cluster.host_mut(3)?.start()?;
+    site.wait_for_status(3, "the certificate of host 3 must have the name `host-3`, not `host-4`").await?;
+    site.cluster.passed()
+}
+
+/// Length of the bytes with which a client begins HTTP/2.
+const PREFACE_BYTES: usize = 24;
+
+/// Answers one connection at the peer address of a host that is down, with the certificate of `host-{of}`. Returns how much
+/// the caller sends, up to a little more than the preface.
+async fn bytes_sent_to(site: &Site, id: u64, of: u64) -> Result<usize> {
+    const EMPTY_SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+    let cert = CertificateDer::from_pem_file(site.of_host(of).join("peer.pem"))?;
+    let key = PrivateKeyDer::from_pem_file(site.of_host(of).join("peer.key"))?;
+    let config = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
+    let acceptor = TlsAcceptor::from(Arc::new(config.with_no_client_auth().with_single_cert(vec![cert], key)?));
+    let listener = TcpListener::bind(site.cluster.host(id)?.addresses().peer).await?;
+    until("a caller", PATIENCE, async || {
+        let mut stream = acceptor.accept(tokio::time::timeout(PATIENCE, listener.accept()).await??.0).await?;
+        let mut sent = vec![0; PREFACE_BYTES];
+        stream.read_exact(&mut sent).await?;
+        stream.write_all(&EMPTY_SETTINGS).await?;
+        // The caller may close without ending TLS.
+        let _ = tokio::time::timeout(PATIENCE, stream.take(1).read_to_end(&mut sent)).await?;
+        Ok(sent.len())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_cannot_have_a_host_relay_calls_of_the_peers_service() -> Result<()> {
+    let cluster = Cluster::start().await?;
+    // The two hosts without a replica relay this machine's calls to a peer port, with their own identity.
+    at(cluster.client(1)?, &["machine", "create", "single", "--replicas", "1", "--json"]).await?.json()?;
+    for client in cluster.clients() {
+        until("the machine", PATIENCE, async || {
+            at(client, &["machine", "limits", "--machine", "single", "--json"]).await?.json()
+        })
+        .await?;
+        let mut request = Request::new(tokio_stream::once(RaftFrames::default()));
+        request.metadata_mut().insert("telegraft-machine", "single".parse()?);
+        let answer = PeerClient::new(client.channel()).raft(request).await;
+        let is_refused = |status: &Status| matches!(status.code(), Code::Unimplemented | Code::FailedPrecondition);
+        ensure!(answer.as_ref().is_err_and(is_refused), "a client has sent Raft messages: {answer:?}");
+    }
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hosts_move_and_are_replaced_with_their_certificates() -> Result<()> {
+    let mut site = Site::start(3).await?;
+    site.ask(1, &["machine", "create", "single", "--replicas", "1"]).await?.json()?;
+    (1..=3).try_for_each(|id| site.cluster.kill(id))?;
+    site.cluster.move_all()?;
+    (1..=3).try_for_each(|id| site.cluster.host_mut(id)?.start())?;
+    site.wait_until_healthy().await?;
+    for id in 1..=3 {
+        // Two of the hosts relay this call.
+        until("an answer", PATIENCE, async || {
+            site.ask(id, &["machine", "limits", "--machine", "single"]).await?.json()
+        })
+        .await?;
+    }
+    until("the drop", PATIENCE, async || site.ask(1, &["machine", "drop", "single", "--yes"]).await?.json()).await?;
+
+    // Host 3 loses its data, and comes back with the same certificate.
+    site.cluster.kill(3)?;
+    fs::remove_dir_all(site.cluster.host(3)?.data_dir())?;
+    site.cluster.host_mut(3)?.start()?;
+    site.wait_for_status(3, "telegraft cluster replace 3").await?;
+    until("the replacement", PATIENCE, async || site.ask(1, &["cluster", "replace", "3"]).await?.json()).await?;
+    site.wait_until_healthy().await?;
+    let hosts = site.hosts().await?;
+    ensure!(hosts[2]["host_id"] == 4 && hosts[2]["certificate_name"] == "host-3", "{hosts:?}");
+
+    // The host keeps its old file, so only the others know that its certificate is revoked.
+    let kept = site.of_host(3).join("peer-ca.pem");
+    fs::write(&kept, fs::read_to_string(&kept)? + "\n")?;
+    certs(&site.certs, &["revoke", text(&site.of_host(3).join("peer.pem"))]).await?.json()?;
+    site.wait_for_status(3, "the certificate was revoked").await?;
+    site.cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_moves_from_plaintext_to_tls_one_host_at_a_time() -> Result<()> {
+    let mut site = Site::beside(Cluster::start().await?).await?;
+    let steps = [
+        "peer.plaintext = \"send\"\nclient.plaintext = \"accept\"",
+        "peer.plaintext = \"accept\"\nclient.plaintext = \"accept\"",
+        "",
+    ];
+    for (step, keys) in steps.into_iter().enumerate() {
+        for id in 1..=3 {
+            site.configure(id, id, keys)?;
+            site.restart(id)?;
+            // Every host must have streams from both others, whichever step they are at.
+            for asked in 1..=3 {
+                until("all hosts to be connected", PATIENCE, async || {
+                    let list = ["cluster", "hosts", "--json"];
+                    let ran =
+                        if step < 2 { site.bare(asked, &list).await? } else { site.ask(asked, &list[..2]).await? };
+                    let hosts = ran.json()?["hosts"].as_array().cloned().unwrap_or_default();
+                    ensure!(hosts.len() == 3 && hosts.iter().all(|host| host["connected"] == true), "{hosts:?}");
+                    Ok(())
+                })
+                .await?;
+            }
+        }
+        if step == 0 {
+            site.wait_for_status(1, "the peer port also accepts connections without TLS").await?;
+            ensure!(site.metric(1, "plaintext_connections_total", "peer").await? > 0);
+        }
+    }
+    site.wait_until_healthy().await?;
+    let names: Vec<Value> = site.hosts().await?.iter().map(|host| host["certificate_name"].clone()).collect();
+    ensure!(names == ["host-1", "host-2", "host-3"], "{names:?}");
+    failed(&site.bare(1, &["status"]).await?, 3, &["accepts only TLS"])?;
+    site.cluster.passed()
+}
