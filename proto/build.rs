@@ -6,7 +6,7 @@ use std::{env, error::Error, fs, path::PathBuf};
 use prost::Message;
 
 const PACKAGES: &[(&str, &[&str])] = &[
-    ("telegraft", &["telegraft/v1/telegraft.proto"]),
+    ("telegraft", &["telegraft/v1/telegraft.proto", "telegraft/v1/monitor.proto"]),
     (
         "internal",
         &[

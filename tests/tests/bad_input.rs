@@ -228,7 +228,7 @@ async fn an_unknown_peer_is_refused_on_the_peer_port() -> Result<()> {
     for id in cluster.ids() {
         let peer = HostClient::new(cluster.host(id)?.addresses().peer);
         for (what, caller) in &unknown_peers {
-            let frames = tokio_stream::iter(vec![RaftFrames { frames: vec![frame.clone()], condition: None }]);
+            let frames = tokio_stream::iter(vec![RaftFrames { frames: vec![frame.clone()], ..Default::default() }]);
             let mut client = PeerClient::new(peer.channel());
             let raft = tokio::time::timeout(WITHIN, client.raft(peer_request(frames, caller)?)).await;
             let Err(status) = raft.with_context(|| format!("{what}: the stream stays open"))? else {
@@ -270,7 +270,7 @@ async fn a_peer_that_sends_nonsense_does_not_affect_clients() -> Result<()> {
                 ..Default::default()
             }],
         })
-        .map(|frame| RaftFrames { frames: vec![frame], condition: None })
+        .map(|frame| RaftFrames { frames: vec![frame], ..Default::default() })
         .collect();
     for id in [1, 2] {
         let peer = HostClient::new(cluster.host(id)?.addresses().peer);
@@ -278,8 +278,8 @@ async fn a_peer_that_sends_nonsense_does_not_affect_clients() -> Result<()> {
         // The host may refuse or ignore it.
         let _ = tokio::time::timeout(Duration::from_secs(2), PeerClient::new(peer.channel()).raft(request)).await;
         let requests = vec![
-            ForwardRequest { id: 1, group: 1, timeout_ms: 500, command: vec![0xff; 100].into() },
-            ForwardRequest { id: 1, group: 9, timeout_ms: u64::MAX, command: Vec::new().into() },
+            ForwardRequest { id: 1, group: 1, timeout_ms: 500, command: vec![0xff; 100].into(), ..Default::default() },
+            ForwardRequest { id: 1, group: 9, timeout_ms: u64::MAX, ..Default::default() },
             ForwardRequest::default(),
         ];
         let request = peer_request(tokio_stream::iter(requests), &third)?;

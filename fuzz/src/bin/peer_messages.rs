@@ -26,7 +26,7 @@ impl<'a> Arbitrary<'a> for Event {
             0 => Event::Frames(u.arbitrary()?),
             1..=5 => {
                 let frame = RaftFrame { group: 1, messages: vec![message(u)?] };
-                Event::Frames(RaftFrames { frames: vec![frame], condition: None }.encode_to_vec())
+                Event::Frames(RaftFrames { frames: vec![frame], ..Default::default() }.encode_to_vec())
             }
             6 => Event::Tick,
             7 => Event::Propose,

@@ -6,10 +6,13 @@ use std::{io::IsTerminal, path::PathBuf, sync::LazyLock};
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use serde_json::json;
 use telegraft_ports::chain;
-use tracing_subscriber::EnvFilter;
+use tracing_subscriber::{EnvFilter, fmt::writer::MakeWriterExt as _};
 
 use super::{failure::Failure, output::Output, streams::stderr_line};
-use crate::settings::{KEYS, Key, Loaded, LogFormat, Settings, Sources, TelemetrySettings, load};
+use crate::{
+    server::RecentLines,
+    settings::{KEYS, Key, Loaded, LogFormat, Settings, Sources, TelemetrySettings, load},
+};
 
 /// The flags of all settings.
 #[derive(Clone, Debug, Default)]
@@ -121,7 +124,7 @@ fn start_log(telemetry: &TelemetrySettings) -> Result<(), Failure> {
         .map_err(|error| Failure::usage(format!("telemetry.log_level: {error}")))?;
     let lines = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr)
+        .with_writer(std::io::stderr.and((|| RecentLines).with_filter(RecentLines::keeps)))
         // Otherwise the logger would report a closed stderr on stderr, and panic.
         .log_internal_errors(false)
         .with_ansi(std::io::stderr().is_terminal());

@@ -62,7 +62,7 @@ use tokio::{
     sync::{mpsc, watch},
 };
 
-pub use self::{listen::Remote, peers::wire};
+pub use self::{listen::Remote, peers::wire, state::telemetry::recent::RecentLines};
 
 use self::{
     api::{ForOthers, Services, waiting::Waiting, web::Web},
@@ -74,7 +74,7 @@ use self::{
         Logs, Machines, backups, directory_log, engines, follow, replica::Shared, restores, snapshots, unneeded,
     },
     operations::{hosts::Hosts, members},
-    peers::{fetch::Fetches, roster::Roster},
+    peers::{fetch::Fetches, roster::Roster, round_trips},
     state::{
         certificate_names, condition,
         connections::{self, Ports},
@@ -83,6 +83,7 @@ use self::{
         host::HostState,
         identity::{Identity, Recovery},
         stop::Stop,
+        telemetry::{guests, slow, traces},
     },
 };
 use crate::settings::{LogKind, Settings};
@@ -222,6 +223,7 @@ impl Host {
             module_bytes_max: settings.machine.module_bytes_max,
             process: Some(process),
         })?;
+        start_telemetry(&host, &faults)?;
         let (logs, writer) = open_log(&host, has_log)?;
         let (log, log_thread) = LogThread::start(writer, faults.clone())?;
         let groups = Groups::default();
@@ -357,6 +359,17 @@ impl Host {
         .await?;
         Ok(())
     }
+}
+
+/// Starts what the host records about its own work.
+fn start_telemetry(host: &Arc<HostState>, faults: &Faults) -> anyhow::Result<()> {
+    slow::set_threshold(host.settings.telemetry.slow_time);
+    guests::name_by(host.directory.subscribe());
+    spawn_task("round trips", faults.clone(), round_trips::measure(host.clone()));
+    if let Some(export) = traces::start(host)? {
+        spawn_task("traces", faults.clone(), export);
+    }
+    Ok(())
 }
 
 /// Opens the log of all groups. If the host has had a log that is now missing, fails instead of creating a new one: the

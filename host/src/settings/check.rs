@@ -50,6 +50,9 @@ pub(super) fn check(settings: &Settings) -> Vec<Finding> {
     clock(settings.clock.max_offset, &mut findings);
     settings.web.mistakes().into_iter().for_each(|(key, message)| findings.push(&[key], message));
     log_level(&settings.telemetry.log_level, &mut findings);
+    if let Some(why) = settings.telemetry.endpoint_mistake() {
+        findings.push(&["telemetry.trace_endpoint"], why);
+    }
     if let Err(why) = Location::check(&settings.backups.folder) {
         findings.push(&["backups.folder"], why.to_string());
     }

@@ -125,6 +125,10 @@ keys! {
     "web.allowed_names", web.allowed_names, texts, "NAME,…", "Further DNS names under which GET requests may reach the client port; *: all";
     "telemetry.log_level", telemetry.log_level, text, "LEVEL", "error, warn, info, debug, trace or off; or target=level,…";
     "telemetry.log_format", telemetry.log_format, log_format, "FORMAT", "text or json";
+    "telemetry.slow_time", telemetry.slow_time, duration, "TIME", "Calls and commands that take this long are logged; 0s: none";
+    "telemetry.metrics_machines_max", telemetry.metrics_machines_max, small, "N", "Machines that may have metrics of their own; all are counted in the host's";
+    "telemetry.trace_endpoint", telemetry.trace_endpoint, text, "URL", "Collector of OpenTelemetry traces (OTLP over gRPC), such as http://127.0.0.1:4317; empty: no traces";
+    "telemetry.trace_one_in", telemetry.trace_one_in, count, "N", "Trace one in this many of the calls that have no traceparent; 0: none of them";
 }
 
 /// The name of a TOML value's type, for error messages.

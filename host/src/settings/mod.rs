@@ -8,6 +8,7 @@
 mod check;
 mod keys;
 mod load;
+mod telemetry;
 mod tls;
 mod units;
 mod web;
@@ -20,6 +21,7 @@ use telegraft_wasm::CompilerProcess;
 
 pub use keys::{KEYS, Key};
 pub use load::{Loaded, Mistake, Mistakes, Origin, Sources, load};
+pub use telemetry::{LogFormat, TelemetrySettings};
 pub use tls::{Plaintext, PortTlsSettings, TlsSettings, host_files};
 pub use units::{format_duration, format_roughly, format_size, parse_duration, parse_size};
 pub use web::WebSettings;
@@ -67,7 +69,7 @@ pub struct Settings {
     pub clock: ClockSettings,
     /// Which web pages may call this host.
     pub web: WebSettings,
-    /// The host's log output.
+    /// The host's log output, metrics and traces.
     pub telemetry: TelemetrySettings,
     /// The first hosts of the cluster, including this one; the same list on all of them. Read only when the cluster is
     /// created: afterwards the cluster itself keeps the list of its hosts.
@@ -340,26 +342,6 @@ pub struct ClockSettings {
     pub max_offset: Duration,
 }
 
-/// The host's log output.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct TelemetrySettings {
-    /// The log level: `error`, `warn`, `info`, `debug`, `trace` or `off`, or `target=level`. Several are separated by
-    /// commas.
-    pub log_level: String,
-    /// The format of a log line.
-    pub log_format: LogFormat,
-}
-
-/// The format of a log line.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub enum LogFormat {
-    /// Text for people.
-    Text,
-    /// One JSON object per line.
-    Json,
-}
-
 impl Default for Settings {
     fn default() -> Self {
         const MIB: u64 = 1024 * 1024;
@@ -426,7 +408,7 @@ impl Default for Settings {
             disk: DiskSettings { free_alarm: 1024 * MIB, free_min: 512 * MIB },
             clock: ClockSettings { max_offset: Duration::from_secs(10) },
             web: WebSettings::default(),
-            telemetry: TelemetrySettings { log_level: "info".into(), log_format: LogFormat::Text },
+            telemetry: TelemetrySettings::default(),
             hosts: Vec::new(),
         }
     }

@@ -18,6 +18,7 @@ use crate::{
     engine::CompilerError,
     limits::HOSTCALL_BYTES_MAX,
     state::GuestState,
+    watch,
 };
 
 /// Maximum number of lines that one guest call may log.
@@ -156,6 +157,13 @@ impl log::Host for GuestState {
             log::Level::Warn => tracing::warn!(target: "telegraft::guest", module, "{line}"),
             log::Level::Error => tracing::error!(target: "telegraft::guest", module, "{line}"),
         }
+        let level = match level {
+            log::Level::Debug => "debug",
+            log::Level::Info => "info",
+            log::Level::Warn => "warn",
+            log::Level::Error => "error",
+        };
+        watch::line(level, &self.module, &line);
         Ok(())
     }
 }

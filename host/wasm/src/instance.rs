@@ -19,6 +19,7 @@ use crate::{
     slots::{KeptSlot, KeptSlots},
     state::{Call, GuestState},
     traps::{self, engine_fault, refused, trapped},
+    watch,
 };
 
 /// The context of a call, from its log entry.
@@ -191,6 +192,7 @@ impl Guest {
         ctx: Context,
         ask: &Ask<'_>,
     ) -> (Option<Box<Database>>, Result<Bytes, Ended>) {
+        let begun = watch::begin(ctx.index, matches!(ask, Ask::Apply { .. }));
         let ctx = machine::Context::from(ctx);
         let reply_bytes_max = self.store.data().limits.reply_bytes;
         let (database, answer) = self.call(Some(database), |store, exports| match *ask {
@@ -206,6 +208,14 @@ impl Guest {
                 call_downgrade(store, &exports.instance, ctx, to_schema).map(|answer| answer.map(|()| Vec::new()))
             }
         });
+        if let Some(begun) = begun {
+            let method = match *ask {
+                Ask::Apply { method, .. } | Ask::Query { method, .. } => method,
+                Ask::Init { .. } => "init",
+                Ask::Downgrade { .. } => "downgrade",
+            };
+            watch::end(begun, &self.store.data().module, method, self.fuel_used());
+        }
         let answer = match answer {
             Ok(Ok(reply)) if reply.len() as u64 > reply_bytes_max => {
                 let (limit, actual) = (Limit::ReplyBytes, Some(reply.len() as u64));

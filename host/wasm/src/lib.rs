@@ -23,6 +23,7 @@
 //! | `slots`, `limits` | the number of instances for reads; the limits of an instance |
 //! | `engine` | every setting of Wasmtime, each with its reason |
 //! | `inspect`, `traps` | the checks before a module runs; the ends of calls |
+//! | `watch` | the lines and the slow calls of guests, for the host's monitoring |
 //! | `state`, `imports` | the data of an instance; the functions that it may call |
 //! | `prepared`, `instance` | a module ready to be instantiated; an instance, and the calls into it |
 //! | `compiler` | compiling in a process of its own, and the cache of compiled modules |
@@ -42,6 +43,7 @@ mod prepared;
 mod slots;
 mod state;
 mod traps;
+mod watch;
 
 pub use compiler::{Compiler, CompilerOptions, CompilerProcess, check_complexity, compile_for_parent};
 pub use engine::{CompilerError, PROCESSOR, SETTINGS, WASMTIME};
@@ -52,3 +54,4 @@ pub use instance::{Ask, Context, Cost, Guest, describe};
 pub use limits::{InstanceLimits, MEMORY_BYTES_MAX};
 pub use prepared::Prepared;
 pub use slots::SlotGuard;
+pub use watch::{Line, Seen, SlowCall, watch};

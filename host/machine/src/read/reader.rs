@@ -178,6 +178,12 @@ impl MachineReader {
         self.inner.published.time_us()
     }
 
+    /// The logical size of the machine's data, in bytes, which [`Limits::database_bytes`] bounds. Cheap.
+    #[must_use]
+    pub fn data_bytes(&self) -> u64 {
+        self.inner.published.data_bytes()
+    }
+
     /// The newest alarms, the newest first. Cheap.
     #[must_use]
     pub fn alarms(&self) -> Vec<String> {

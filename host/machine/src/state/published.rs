@@ -22,6 +22,7 @@ pub(crate) struct Published {
     verified: AtomicU64,
     unsettled: AtomicU64,
     time_us: AtomicU64,
+    data_bytes: AtomicU64,
     active: ArcSwapOption<ActiveModule>,
     effects: Mutex<(Index, EffectDigest)>,
     alarms: ArcSwap<Vec<String>>,
@@ -44,6 +45,10 @@ impl Published {
 
     pub(crate) fn time_us(&self) -> u64 {
         self.time_us.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn data_bytes(&self) -> u64 {
+        self.data_bytes.load(Ordering::Acquire)
     }
 
     pub(crate) fn active(&self) -> Option<Arc<ActiveModule>> {
@@ -74,6 +79,7 @@ impl Published {
         }
         *self.effects.lock().unwrap_or_else(PoisonError::into_inner) = (meta.applied, meta.effects);
         self.time_us.store(meta.time_us, Ordering::Release);
+        self.data_bytes.store(meta.data_bytes, Ordering::Release);
         self.applied.store(meta.applied, Ordering::Release);
     }
 

@@ -12,7 +12,13 @@ use telegraft_proto::{
 };
 use telegraft_raft::Index;
 
-use crate::server::{machines::Machine, state::refusal::Refusal};
+use crate::server::{
+    machines::Machine,
+    state::{
+        refusal::Refusal,
+        telemetry::calls::{Kind, Recording},
+    },
+};
 
 /// Maximum length of a `client_id`, in bytes.
 const CLIENT_ID_BYTES_MAX: usize = 64;
@@ -50,13 +56,15 @@ impl Calls {
                 "a session needs a `client_id` and a `request_id` that is greater than 0 and new for each write: set both, or neither",
             ));
         }
+        let recording = Recording::begin(&self.host, self.group.id, Kind::Write, &call.method);
         let command = Command {
             client_id: call.client_id,
             request_id: call.request_id,
             body: Some(Body::Call(Call { method: call.method, payload: call.payload })),
             ..Command::default()
         };
-        let (index, payload) = self.writes.submit(command, deadline).await?;
+        let answer = recording.span.around(self.writes.submit(command, deadline)).await;
+        let (index, payload) = recording.end(answer)?;
         Ok(CallReply { payload, index })
     }
 
@@ -70,8 +78,9 @@ impl Calls {
         self.check(&call.method, call.payload.len())?;
         let consistency = Consistency::try_from(call.consistency)
             .map_err(|e| Refusal::bad_call("`consistency` cannot be read").caused_by(e))?;
-        let (index, payload) =
-            self.reads.read(call.method, call.payload, consistency, call.min_index, deadline).await?;
+        let recording = Recording::begin(&self.host, self.group.id, Kind::Read, &call.method);
+        let answer = self.reads.read(call.method, call.payload, consistency, call.min_index, deadline).await;
+        let (index, payload) = recording.end(answer)?;
         Ok(CallReply { payload, index })
     }
 

@@ -19,6 +19,7 @@ use crate::server::{
     state::{
         group::GroupState,
         refusal::{Cause, Refusal},
+        telemetry::context::{Context, Parent, Trace},
     },
 };
 
@@ -70,9 +71,10 @@ impl Drop for UnderWay {
 async fn answer(writes: Option<&Writes>, request: ForwardRequest, received: Instant) -> ForwardReply {
     let id = request.id;
     let deadline = received + Duration::from_millis(request.timeout_ms.min(u64::from(u32::MAX)));
+    let context = Context { id: None, trace: Parent::of_bytes(&request.parent).map_or(Trace::Off, Trace::Below) };
     let answer = match Command::decode(request.command) {
         Ok(command) => match writes {
-            Some(writes) => writes.submit_here(command, deadline).await,
+            Some(writes) => context.around(writes.submit_here(command, deadline)).await,
             None => None,
         },
         Err(e) => Some(Err(Refusal::bad_call("the forwarded write cannot be decoded").caused_by(e))),

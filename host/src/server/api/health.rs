@@ -1,10 +1,14 @@
 //! `grpc.health.v1`: whether the host and its services can take requests. A watcher may name a service that no module
-//! has yet: it is notified when a module with that service is activated, and when the service is gone.
+//! has yet: it is notified when a module with that service is activated, and when the service is gone. The name
+//! `machine/NAME` stands for one machine.
 
 use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
 
 use tokio::sync::watch;
-use tokio_stream::{Stream, StreamExt as _, wrappers::WatchStream};
+use tokio_stream::{
+    Stream, StreamExt as _,
+    wrappers::{IntervalStream, WatchStream},
+};
 use tonic::{Request, Response, Status};
 use tonic_health::pb::{
     HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus, health_server::Health,
@@ -19,12 +23,19 @@ use crate::server::{
 /// Interval at which the [`Reporter`] updates the health of all services.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
 
+/// What a machine's name follows in the name of a service. No service has a slash in its name.
+const MACHINE_PREFIX: &str = "machine/";
+
+/// Returns the health of a machine; `None` if no machine has this name. There may be thousands, so it is not published.
+type OfMachine = Arc<dyn Fn(&str) -> Option<ServingStatus> + Send + Sync>;
+
 /// Health by full service name.
 type Known = Arc<BTreeMap<String, ServingStatus>>;
 
 /// The gRPC service `grpc.health.v1`. It serves what its [`Reporter`] publishes.
 pub struct HealthService {
     known: watch::Receiver<Known>,
+    of_machine: OfMachine,
 }
 
 /// Updates the health service. The host as a whole and its own services are healthy if the machine `main` is; a
@@ -41,9 +52,12 @@ impl Reporter {
         let (found, known) = watch::channel(Known::default());
         // The host as a whole has the empty name.
         let own = own::services().into_iter().chain([String::new()]).collect();
+        let all = machines.clone();
+        let of_machine =
+            Arc::new(move |name: &str| Some(status(all.checks(name)?.into_iter().find_map(|(_, why)| why))));
         let reporter = Self { found, machines, own };
         reporter.look();
-        (reporter, HealthService { known })
+        (reporter, HealthService { known, of_machine })
     }
 
     /// Updates the health at every [`HEALTH_INTERVAL`], forever.
@@ -99,8 +113,7 @@ fn status(not_ready: Option<String>) -> ServingStatus {
     }
 }
 
-/// Reduces the health of all services to one value per name, the best one: a health request does not name a machine,
-/// and several machines may have modules with the same service.
+/// Reduces the health of all services to one value per name, the best one: several machines may have modules with the same service.
 fn best_of(found: impl Iterator<Item = (String, ServingStatus)>) -> BTreeMap<String, ServingStatus> {
     let mut best = BTreeMap::new();
     for (name, status) in found {
@@ -112,10 +125,26 @@ fn best_of(found: impl Iterator<Item = (String, ServingStatus)>) -> BTreeMap<Str
     best
 }
 
+impl HealthService {
+    /// The health of a service or a machine: now, and whenever it may have changed.
+    fn statuses(&self, name: String) -> Pin<Box<dyn Stream<Item = Option<ServingStatus>> + Send>> {
+        let Some(machine) = name.strip_prefix(MACHINE_PREFIX).map(str::to_owned) else {
+            return Box::pin(WatchStream::new(self.known.clone()).map(move |known| known.get(&name).copied()));
+        };
+        let (of_machine, mut ticks) = (self.of_machine.clone(), tokio::time::interval(HEALTH_INTERVAL));
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        Box::pin(IntervalStream::new(ticks).map(move |_| of_machine(&machine)))
+    }
+}
+
 #[tonic::async_trait]
 impl Health for HealthService {
     async fn check(&self, request: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
         let name = request.into_inner().service;
+        if let Some(machine) = name.strip_prefix(MACHINE_PREFIX) {
+            let unknown = || Refusal::new(Cause::NoSuchTarget, format!("there is no machine `{machine}`"));
+            return Ok(Response::new(answer((self.of_machine)(machine).ok_or_else(unknown)?)));
+        }
         match self.known.borrow().get(&name) {
             Some(status) => Ok(Response::new(answer(*status))),
             None => {
@@ -130,8 +159,8 @@ impl Health for HealthService {
     async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let name = request.into_inner().service;
         let mut last = None;
-        let changes = WatchStream::new(self.known.clone()).filter_map(move |known| {
-            let status = known.get(&name).copied().unwrap_or(ServingStatus::ServiceUnknown);
+        let changes = self.statuses(name).filter_map(move |status| {
+            let status = status.unwrap_or(ServingStatus::ServiceUnknown);
             (last.replace(status) != Some(status)).then(|| Ok(answer(status)))
         });
         Ok(Response::new(Box::pin(changes)))
@@ -163,7 +192,7 @@ mod tests {
     #[tokio::test]
     async fn a_watcher_hears_of_a_service_that_comes_and_goes() {
         let (found, known_now) = watch::channel(Known::default());
-        let service = HealthService { known: known_now };
+        let service = HealthService { known: known_now, of_machine: Arc::new(|_| None) };
         let request = || Request::new(HealthCheckRequest { service: "a.v1.A".to_owned() });
         let mut changes = service.watch(request()).await.unwrap().into_inner();
         let mut next = async || ServingStatus::try_from(changes.next().await.unwrap().unwrap().status).unwrap();

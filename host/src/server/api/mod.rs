@@ -9,6 +9,7 @@
 //! | `health`, `reflection` | gRPC's standard services |
 //! | `web` | Connect and gRPC-Web, as gRPC calls |
 //! | `frames`, `compression`, `aside` | messages in bodies, their compression, and the threads for work on large ones |
+//! | `monitor`, `observed` | guests' lines, activity and debug bundles; the request id, metrics and span of each call |
 //! | `own` | descriptors of the services that every host has |
 //! | `peer`, `peer_certificate`, `forwarded`, `snapshot` | calls from other hosts |
 //! | `relay` | calls to machines that have no replica on this host |
@@ -26,7 +27,9 @@ mod frames;
 mod health;
 mod machines;
 mod modules;
+mod monitor;
 mod native;
+mod observed;
 mod own;
 mod peer;
 mod peer_certificate;
@@ -51,7 +54,7 @@ use telegraft_proto::{
     internal::peer_server::PeerServer,
     v1::{
         cluster_server::ClusterServer, machines_server::MachinesServer, modules_server::ModulesServer,
-        telegraft_server::TelegraftServer,
+        monitor_server::MonitorServer, telegraft_server::TelegraftServer,
     },
 };
 use telegraft_wasm::Compiler;
@@ -60,8 +63,9 @@ use tonic_health::pb::health_server::HealthServer;
 
 pub use self::relay::ForOthers;
 use self::{
-    cluster::ClusterService, machines::MachinesService, modules::ModulesService, native::NativeService,
-    peer::PeerService, reflection::Reflection, request::taking_compressed, telegraft::ClientService,
+    cluster::ClusterService, machines::MachinesService, modules::ModulesService, monitor::MonitorService,
+    native::NativeService, observed::Observe, peer::PeerService, reflection::Reflection, request::taking_compressed,
+    telegraft::ClientService,
 };
 use super::{
     calls::writes::Writes,
@@ -119,13 +123,14 @@ impl Services {
         .add_service(taking_compressed!(ModulesServer::new(modules)))
         .add_service(taking_compressed!(MachinesServer::new(machines_service)))
         .add_service(taking_compressed!(ClusterServer::new(cluster)))
+        .add_service(taking_compressed!(MonitorServer::new(MonitorService { machines: machines.clone() })))
         .add_service(taking_compressed!(HealthServer::new(health)))
         .add_service(Reflection::<false>::new(machines.clone()))
         .add_service(Reflection::<true>::new(machines.clone()));
         let router = own.into_axum_router().fallback_service(NativeService { machines: machines.clone() });
         let router = router.layer(axum::middleware::map_response(request::explain_oversize));
         let forward = axum::middleware::from_fn_with_state(machines.clone(), relay::forward);
-        let routes = Routes::from(router.layer(forward)).prepare();
+        let routes = Routes::from(router.layer(forward).layer(Observe::new(machines.clone()))).prepare();
         self.for_others.open(routes.clone());
         routes
     }

@@ -9,7 +9,7 @@ use std::{
 use prost::Message as _;
 use prost_reflect::{
     DescriptorPool,
-    prost_types::{FileDescriptorProto, FileDescriptorSet},
+    prost_types::{FileDescriptorProto, FileDescriptorSet, MethodDescriptorProto},
 };
 
 /// The descriptor sets that clients may ask for: the services, and the details of errors.
@@ -38,6 +38,18 @@ fn files() -> Vec<FileDescriptorProto> {
 /// Full names of the host's own services.
 pub fn services() -> Vec<String> {
     files().iter().flat_map(services_of).collect()
+}
+
+/// The host's own methods, each with its full name.
+pub fn methods() -> Vec<(String, MethodDescriptorProto)> {
+    let mut methods = Vec::new();
+    for file in files() {
+        for service in &file.service {
+            let name = full_name(&file, service.name());
+            methods.extend(service.method.iter().map(|method| (format!("{name}/{}", method.name()), method.clone())));
+        }
+    }
+    methods
 }
 
 /// Full names of the services that a file defines.
@@ -137,6 +149,7 @@ mod tests {
                 "telegraft.v1.Modules",
                 "telegraft.v1.Machines",
                 "telegraft.v1.Cluster",
+                "telegraft.v1.Monitor",
                 "grpc.health.v1.Health",
                 "grpc.reflection.v1.ServerReflection",
                 "grpc.reflection.v1alpha.ServerReflection",

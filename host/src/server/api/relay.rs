@@ -41,6 +41,7 @@ use crate::server::{
     state::{
         host::{HostState, PeerState},
         refusal::{Applied, Cause, Refusal},
+        telemetry::context::Context,
     },
 };
 
@@ -50,7 +51,7 @@ const OF_HOSTS: [&str; 2] = ["/telegraft.v1.", "/grpc.health."];
 /// this host's identity and certificate.
 const BETWEEN_HOSTS: &str = "/telegraft.internal.";
 /// The host's own methods whose messages name a machine in their first field.
-const OF_MACHINES: [&str; 10] = [
+const OF_MACHINES: [&str; 11] = [
     "/telegraft.v1.Telegraft/ClientRequest",
     "/telegraft.v1.Telegraft/ClientQuery",
     "/telegraft.v1.Modules/",
@@ -61,6 +62,7 @@ const OF_MACHINES: [&str; 10] = [
     "/telegraft.v1.Machines/Snapshot",
     "/telegraft.v1.Machines/Select",
     "/telegraft.v1.Cluster/TransferLeader",
+    "/telegraft.v1.Monitor/Logs",
 ];
 /// Metadata of a call that was forwarded twice.
 const AGAIN: &str = "telegraft-forwarded-again";
@@ -113,6 +115,7 @@ pub async fn send(request: Request, peer: &PeerState, host: &HostState) -> Respo
     let mut metadata = MetadataMap::from_headers(std::mem::take(&mut parts.headers));
     add_identity(&mut metadata, host);
     parts.headers = metadata.into_headers();
+    Context::current().add_to(&mut parts.headers);
     let request = http::Request::from_parts(parts, tonic::body::Body::new(body));
     let answer = match poll_fn(|context| channel.poll_ready(context)).await {
         Ok(()) => channel.call(request).await,

@@ -38,6 +38,7 @@ use crate::server::{
     state::{
         host::{HostState, PeerState},
         refusal::{Cause, Refusal},
+        telemetry::context::Context,
     },
 };
 
@@ -64,10 +65,10 @@ pub fn serve(machines: Arc<Machines>, calls: Streaming<StreamCall>, stopped: Sto
     let (replies, batches) = mpsc::channel(1);
     let outbox = Outbox::new(ReceiverStream::new(batches).flat_map(stream::iter).boxed());
     let (filled, watched, mut tasks) = (outbox.clone(), outbox.clone(), JoinSet::new());
-    tasks.spawn(async move {
+    tasks.spawn(Context::current().around(async move {
         let answer = |call| answer(&machines, call).inspect(|_| filled.lock().answered += 1);
         run(calls, answer, replies, stopped, TURN_MAX).await;
-    });
+    }));
     tasks.spawn(async move {
         loop {
             tokio::time::sleep(UNREAD_INTERVAL).await;

@@ -23,6 +23,7 @@ use crate::server::{
         faults::{Faults, spawn_task},
         host::{HostState, PeerState},
         refusal::Refusal,
+        telemetry::{context::Parent, traces::Span},
     },
 };
 
@@ -56,6 +57,8 @@ struct Job {
     group: u64,
     command: Bytes,
     deadline: Instant,
+    /// The span of a traced write.
+    parent: Option<Parent>,
     answer: oneshot::Sender<Forwarded>,
 }
 
@@ -80,7 +83,9 @@ impl Forward {
     pub async fn call(&self, group: u64, leader: NodeId, command: &Command, deadline: Instant) -> Forwarded {
         let Some(queue) = self.queue_to(leader) else { return Forwarded::NotSent };
         let (answer, receiver) = oneshot::channel();
-        let job = Job { group, command: command.encode_to_vec().into(), deadline, answer };
+        let mut span = Span::here("forward");
+        span.set_number("telegraft.leader", leader);
+        let job = Job { group, command: command.encode_to_vec().into(), deadline, parent: span.as_parent(), answer };
         if queue.try_send(job).is_err() {
             return Forwarded::NotSent;
         }
@@ -205,6 +210,7 @@ impl Exchange {
             group: job.group,
             timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
             command: job.command,
+            parent: job.parent.map(Parent::to_bytes).unwrap_or_default(),
         };
         self.callers.insert(self.next_id, job.answer);
         tokio::select! {

@@ -16,7 +16,10 @@ use std::{
 use bytes::Bytes;
 use telegraft_node::ReadOutcome;
 use telegraft_ports::{Cancellation, FaultKind, MachineFault, Queries, chain};
-use telegraft_proto::{internal::ReadRequest, v1::Consistency};
+use telegraft_proto::{
+    internal::ReadRequest,
+    v1::{Consistency, log_line::Source},
+};
 use telegraft_raft::Index;
 use tokio::sync::oneshot;
 
@@ -30,6 +33,7 @@ use crate::{
             host::HostState,
             queue::Queue,
             refusal::{Cause, Refusal},
+            telemetry::guests,
         },
     },
     settings::{Settings, format_duration},
@@ -137,7 +141,8 @@ impl<T> Job<T> {
         self.group.files.used();
         let positions = &self.group.positions;
         positions.reads_running.fetch_add(1, Relaxed);
-        let answer = query(&self.cancellation);
+        positions.reads.fetch_add(1, Relaxed);
+        let answer = guests::watched(self.group.logger(), Source::Read, || query(&self.cancellation));
         if matches!(answer, Ok(None)) {
             positions.reads_canceled.fetch_add(1, Relaxed);
         }

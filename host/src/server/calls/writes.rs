@@ -30,6 +30,7 @@ use crate::server::{
         group::{GroupState, Leadership},
         host::HostState,
         refusal::{Applied, Cause, Refusal},
+        telemetry::{entries, meters::Proposal, traces::Span},
     },
 };
 
@@ -236,6 +237,12 @@ impl Writes {
     async fn propose_now(&self, mut command: Command, now_us: u64, deadline: Instant) -> Attempt {
         stamp(&mut command, now_us);
         let data = Bytes::from(command.encode_to_vec());
+        let span = Span::here("propose");
+        entries::proposed(&data, &span, || {
+            let members = self.group.members();
+            members.voters.into_iter().chain(members.learners).filter(|id| *id != self.host.id()).collect()
+        });
+        let proposal = Proposal::begin();
         let receiver = match self.node.write(data, deadline) {
             Ok(receiver) => receiver,
             Err(Refused::Full) => return Attempt::Answered(Err(self.overloaded())),
@@ -248,6 +255,9 @@ impl Writes {
                 return Attempt::Unknown(self.led(Refusal::halted(&why)).with_applied(Applied::Unknown));
             }
         };
+        if matches!(answer, Ok(Ok(Answer::Outcome(WriteOutcome::Applied { .. })))) {
+            proposal.applied();
+        }
         match answer {
             Ok(Ok(Answer::Outcome(outcome))) => self.outcome(outcome),
             Ok(Ok(Answer::Expired)) => Attempt::Answered(Err(self.deadline_passed(false))),

@@ -9,7 +9,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -17,7 +17,10 @@ use futures::future::OptionFuture;
 use prost::Message as _;
 use telegraft_node::AppliedEntry;
 use telegraft_ports::Machine;
-use telegraft_proto::internal::{Command, command::Body};
+use telegraft_proto::{
+    internal::{Command, command::Body},
+    v1::log_line::Source,
+};
 use telegraft_raft::{Entry, EntryKind, Snapshot};
 use tokio::{sync::mpsc, time::Sleep};
 
@@ -25,7 +28,12 @@ use super::{
     inbox::{Done, DoneSender, MachineWork},
     open::{OpenMachines, Place},
 };
-use crate::server::state::{faults::Fault, files::Asked, group::GroupState};
+use crate::server::state::{
+    faults::Fault,
+    files::Asked,
+    group::GroupState,
+    telemetry::{self, guests, histogram::micros, meters::METERS},
+};
 
 /// Maximum number of entries in one batch for the machine.
 const ENTRIES_PER_APPLY_MAX: usize = 1_024;
@@ -263,7 +271,12 @@ impl Applier {
 }
 
 fn apply(machine: &mut dyn Machine, entries: &[Entry], group: &GroupState) -> Result<Vec<AppliedEntry>, Fault> {
-    let outcomes = machine.apply_ahead(entries)?;
+    let begun = Instant::now();
+    let outcomes = guests::watched(group.logger(), Source::Command, || machine.apply_ahead(entries))?;
+    let time = begun.elapsed();
+    METERS.apply.record(time);
+    count(&group.positions.apply_us, micros(time));
+    telemetry::entries::applied(entries.iter().take(outcomes.len()), time);
     let waits = machine.halted().is_some() || machine.missing().is_some();
     if outcomes.len() > entries.len() || (outcomes.len() < entries.len() && !waits) {
         return Err(Fault::Unanswered { answered: outcomes.len(), entries: entries.len() });

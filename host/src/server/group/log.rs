@@ -9,6 +9,7 @@ use std::{
         mpsc::{Receiver, Sender, channel},
     },
     thread::JoinHandle,
+    time::Instant,
 };
 
 use anyhow::Context as _;
@@ -19,6 +20,7 @@ use super::inbox::{Bell, Done, DoneSender, done_channel};
 use crate::server::state::{
     faults::{Fault, Faults, spawn},
     group::GroupState,
+    telemetry::{entries, meters::METERS},
 };
 
 /// Maximum number of appends in one write of the log.
@@ -136,7 +138,13 @@ fn run(mut writer: Box<dyn LogWriter>, inbox: &Receiver<Job>) -> Result<(), Faul
             }
         }
         if !writes.is_empty() {
+            let begun = Instant::now();
             writer.write(&writes)?;
+            let time = begun.elapsed();
+            if writes.iter().any(|write| write.must_sync) {
+                METERS.log_sync.record(time);
+            }
+            entries::written(writes.iter().flat_map(|write| &write.entries), time);
             writes.clear();
         }
         for (from, count) in origins.drain(..) {

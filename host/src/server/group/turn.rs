@@ -41,6 +41,7 @@ use crate::server::state::{
     group::{GroupState, Leadership},
     host::HostState,
     space::Level,
+    telemetry::meters::METERS,
 };
 
 /// Maximum number of clients' writes in one turn.
@@ -305,6 +306,11 @@ impl<S: LogReader> Turn<S> {
             if changed {
                 let new_term = published.term != leadership.term;
                 self.group.positions.term_changes.fetch_add(u64::from(new_term), Relaxed);
+                // The only voter of a group leads in the turn in which it becomes a candidate.
+                let stands = new_term && matches!(leadership.role, Role::Candidate | Role::Leader);
+                METERS.elections.fetch_add(u64::from(stands), Relaxed);
+                let is_new = leadership.leader != 0 && (new_term || published.leader != leadership.leader);
+                METERS.leader_changes.fetch_add(u64::from(is_new), Relaxed);
                 if leadership.role == Role::Leader {
                     self.group.begins_to_lead();
                 }

@@ -1,15 +1,18 @@
-//! Metrics in Prometheus' text format 0.0.4. Owns the names of all metrics.
+//! Metrics in Prometheus' text format 0.0.4. Owns those of the host's condition and of single machines; `meters` and
+//! `process` have the others.
 
 use std::{
     fmt::Write as _,
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
+use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_machine::MachineReader;
 use telegraft_raft::Role;
 
+use super::{meters, page::Page, process};
 use crate::server::{
-    machines::Machine,
+    machines::{Machine, Machines},
     state::{clock, connections::Port, group::GroupState, host::HostState},
 };
 
@@ -19,30 +22,24 @@ const COUNTER: &str = "counter";
 /// A metric of one machine: name, type, help text and value.
 type Row = (&'static str, &'static str, &'static str, u64);
 
-/// Renders the metrics of the host and of `machines`: of those whose databases are open, and of those that have a trouble.
-/// There may be thousands of others.
-pub fn render(host: &HostState, directory: Option<&GroupState>, machines: &[Arc<Machine>]) -> String {
+/// Renders the metrics of the host, and those of a bounded number of its machines. There may be thousands of others.
+pub fn render(all: &Machines) -> String {
+    let (host, directory) = (&*all.shared().host, all.replica(DIRECTORY_GROUP));
+    let directory = directory.as_ref().map(|replica| &*replica.group);
+    let overview = all.overview(host.settings.telemetry.metrics_machines_max);
     let rows = |machine: &Arc<Machine>| {
         let (group, reader) = (&machine.group, &machine.reader);
         let rows = consensus(group).into_iter().chain(work(group)).chain(verification(group, reader));
-        (host.machine_name(group.id), rows.collect::<Vec<Row>>())
+        (host.machine_name(group.id), rows.chain(sizes(all, machine)).collect::<Vec<Row>>())
     };
-    let are_open = machines.iter().filter(|machine| machine.group.files.are_open()).count();
-    let counts = [
-        ("machines", "Machines that run on this host.", machines.len()),
-        ("machines_open", "Machines whose databases are open.", are_open),
-        ("machines_open_max", "Machines whose databases may be open.", host.ports.open_machines_max),
-    ];
-    let counts = counts.map(|(name, help, value)| (name, help, value as u64)).into_iter();
-    let counts = counts.chain(condition(host)).chain(in_directory(host, directory));
-    let is_shown = |machine: &&Arc<Machine>| {
-        machine.group.files.are_open()
-            || machine.group.apply_lag() > 0
-            || machine.group.not_ready(host).is_some()
-            || !machine.reader.alarms().is_empty()
-    };
-    let machines: Vec<(String, Vec<Row>)> = machines.iter().filter(is_shown).map(rows).collect();
+    let counts = [("machines_open_max", "Machines whose databases may be open.", host.ports.open_machines_max as u64)];
+    let counts = counts.into_iter().chain(condition(host)).chain(in_directory(host, directory));
+    // A machine that has just been dropped has no name, and two of them would have the same labels.
+    let machines: Vec<(String, Vec<Row>)> =
+        overview.shown.iter().map(rows).filter(|(name, _)| !name.is_empty()).collect();
     let mut text = String::new();
+    process::render(host, &mut Page(&mut text));
+    meters::render(all, &overview, &mut Page(&mut text));
     for (name, help, value) in counts {
         let _ =
             writeln!(text, "# HELP telegraft_{name} {help}\n# TYPE telegraft_{name} gauge\ntelegraft_{name} {value}");
@@ -195,6 +192,26 @@ fn work(group: &GroupState) -> [Row; 8] {
             "Reads that failed on this host, for example because memory or file descriptors ran out.",
             positions.reads_failed.load(Relaxed),
         ),
+    ]
+}
+
+/// Metrics of the machine's data, and of its log since the newest snapshot.
+fn sizes(all: &Machines, machine: &Machine) -> [Row; 6] {
+    let (group, (bytes, bytes_max)) = (&machine.group, machine.database_usage());
+    let snapshot = machine.snapshots.file(group.snapshots.index(), "machine.db");
+    let age = snapshot.and_then(|file| file.metadata().ok()?.modified().ok()?.elapsed().ok()).unwrap_or_default();
+    [
+        ("database_bytes", GAUGE, "Logical size of the machine's data.", bytes),
+        ("database_max_bytes", GAUGE, "The machine's limit database_bytes; 0 while no module is active.", bytes_max),
+        ("database_file_bytes", GAUGE, "Size of the machine's database file.", all.database_bytes(group.id)),
+        (
+            "log_since_snapshot_bytes",
+            GAUGE,
+            "Size of the entries applied since the newest snapshot, or since the host's start if that was later.",
+            group.snapshots.bytes_since(group.positions.applied_bytes.load(Relaxed)),
+        ),
+        ("snapshot_age_seconds", GAUGE, "Age of the newest snapshot; 0 if there is none.", age.as_secs()),
+        ("reads_total", COUNTER, "Reads that have run on this host.", group.positions.reads.load(Relaxed)),
     ]
 }
 

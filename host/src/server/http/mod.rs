@@ -1,14 +1,21 @@
 //! HTTP without gRPC: `/metrics`, `/livez` and `/readyz`.
 
-mod metrics;
+mod meters;
+pub mod metrics;
+mod page;
+pub mod process;
+pub mod ready;
 mod tls;
 
 use std::sync::Arc;
 
 use axum::{
-    Router, extract::State, http::StatusCode, http::header::CONTENT_TYPE, response::IntoResponse, routing::get,
+    Router,
+    extract::State,
+    http::{StatusCode, Uri, header::CONTENT_TYPE},
+    response::IntoResponse,
+    routing::get,
 };
-use telegraft_directory::DIRECTORY_GROUP;
 
 use crate::server::machines::Machines;
 
@@ -21,18 +28,12 @@ pub fn router(machines: Arc<Machines>) -> Router {
         .with_state(machines)
 }
 
-/// The host is ready if the machine `main` is, which every cluster has.
-async fn ready(State(machines): State<Arc<Machines>>) -> impl IntoResponse {
-    match machines.not_ready() {
-        None => (StatusCode::OK, "ok\n".to_owned()),
-        Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {why}\n")),
-    }
+async fn ready(State(machines): State<Arc<Machines>>, uri: Uri) -> impl IntoResponse {
+    ready::answer(&machines, uri.query().unwrap_or_default()).await
 }
 
-async fn metrics(State(machines): State<Arc<Machines>>) -> impl IntoResponse {
-    let directory = machines.replica(DIRECTORY_GROUP).map(|replica| replica.group.clone());
-    (
-        [(CONTENT_TYPE, "text/plain; version=0.0.4")],
-        metrics::render(&machines.shared().host, directory.as_deref(), &machines.all()),
-    )
+async fn metrics(State(machines): State<Arc<Machines>>) -> Result<impl IntoResponse, StatusCode> {
+    // It looks at every machine and at files, which must not delay Raft's messages.
+    let text = tokio::task::spawn_blocking(move || metrics::render(&machines)).await;
+    Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4")], text.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?))
 }

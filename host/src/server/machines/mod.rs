@@ -7,6 +7,7 @@ pub mod elsewhere;
 pub mod engines;
 pub mod follow;
 pub mod modules;
+pub mod overview;
 mod place;
 pub mod rebuild;
 pub mod replica;
@@ -321,7 +322,7 @@ impl Machines {
     }
 
     /// The size of a machine's database on this host.
-    fn database_bytes(&self, group: u64) -> u64 {
+    pub fn database_bytes(&self, group: u64) -> u64 {
         fs::metadata(self.folder().join(group.to_string()).join("machine.db")).map_or(0, |file| file.len())
     }
 

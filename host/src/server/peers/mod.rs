@@ -8,6 +8,7 @@ pub mod join;
 mod modules;
 pub mod refusals;
 pub mod roster;
+pub mod round_trips;
 mod silence;
 pub mod streams;
 pub mod wire;

@@ -30,6 +30,7 @@ use crate::{
             condition,
             host::{HostState, Outgoing, PeerState},
             refusal::{Cause, Refusal},
+            telemetry::entries,
         },
     },
     tls::dial::HandshakeError,
@@ -151,7 +152,7 @@ impl Sender {
                 _ => frames.push(RaftFrame { group, messages: vec![message] }),
             }
         }
-        RaftFrames { frames, condition: Some(condition::of(&self.host)) }
+        RaftFrames { frames, condition: Some(condition::of(&self.host)), traced: entries::to_tell(self.id()) }
     }
 
     fn ended<T>(&self, end: Result<T, Status>) {
@@ -251,6 +252,7 @@ async fn take_in(
         if let Some(condition) = &frames.condition {
             condition::heard(host, &open.peer, condition);
         }
+        entries::heard(&frames.traced);
         for frame in frames.frames {
             let node = groups.get(frame.group);
             for message in frame.messages {

@@ -12,25 +12,22 @@ use std::{
     time::{Duration, Instant},
 };
 
-use telegraft_node::Contradiction;
 use telegraft_ports::{Digest, Machine, MachineFault, WaitsFor};
 use telegraft_raft::{ConfState, Index, NodeId, Role, Term};
 use tokio::sync::{Notify, watch};
 
 use super::{
     archive::Archive,
-    doubts::{self, Doubts},
+    doubts::Doubts,
     engines,
     files::Files,
     gate::Gate,
     host::HostState,
     refusal::{Cause, Refusal},
     snapshots::{Replacement, Snapshots},
+    telemetry::guests::Logger,
     visible::Ahead,
 };
-
-/// Number of committed entries that may wait to be applied while the host still reports itself ready.
-const READY_LAG_MAX: u64 = 10_000;
 
 /// Time after which a machine that waits for a module is reported. Usually the module arrives at the same moment.
 const MODULE_PATIENCE: Duration = Duration::from_secs(5);
@@ -78,6 +75,12 @@ pub struct Positions {
     pub durable: AtomicU64,
     /// Number of batches in which the machine applied them.
     pub apply_batches: AtomicU64,
+    /// Time that applying them took, in microseconds.
+    pub apply_us: AtomicU64,
+    /// Number of reads that have run since the start.
+    pub reads: AtomicU64,
+    /// Number of lines that guests have logged since the start.
+    pub guest_lines: AtomicU64,
     /// Number of synced writes of the log since the start.
     pub log_writes: AtomicU64,
     /// Number of changes of the term that this host has seen.
@@ -382,29 +385,8 @@ impl GroupState {
         }
     }
 
-    /// Why `host` should not get requests for this group now; `None` if it is ready.
-    pub fn not_ready(&self, host: &HostState) -> Option<String> {
-        let leader = self.leader();
-        // Other hosts answer the calls of one that waits for an upgrade of the rest. It leads only if none of them does.
-        let is_served_elsewhere =
-            self.waits_for().is_some_and(|wait| wait.is_engine()) && leader != 0 && leader != host.id();
-        if is_served_elsewhere {
-            return self.moves_here(host);
-        }
-        if let Some(why) = self.halted() {
-            return Some(format!("the machine has halted: {why}"));
-        }
-        let cannot_follow = |doubt: &Contradiction| doubt.by_leader && (leader == 0 || leader == doubt.from);
-        if let Some(doubt) = self.doubts.current().filter(cannot_follow) {
-            return Some(doubts::describe(&doubt));
-        }
-        if leader == 0 {
-            return Some(host.refused().unwrap_or_else(|| "no leader is known".into()));
-        }
-        if let Some(why) = self.unsettled().or_else(|| self.lacks_module()) {
-            return Some(why);
-        }
-        let lag = self.apply_lag();
-        (lag > READY_LAG_MAX).then(|| format!("{lag} committed entries are not applied yet"))
+    /// The machine as the source of its guests' lines.
+    pub fn logger(&self) -> Logger<'_> {
+        Logger { group: self.id, lines: &self.positions.guest_lines }
     }
 }

@@ -4,6 +4,7 @@
 pub mod archive;
 pub mod backups;
 pub mod certificate_names;
+pub mod checks;
 pub mod clock;
 pub mod condition;
 pub mod connections;
@@ -24,6 +25,7 @@ pub mod simulated;
 pub mod snapshots;
 pub mod space;
 pub mod stop;
+pub mod telemetry;
 pub mod tls;
 pub mod troubles;
 pub mod visible;

@@ -1,0 +1,47 @@
+//! The checks that decide whether this host should get the requests of a group. Owns their names and their order.
+
+use telegraft_node::Contradiction;
+
+use super::{doubts, group::GroupState, host::HostState};
+
+/// Number of committed entries that may wait to be applied while the host still reports itself ready.
+const READY_LAG_MAX: u64 = 10_000;
+
+/// The name of a check, and why it fails; `None` if it passes.
+pub type Check = (&'static str, Option<String>);
+
+impl GroupState {
+    /// Whether other hosts answer this one's calls, because it waits for an upgrade of the rest. It leads only if none of them
+    /// does.
+    pub fn is_served_elsewhere(&self, host: &HostState) -> bool {
+        let leader = self.leader();
+        self.waits_for().is_some_and(|wait| wait.is_engine()) && leader != 0 && leader != host.id()
+    }
+
+    /// All checks that apply now. The first one that fails is the most likely cause of the others' failure.
+    pub fn checks(&self, host: &HostState) -> Vec<Check> {
+        if self.is_served_elsewhere(host) {
+            return vec![("upgrade", self.moves_here(host))];
+        }
+        let (leader, lag) = (self.leader(), self.apply_lag());
+        let cannot_follow = |doubt: &Contradiction| doubt.by_leader && (leader == 0 || leader == doubt.from);
+        vec![
+            ("running", self.halted().map(|why| format!("the machine has halted: {why}"))),
+            ("log", self.doubts.current().filter(cannot_follow).as_ref().map(doubts::describe)),
+            ("leader", (leader == 0).then(|| host.refused().unwrap_or_else(|| "no leader is known".into()))),
+            ("replicas", self.unsettled()),
+            ("module", self.lacks_module()),
+            ("lag", (lag > READY_LAG_MAX).then(|| format!("{lag} committed entries are not applied yet"))),
+        ]
+    }
+
+    /// The name of the first check that fails, and why it does.
+    pub fn failed_check(&self, host: &HostState) -> Option<(&'static str, String)> {
+        self.checks(host).into_iter().find_map(|(name, why)| Some((name, why?)))
+    }
+
+    /// Why `host` should not get requests for this group now; `None` if it is ready.
+    pub fn not_ready(&self, host: &HostState) -> Option<String> {
+        self.failed_check(host).map(|(_, why)| why)
+    }
+}

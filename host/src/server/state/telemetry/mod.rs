@@ -1,0 +1,22 @@
+//! What a host records about its own work, for operators (docs/monitoring.md). A process runs one host, so all of it is
+//! static, and any thread can record without a handle. Nothing here affects what the host does.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `histogram`, `meters`, `methods` | counters and durations: of the host, and of each gRPC method |
+//! | `context` | the request id and the trace of the call that a task works for |
+//! | `calls`, `guests` | what is recorded of a client's write or read, and of the guest that runs for it |
+//! | `slow` | the threshold and the rate of the slow-command log |
+//! | `recent` | the newest lines of the host's own log |
+//! | `traces`, `entries` | spans and their export; the traced log entries |
+
+pub mod calls;
+pub mod context;
+pub mod entries;
+pub mod guests;
+pub mod histogram;
+pub mod meters;
+pub mod methods;
+pub mod recent;
+pub mod slow;
+pub mod traces;

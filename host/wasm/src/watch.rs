@@ -1,0 +1,143 @@
+//! What guests do on this thread while the host watches: the lines that they log, and their slow calls. Nothing here
+//! affects a result.
+
+use std::{
+    cell::RefCell,
+    collections::VecDeque,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+/// Maximum number of lines that are kept of one [`watch`]. The oldest ones are dropped.
+const LINES_MAX: usize = 1_000;
+/// Maximum number of slow calls that are kept of one [`watch`].
+const SLOW_CALLS_MAX: usize = 16;
+
+/// What guests have done during one [`watch`].
+#[derive(Debug, Default)]
+pub struct Seen {
+    /// The newest lines, the oldest first.
+    pub lines: VecDeque<Line>,
+    /// Number of older lines that were dropped.
+    pub dropped: u64,
+    /// The first slow calls.
+    pub slow: Vec<SlowCall>,
+}
+
+/// A line that a guest has logged.
+#[derive(Debug)]
+pub struct Line {
+    /// The index in the call's context.
+    pub index: u64,
+    /// Number of lines with this index before this one.
+    pub position: u32,
+    /// The level, in lowercase.
+    pub level: &'static str,
+    /// The module's label.
+    pub module: Arc<str>,
+    /// The text, without control characters.
+    pub text: String,
+}
+
+/// A call of a guest that took long.
+#[derive(Debug)]
+pub struct SlowCall {
+    /// The index in the call's context.
+    pub index: u64,
+    /// The module's label.
+    pub module: Arc<str>,
+    /// The method as the client named it, or `init` or `downgrade`.
+    pub method: String,
+    /// The call's duration.
+    pub time: Duration,
+    /// The fuel that the call used.
+    pub fuel: u64,
+}
+
+struct Watching {
+    slow_after: Duration,
+    /// The index of the running call; `None` between calls.
+    index: Option<u64>,
+    seen: Seen,
+}
+
+thread_local! {
+    static WATCHING: RefCell<Option<Watching>> = const { RefCell::new(None) };
+}
+
+/// Runs `work`, and returns what guests have done in it. A call is slow if it takes `slow_after` or longer.
+pub fn watch<T>(slow_after: Duration, work: impl FnOnce() -> T) -> (T, Seen) {
+    let outer = WATCHING.replace(Some(Watching { slow_after, index: None, seen: Seen::default() }));
+    let result = work();
+    (result, WATCHING.replace(outer).map(|watching| watching.seen).unwrap_or_default())
+}
+
+/// Records the beginning of a call. Returns the time, if the host watches.
+pub(crate) fn begin(index: u64, is_write: bool) -> Option<Instant> {
+    WATCHING.with_borrow_mut(|watching| {
+        let watching = watching.as_mut()?;
+        watching.index = Some(index);
+        // The machine may run a write again, also after later ones. Only the last run counts.
+        while is_write && watching.seen.lines.back().is_some_and(|line| line.index >= index) {
+            watching.seen.lines.pop_back();
+        }
+        Some(Instant::now())
+    })
+}
+
+/// Records the end of a call.
+pub(crate) fn end(begun: Instant, module: &Arc<str>, method: &str, fuel: u64) {
+    WATCHING.with_borrow_mut(|watching| {
+        let Some(Watching { slow_after, index, seen }) = watching else { return };
+        let (index, time) = (index.take().unwrap_or_default(), begun.elapsed());
+        if time >= *slow_after && seen.slow.len() < SLOW_CALLS_MAX {
+            seen.slow.push(SlowCall { index, module: Arc::clone(module), method: method.to_owned(), time, fuel });
+        }
+    });
+}
+
+/// Records a line of the running call.
+pub(crate) fn line(level: &'static str, module: &Arc<str>, text: &str) {
+    WATCHING.with_borrow_mut(|watching| {
+        let Some(Watching { index: Some(index), seen, .. }) = watching else { return };
+        let before = seen.lines.back().filter(|line| line.index == *index);
+        let position = before.map_or(0, |line| line.position.saturating_add(1));
+        if seen.lines.len() == LINES_MAX {
+            seen.lines.pop_front();
+            seen.dropped += 1;
+        }
+        seen.lines.push_back(Line {
+            index: *index,
+            position,
+            level,
+            module: Arc::clone(module),
+            text: text.to_owned(),
+        });
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn write(index: u64, lines: usize) {
+        let (module, begun) = (Arc::from("a 1"), begin(index, true));
+        (0..lines).for_each(|_| line("info", &module, "text"));
+        begun.into_iter().for_each(|begun| end(begun, &module, "a/B", 7));
+    }
+
+    #[test]
+    fn a_write_that_runs_again_has_its_lines_once() {
+        let ((), seen) = watch(Duration::MAX, || [1, 2, 3, 2, 3, 3].into_iter().for_each(|index| write(index, 2)));
+        let lines: Vec<_> = seen.lines.iter().map(|line| (line.index, line.position)).collect();
+        assert_eq!(lines, [(1, 0), (1, 1), (2, 0), (2, 1), (3, 0), (3, 1)]);
+        assert!(seen.slow.is_empty());
+    }
+
+    #[test]
+    fn what_is_seen_is_bounded() {
+        write(1, 5);
+        let ((), seen) = watch(Duration::ZERO, || (1..=30).for_each(|index| write(index, 100)));
+        assert_eq!((seen.lines.len(), seen.dropped, seen.slow.len()), (LINES_MAX, 2_000, SLOW_CALLS_MAX));
+    }
+}
