@@ -7,10 +7,13 @@ mod call;
 mod certs;
 mod cluster;
 mod connect;
+mod debug;
 mod descriptors;
 mod dev;
+mod each_host;
 mod failure;
 mod local;
+mod logs;
 mod machine;
 mod machines;
 mod module;
@@ -26,6 +29,7 @@ mod serve;
 mod sql;
 mod status;
 mod streams;
+mod top;
 mod watch;
 
 use std::{ffi::OsString, future::Future, process::ExitCode, time::Duration};
@@ -110,6 +114,13 @@ enum Command {
     Dev(dev::DevArgs),
     /// Show every host of the cluster: role, term, commit, applied, lag, module
     Status(status::StatusArgs),
+    /// Show a live table of the hosts and machines: load, lag, sizes
+    Top(top::TopArgs),
+    /// Show what a machine's module logs, from all hosts
+    Logs(logs::LogsArgs),
+    /// Collect what is needed to look into a problem
+    #[command(subcommand)]
+    Debug(debug::DebugCommand),
     /// Create a cluster, change its hosts, or transfer the leadership
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
@@ -205,6 +216,9 @@ pub fn run() -> ExitCode {
         Command::Certs(command) => certs::run(command, output),
         Command::Dev(args) => block_on(dev::run(args, timeout, output)),
         Command::Status(args) => block_on(status::run(target, args, output)),
+        Command::Top(args) => block_on(top::run(target, args, output)),
+        Command::Logs(args) => block_on(logs::run(target, args, output)),
+        Command::Debug(command) => block_on(debug::run(target, command, output)),
         Command::Cluster(command) => block_on(cluster::run(target, command, output)),
         Command::Module(command) => block_on(module::run(target, command, output)),
         Command::Machine(command) => block_on(machine::run(target, command, output)),

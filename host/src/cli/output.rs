@@ -87,7 +87,7 @@ impl Output {
 }
 
 /// The table's text without its leading empty column and without trailing spaces.
-fn flush_left(table: &Table) -> String {
+pub fn flush_left(table: &Table) -> String {
     let text = table.trim_fmt();
     let lines = text.lines().map(|line| line.strip_prefix(' ').unwrap_or(line));
     lines.collect::<Vec<_>>().join("\n")

@@ -1,0 +1,127 @@
+//! `telegraft debug bundle`: one file with what all hosts know about themselves, for whoever looks into a problem.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    io,
+    os::unix::fs::OpenOptionsExt as _,
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use clap::{Args, Subcommand};
+use flate2::{Compression, write::GzEncoder};
+use prost_reflect::{DescriptorPool, DynamicMessage};
+use serde_json::json;
+use telegraft_proto::v1::{FILE_DESCRIPTOR_SET, GetActivity, GetDiagnosis};
+use tonic::Status;
+
+use super::{
+    connect::{Connection, Target},
+    each_host::{EachHost, WhichHosts, briefly, list, monitor, unless_all_failed},
+    failure::{Failure, in_one_line},
+    output::{Output, counted, quoted},
+    streams::stderr_line,
+};
+
+/// Default time limit for a host's part.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// The folder that has all files of a bundle.
+const FOLDER: &str = "telegraft-debug";
+
+/// `telegraft debug`
+#[derive(Subcommand, Debug)]
+pub enum DebugCommand {
+    /// Write the status, metrics, settings and newest log lines of all hosts to one file
+    #[command(after_help = "\
+The bundle has no data of machines, no modules, no lines that modules have logged, no keys and no tokens. It does have \
+names and addresses: of hosts, machines, modules and callers.")]
+    Bundle(BundleArgs),
+}
+
+/// `telegraft debug bundle`
+#[derive(Args, Debug)]
+pub struct BundleArgs {
+    /// The file to create [default: telegraft-debug-TIME.tar.gz]
+    file: Option<PathBuf>,
+    #[command(flatten)]
+    which: WhichHosts,
+}
+
+/// Texts by file name.
+type Files = BTreeMap<String, String>;
+
+/// Writes a bundle. A host that does not answer is named in it.
+pub async fn run(target: &Target, command: &DebugCommand, output: Output) -> Result<(), Failure> {
+    let DebugCommand::Bundle(args) = command;
+    let now = SystemTime::now();
+    let time = humantime::format_rfc3339_seconds(now).to_string();
+    let path = args.file.clone().unwrap_or_else(|| format!("{FOLDER}-{}.tar.gz", time.replace([':', '-'], "")).into());
+    let mut all = EachHost::<()>::find(target, &args.which).await?;
+    let replies =
+        all.ask("cannot get the host's part", async |connection: &Connection, (): &()| part(connection).await);
+    let replies = unless_all_failed(replies.await)?;
+    let (mut files, mut answered, mut missing) = (Files::new(), Vec::new(), Vec::new());
+    for (host, reply) in all.hosts.iter().zip(replies) {
+        match reply {
+            Ok((id, own)) => {
+                files.extend(own.into_iter().map(|(name, text)| (format!("host-{id}/{name}"), text)));
+                answered.push(id);
+            }
+            Err(failure) => {
+                stderr_line(format_args!("warning: the bundle lacks {}: {}", host.address, briefly(&failure)));
+                missing.push(json!({ "host_id": host.id, "address": host.address, "error": briefly(&failure) }));
+            }
+        }
+    }
+    let about = json!({ "time": time, "version": env!("CARGO_PKG_VERSION"), "hosts": answered, "missing": missing });
+    files.insert("bundle.json".to_owned(), format!("{about:#}\n"));
+    write(&path, &files, now).map_err(|error| Failure::refused(format!("cannot write {}: {error}", quoted(&path))))?;
+    if output.json {
+        return output.json(&json!({ "file": path.display().to_string(), "hosts": answered, "missing": missing }));
+    }
+    let hosts = counted(all.hosts.len() as u64, "host");
+    output.line(&format!("wrote {}, with {} of {hosts}", quoted(&path), answered.len()));
+    Ok(())
+}
+
+/// The id and the files of one host.
+async fn part(connection: &Connection) -> Result<(u64, Files), Status> {
+    let diagnosis =
+        monitor(connection).diagnose(connection.request_within(GetDiagnosis {}, TIMEOUT)).await?.into_inner();
+    let activity = monitor(connection).activity(connection.request(GetActivity {})).await;
+    let mut files: Files = diagnosis.files.into_iter().collect();
+    files.insert("status.json".to_owned(), as_json("HostStatus", connection.status(false).await));
+    files.insert("hosts.json".to_owned(), as_json("HostList", list(connection).await));
+    files.insert("activity.json".to_owned(), as_json("HostActivity", activity.map(tonic::Response::into_inner)));
+    Ok((diagnosis.host_id, files))
+}
+
+/// A reply of this type in protobuf's JSON form, or why there is none.
+fn as_json(name: &str, reply: Result<impl prost::Message, Status>) -> String {
+    let converted = reply.map_err(|status| in_one_line(&status)).and_then(|reply| {
+        let pool = DescriptorPool::decode(FILE_DESCRIPTOR_SET).map_err(|error| error.to_string())?;
+        let kind = pool.get_message_by_name(&format!("telegraft.v1.{name}")).ok_or("an unknown message")?;
+        let message = DynamicMessage::decode(kind, &reply.encode_to_vec()[..]).map_err(|error| error.to_string())?;
+        serde_json::to_value(message).map_err(|error| error.to_string())
+    });
+    format!("{:#}\n", converted.unwrap_or_else(|why| json!({ "error": why })))
+}
+
+/// Creates the archive, which only its owner can read. It replaces no file.
+fn write(path: &Path, files: &Files, now: SystemTime) -> io::Result<()> {
+    let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+    let fill = || {
+        let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
+        for (name, text) in files {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(text.len() as u64);
+            header.set_mode(0o600);
+            header.set_mtime(now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
+            // It refuses a name with `..`.
+            archive.append_data(&mut header, format!("{FOLDER}/{name}"), text.as_bytes())?;
+        }
+        archive.into_inner()?.finish()?.sync_all()
+    };
+    fill().inspect_err(|_| drop(fs::remove_file(path)))
+}
