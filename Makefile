@@ -113,6 +113,13 @@ SECONDS ?= 60
 fuzz: setup setup-fuzz ## Feed each decoder of bytes from outside with damaged input: make fuzz SECONDS=60 [TARGET=name]
 	@CARGO_TARGET_DIR=$(TARGET_DIR) fuzz/run $(SECONDS) $(TARGET)
 
+PROMETHEUS_DIR ?= $(abspath $(TARGET_DIR))/prometheus
+
+.PHONY: alerts-check
+alerts-check: setup setup-prometheus announce ## Test the alert rules with promtool, and fire each one by a fault of a real cluster
+	$(CARGO) build --release --workspace --bin telegraft
+	PATH="$(PROMETHEUS_DIR)/usr/bin:$$PATH" $(CARGO) test --release --workspace --test monitoring -- --ignored
+
 .PHONY: lint
 lint: setup announce ## Clippy; every warning is an error
 	$(CARGO) clippy --release --workspace --all-targets -- -D warnings
@@ -209,6 +216,19 @@ setup-libclang:
 setup-etcd:
 	@if ! command -v $(ETCD) >/dev/null; then \
 	  $(call install,etcd,etcd-server,or name yours in ETCD.); \
+	fi
+
+# Debian's package is only unpacked: installing it would start a service.
+.PHONY: setup-prometheus
+setup-prometheus:
+	@PATH="$(PROMETHEUS_DIR)/usr/bin:$$PATH"; \
+	if ! command -v prometheus >/dev/null || ! command -v promtool >/dev/null; then \
+	  command -v apt-get >/dev/null || { echo "Put prometheus and promtool on the PATH: https://prometheus.io" >&2; exit 1; }; \
+	  echo "Unpacking Prometheus into $(PROMETHEUS_DIR)."; \
+	  mkdir -p "$(PROMETHEUS_DIR)"; cd "$(PROMETHEUS_DIR)"; \
+	  apt-get download prometheus || { apt-get update && apt-get download prometheus; }; \
+	  if apt-cache show promtool 2>/dev/null | grep '^Package:' >/dev/null; then apt-get download promtool; fi; \
+	  for package in *.deb; do dpkg-deb --extract "$$package" .; rm "$$package"; done; \
 	fi
 
 .PHONY: setup-fuzz

@@ -1,0 +1,113 @@
+# Prometheus alert rules for Telegraft: see docs/monitoring.md. They expect one scrape job per cluster. The first rule
+# names the job: change it if yours is not called `telegraft`.
+groups:
+  - name: telegraft
+    rules:
+      - alert: TelegraftHostDown
+        expr: up{job="telegraft"} == 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} does not answer."
+          description: "Start the host. If it runs, /readyz says what it waits for. Stop no other host meanwhile."
+
+      - alert: TelegraftPeerUnreachable
+        expr: telegraft_peer_connected == 0
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} hears nothing from host {{ $labels.peer }}."
+          description: "Check that host, and the network between the peer ports."
+
+      - alert: TelegraftNoLeader
+        expr: telegraft_machines_without_leader > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} knows no leader of {{ $value }} of its machines."
+          description: "They take no writes there. Start the hosts that are down, and check the network between the hosts."
+
+      - alert: TelegraftFrequentElections
+        expr: increase(telegraft_raft_term_changes_total{machine="main"}[15m]) > 5
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has seen more than 5 elections in 15 minutes."
+          description: "Look for a lack of CPU time, slow fsyncs and slow round trips between the hosts."
+
+      - alert: TelegraftWritesFailing
+        expr: >-
+          sum by (job) (rate(telegraft_calls_total{kind="write",outcome="failed"}[5m]))
+          / sum by (job) (rate(telegraft_calls_total{kind="write"}[5m])) > 0.05
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the writes fail."
+          description: "Run `telegraft status`. If it lists no problem, look for overload with `telegraft top`."
+
+      - alert: TelegraftMachineHalted
+        expr: telegraft_machines_halted + telegraft_machines_not_started > 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} does not run {{ $value }} of its machines."
+          description: "`telegraft status` and the host's log say why, and what to do."
+
+      - alert: TelegraftDataDamaged
+        expr: telegraft_machines_damaged > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has found damaged data."
+          description: "The host rebuilds it. Check its disk and its memory. The alert ends when the host is started again."
+
+      - alert: TelegraftDiskLow
+        expr: telegraft_disk_shortage == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has less disk space than disk.free_alarm."
+          description: "Free some, or make the disk larger. Delete nothing in the data folder."
+
+      - alert: TelegraftDiskFull
+        expr: telegraft_disk_shortage >= 2
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} has less disk space than disk.free_min."
+          description: "Writes are refused unless a majority has more. Free some, or make the disk larger. Delete nothing in the data folder."
+
+      - alert: TelegraftDatabaseNearLimit
+        expr: telegraft_machines_database_usage_max_ratio > 0.9
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A machine on {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its limit database_bytes."
+          description: "Find it with `telegraft top`. Delete rows, or raise the limit with `telegraft machine limits`."
+
+      - alert: TelegraftBackupFailing
+        expr: telegraft_backups_failed + telegraft_archives_failed > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} cannot write a backup or archive a log."
+          description: "`telegraft status` says why. Check backups.folder."
+
+      - alert: TelegraftClockOff
+        expr: telegraft_clock_offset_seconds > 5
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The clock of {{ $labels.instance }} is {{ $value }} s from those of the other hosts."
+          description: "Synchronize it with NTP. Beyond clock.max_offset the host does not lead."

@@ -1,0 +1,136 @@
+# Tests of alerts.yml, for `promtool test rules`: which alerts fire when. Each value stands for one minute.
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+tests:
+  - name: a restart raises no alert, a host that stays down does
+    interval: 1m
+    input_series:
+      - {series: 'up{job="telegraft",instance="a"}', values: '1 0 1 0x9'}
+    promql_expr_test:
+      - expr: &firing count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 1m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 3m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="TelegraftHostDown"}', value: 1}]
+
+  - name: a peer stays away
+    interval: 1m
+    input_series:
+      - {series: 'telegraft_peer_connected{job="telegraft",instance="a",peer="2"}', values: '1 0x9'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 2m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: [{labels: '{alertname="TelegraftPeerUnreachable"}', value: 1}]
+
+  - name: an election raises no alert, a lost majority does
+    interval: 1m
+    input_series:
+      - {series: 'telegraft_machines_without_leader{job="telegraft",instance="a"}', values: '0 3 0 3x9'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 5m
+        exp_samples: [{labels: '{alertname="TelegraftNoLeader"}', value: 1}]
+
+  - name: a rolling restart raises no alert, an election each minute does
+    interval: 1m
+    input_series:
+      - {series: 'telegraft_raft_term_changes_total{job="telegraft",instance="a",machine="main"}', values: '1 2 3 4x30 5+1x20'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 12m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 50m
+        exp_samples: [{labels: '{alertname="TelegraftFrequentElections"}', value: 1}]
+
+  - name: rejected writes raise no alert, failed ones do
+    interval: 1m
+    input_series:
+      - {series: 'telegraft_calls_total{job="telegraft",instance="a",kind="write",outcome="rejected"}', values: '0+100x30'}
+      - {series: 'telegraft_calls_total{job="telegraft",instance="a",kind="write",outcome="failed"}', values: '0x10 100+100x19'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 9m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="TelegraftWritesFailing"}', value: 1}]
+
+  - name: a machine that is rebuilt soon only counts as damaged
+    interval: 1m
+    input_series:
+      - {series: 'telegraft_machines_halted{job="telegraft",instance="a"}', values: '0 1 0x5 1x9'}
+      - {series: 'telegraft_machines_not_started{job="telegraft",instance="a"}', values: '0x20'}
+      - {series: 'telegraft_machines_damaged{job="telegraft",instance="a"}', values: '0 1x20'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 0m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 1m
+        exp_samples: [{labels: '{alertname="TelegraftDataDamaged"}', value: 1}]
+      - expr: *firing
+        eval_time: 12m
+        exp_samples: [{labels: '{alertname="TelegraftDataDamaged"}', value: 1}, {labels: '{alertname="TelegraftMachineHalted"}', value: 1}]
+
+  - name: a full disk replaces the alert for a low one
+    interval: 1m
+    input_series:
+      - {series: 'telegraft_disk_shortage{job="telegraft",instance="a"}', values: '0 1x9 2x2 3x5'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 8m
+        exp_samples: [{labels: '{alertname="TelegraftDiskLow"}', value: 1}]
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{labels: '{alertname="TelegraftDiskFull"}', value: 1}]
+
+  - name: a database grows
+    interval: 1m
+    input_series:
+      - {series: 'telegraft_machines_database_usage_max_ratio{job="telegraft",instance="a"}', values: '0.85x9 0.95x9'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 9m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 17m
+        exp_samples: [{labels: '{alertname="TelegraftDatabaseNearLimit"}', value: 1}]
+
+  - name: an archive fails for longer than a few attempts
+    interval: 1m
+    input_series:
+      - {series: 'telegraft_backups_failed{job="telegraft",instance="a"}', values: '0x20'}
+      - {series: 'telegraft_archives_failed{job="telegraft",instance="a"}', values: '1x20'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 9m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 11m
+        exp_samples: [{labels: '{alertname="TelegraftBackupFailing"}', value: 1}]
+
+  - name: a clock drifts
+    interval: 1m
+    input_series:
+      - {series: 'telegraft_clock_offset_seconds{job="telegraft",instance="a"}', values: '1x5 8x9'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 5m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 10m
+        exp_samples: [{labels: '{alertname="TelegraftClockOff"}', value: 1}]

@@ -1,0 +1,183 @@
+//! The alert rules and the dashboard's queries, in a real Prometheus that scrapes a real cluster. `make alerts-check` runs
+//! these tests, because they need the programs `prometheus` and `promtool`.
+
+use std::{collections::BTreeSet, fs, process::Stdio, time::Duration};
+
+use telegraft_tests::process;
+use tokio::process::{Child, Command};
+
+use super::*;
+
+/// Pause between two questions to Prometheus.
+const PAUSE: Duration = Duration::from_millis(250);
+
+async fn promtool(arguments: &[&str], input: Stdio) -> Result<String> {
+    let output = Command::new("promtool").args(arguments).stdin(input).output().await.context("promtool")?;
+    ensure!(output.status.success(), "promtool {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+/// A Prometheus with the shipped rules, whose alerts fire without their waiting times.
+struct Prometheus {
+    url: String,
+    /// The alerts that have not been seen firing.
+    left: BTreeSet<String>,
+    _process: Child,
+}
+
+impl Prometheus {
+    fn start(cluster: &Cluster) -> Result<Self> {
+        let (folder, rules) = (cluster.folder()?, fs::read_to_string(shipped("alerts.yml"))?);
+        let at_once: Vec<&str> = rules.lines().filter(|line| !line.trim_start().starts_with("for:")).collect();
+        fs::write(folder.join("alerts.yml"), at_once.join("\n"))?;
+        let targets = cluster.ids().into_iter().map(|id| Ok(cluster.host(id)?.addresses().http.to_string()));
+        let settings = format!(
+            "global: {{scrape_interval: 1s, evaluation_interval: 500ms}}\nrule_files: [alerts.yml]\n\
+             scrape_configs: [{{job_name: telegraft, static_configs: [{{targets: {:?}}}]}}]\n",
+            targets.collect::<Result<Vec<_>>>()?
+        );
+        fs::write(folder.join("prometheus.yml"), settings)?;
+        let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
+        let mut command = Command::new("prometheus");
+        command.args([
+            "--config.file=prometheus.yml",
+            "--storage.tsdb.path=series",
+            &format!("--web.listen-address={address}"),
+        ]);
+        command.current_dir(&folder).stderr(fs::File::create(folder.join("prometheus.log"))?).kill_on_drop(true);
+        process::prepare(command.as_std_mut());
+        let names = rules.lines().filter_map(|line| line.trim_start().strip_prefix("- alert: Telegraft"));
+        Ok(Self {
+            url: format!("http://{address}"),
+            left: names.map(str::to_owned).collect(),
+            _process: command.spawn()?,
+        })
+    }
+
+    /// Waits until a query has a result, or until it has none.
+    async fn until(&self, query: &str, has_result: bool) -> Result<()> {
+        until(query, 2 * PATIENCE, async || {
+            let found = promtool(&["query", "instant", &self.url, query], Stdio::null()).await;
+            if !found.as_ref().is_ok_and(|found| found.trim().is_empty() != has_result) {
+                tokio::time::sleep(PAUSE).await;
+                anyhow::bail!("{found:?}");
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Checks that these alerts do not fire before the fault, and do after it.
+    async fn fires(&mut self, names: &[&str], fault: impl AsyncFnOnce() -> Result<()>) -> Result<()> {
+        let firing = |name| format!("ALERTS{{alertname=\"Telegraft{name}\",alertstate=\"firing\"}}");
+        for name in names {
+            self.until(&firing(name), false).await?;
+        }
+        fault().await?;
+        for name in names {
+            self.until(&firing(name), true).await?;
+            self.left.remove(*name);
+        }
+        Ok(())
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs promtool: make alerts-check"]
+async fn the_rules_pass_their_tests() -> Result<()> {
+    promtool(&["test", "rules", &shipped("alerts_test.yml").to_string_lossy()], Stdio::null()).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs prometheus and promtool: make alerts-check"]
+async fn every_panel_has_data_and_every_alert_is_fired_by_a_fault() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let backups = folder.path().join("backups");
+    fs::create_dir(&backups)?;
+    let tables = format!(
+        "[raft]\nelection_min = \"500ms\"\nelection_max = \"1s\"\n[machine]\ndigest_interval = \"200ms\"\n\
+         [backups]\nfolder = {backups:?}\ninterval = \"1s\"\n"
+    );
+    let mut cluster = start(&tables, telegraft_modules::KV).await?;
+    let mut prometheus = Prometheus::start(&cluster)?;
+    put(&cluster, "a", 9_500).await?;
+    prometheus.until("sum(up) == 3", true).await?;
+    prometheus.until("ALERTS", false).await?;
+    check_dashboard(&prometheus).await?;
+    fs::write(folder.path().join("metrics"), get(&cluster, 1, "/metrics").await?.body)?;
+    promtool(&["check", "metrics"], fs::File::open(folder.path().join("metrics"))?.into()).await?;
+
+    // The disk and the clock belong to the whole computer, so the host is told what they would show.
+    let host = cluster.host(1)?;
+    prometheus.fires(&["DiskLow"], async || host.simulate("free_bytes = 800_000_000")).await?;
+    prometheus.fires(&["DiskFull"], async || host.simulate("free_bytes = 400_000_000")).await?;
+    prometheus.fires(&["ClockOff"], async || host.simulate("clock_ahead_s = -60")).await?;
+    host.simulate("")?;
+    let limit = ["--json", "machine", "limits", "--set", "database_bytes=10KiB"];
+    prometheus.fires(&["DatabaseNearLimit"], async || at(cluster.client(2)?, &limit).await?.json().map(drop)).await?;
+    let lose_backups = async || {
+        fs::rename(&backups, folder.path().join("gone"))?;
+        until("a file in its place", PATIENCE, async || {
+            let _ = fs::remove_dir_all(&backups);
+            Ok(fs::write(&backups, "")?)
+        })
+        .await?;
+        put(&cluster, "a", 1).await.map(drop)
+    };
+    prometheus.fires(&["BackupFailing"], lose_backups).await?;
+    break_hosts(&mut cluster, &mut prometheus).await?;
+    ensure!(prometheus.left.is_empty(), "no fault has fired {:?}", prometheus.left);
+    cluster.passed()
+}
+
+async fn check_dashboard(prometheus: &Prometheus) -> Result<()> {
+    let dashboard: Value = serde_json::from_str(&fs::read_to_string(shipped("dashboard.json"))?)?;
+    let panels = dashboard["panels"].as_array().context("no panels")?;
+    for target in panels.iter().filter_map(|panel| panel["targets"].as_array()).flatten() {
+        let query = target["expr"].as_str().context("no query")?.replace("$__rate_interval", "1m");
+        prometheus
+            .until(&query.replace("$job", "telegraft").replace("$instance", ".*").replace("$machine", ".*"), true)
+            .await?;
+    }
+    Ok(())
+}
+
+async fn break_hosts(cluster: &mut Cluster, prometheus: &mut Prometheus) -> Result<()> {
+    let stall_leaders = async || {
+        for _ in 0..7 {
+            let leader = cluster.wait_for_leader().await?.id;
+            cluster.host_mut(leader)?.pause()?;
+            cluster.wait_for_leader().await?;
+            cluster.host_mut(leader)?.resume()?;
+        }
+        Ok(())
+    };
+    prometheus.fires(&["FrequentElections"], stall_leaders).await?;
+
+    let database = cluster.host(3)?.data_dir().join("machines/1/machine.db");
+    let stop = async || cluster.host_mut(3)?.terminate(PATIENCE).map(drop);
+    prometheus.fires(&["HostDown", "PeerUnreachable"], stop).await?;
+    let damage = async || {
+        fs::write(&database, vec![0xa5; usize::try_from(fs::metadata(&database)?.len())?])?;
+        cluster.start_host(3).await
+    };
+    prometheus.fires(&["DataDamaged"], damage).await?;
+
+    let tamper = async || {
+        cluster.wait_until_applied().await?;
+        cluster.host_mut(3)?.terminate(PATIENCE)?;
+        ensure!(rusqlite::Connection::open(&database)?.execute("UPDATE pairs SET version = version + 5", [])? == 1);
+        cluster.start_host(3).await?;
+        put(cluster, "a", 2).await.map(drop)
+    };
+    prometheus.fires(&["MachineHalted"], tamper).await?;
+
+    prometheus.fires(&["NoLeader"], async || [2, 3].into_iter().try_for_each(|id| cluster.kill(id))).await?;
+    let write = async || {
+        for _ in 0..3 {
+            ensure!(put_with(cluster.client(1)?, &[("grpc-timeout", "1S")]).await.is_err());
+        }
+        Ok(())
+    };
+    prometheus.fires(&["WritesFailing"], write).await
+}
