@@ -46,6 +46,13 @@ async fn a_client_that_is_refused_is_told_why() -> Result<()> {
         let stream = site.connect(at.client, protocol).await?;
         ensure!(stream.get_ref().1.alpn_protocol() == Some(protocol.as_bytes()), "{protocol} is not offered");
     }
+    let mut web = site.connect(at.client, "http/1.1").await?;
+    let call = "POST /telegraft.v1.Cluster/Status HTTP/1.1\r\nHost: host\r\nContent-Type: application/json\r\n\
+                Content-Length: 2\r\nConnection: close\r\n\r\n{}";
+    web.write_all(call.as_bytes()).await?;
+    let mut answer = String::new();
+    tokio::time::timeout(PATIENCE, web.read_to_string(&mut answer)).await??;
+    ensure!(answer.starts_with("HTTP/1.1 200") && answer.contains("clusterId"), "{answer}");
     // A certificate is optional, but one that is presented must be valid.
     for (stem, why) in [
         (other.join("clients/admin/client"), "does not know the CA"),

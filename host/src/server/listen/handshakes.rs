@@ -1,4 +1,5 @@
-//! The TLS handshakes of one port. Each is a task with a time limit, so that none delays another connection.
+//! The TLS handshakes of one port. Each is a task with a time limit, on threads of their own, so that none delays another
+//! connection.
 //!
 //! Handshakes have at most half of the port's places, and a new one ends the oldest. So strangers who connect and stay
 //! silent cannot keep others out.
@@ -106,31 +107,40 @@ pub struct Handshakes {
 
 impl Handshakes {
     /// Begins the handshake of a new connection.
-    pub async fn begin(&mut self, socket: (TcpStream, SocketAddr), place: Place, port: &Arc<Port>, tls: &Arc<PortTls>) {
+    pub fn begin(&mut self, socket: (TcpStream, SocketAddr), place: Place, port: &Arc<Port>, tls: &Arc<PortTls>) {
         self.begun += 1;
         let (number, handshake) = (self.begun, Handshake { port: port.clone(), tls: tls.clone(), address: socket.1 });
-        let task = self.tasks.spawn(async move { (number, handshake.run(socket.0, place).await) });
+        let task = self.tasks.spawn_on(async move { (number, handshake.run(socket.0, place).await) }, &tls.threads);
         self.under_way.insert(number, task);
-        if self.under_way.len() as u64 > (port.max / 2).clamp(1, HANDSHAKES_MAX)
+        if self.under_way.len() as u64 > most(port)
             && let Some((_, oldest)) = self.under_way.pop_first()
         {
             oldest.abort();
             tls.failed_handshakes.fetch_add(1, Relaxed);
-            // The task must be dropped before its place is free.
-            tokio::task::yield_now().await;
         }
     }
 
-    /// Waits for the next handshake that succeeds. Returns `None` if none is under way.
-    pub async fn next(&mut self) -> Option<Accepted> {
-        loop {
-            let Ok((number, accepted)) = self.tasks.join_next().await? else { continue };
-            self.under_way.remove(&number);
-            if accepted.is_some() {
-                return accepted;
-            }
-        }
+    /// Whether another one may begin. It may not while one that was ended still has its place.
+    pub fn have_room(&self, port: &Port) -> bool {
+        self.tasks.len() as u64 <= most(port)
     }
+
+    /// Whether any is under way.
+    pub fn are_under_way(&self) -> bool {
+        !self.tasks.is_empty()
+    }
+
+    /// Waits until a handshake ends. Returns its connection if it has succeeded.
+    pub async fn next(&mut self) -> Option<Accepted> {
+        let (number, accepted) = self.tasks.join_next().await?.ok()?;
+        self.under_way.remove(&number);
+        accepted
+    }
+}
+
+/// Maximum number of a port's handshakes.
+fn most(port: &Port) -> u64 {
+    (port.max / 2).clamp(1, HANDSHAKES_MAX)
 }
 
 struct Handshake {

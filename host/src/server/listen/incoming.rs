@@ -64,8 +64,12 @@ impl Incoming {
         loop {
             let socket = tokio::select! {
                 biased;
-                Some(accepted) = self.handshakes.next() => return accepted,
-                socket = self.listener.accept() => socket,
+                ended = self.handshakes.next(), if self.handshakes.are_under_way() => match ended {
+                    Some(accepted) => return accepted,
+                    None => continue,
+                },
+                // Without room a handshake is under way, so one of the two branches is always enabled.
+                socket = self.listener.accept(), if self.handshakes.have_room(&self.port) => socket,
             };
             match socket {
                 Ok((stream, address)) => {
@@ -74,7 +78,7 @@ impl Incoming {
                         // from it reports that.
                         let _ = stream.set_nodelay(true);
                         match self.port.tls() {
-                            Some(tls) => self.handshakes.begin((stream, address), place, &self.port, tls).await,
+                            Some(tls) => self.handshakes.begin((stream, address), place, &self.port, tls),
                             None => return Accepted::plain(stream, address, place, &self.port),
                         }
                     }

@@ -80,7 +80,8 @@ pub fn to_record(host: &HostState, state: &State) -> String {
 
 /// Why other hosts do not accept this host's certificate as that of this member; `None` if they do.
 pub fn trouble(host: &HostState) -> Option<String> {
-    CertificateNames::of(host).check(host.id(), &own(host)?, |_| true).err()
+    let name = own(host)?;
+    CertificateNames::of(host).check(host.id(), &name, |_| true).err()
 }
 
 #[cfg(test)]

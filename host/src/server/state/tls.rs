@@ -4,7 +4,7 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{
             AtomicU64,
             Ordering::{Acquire, Release},
@@ -16,6 +16,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use arc_swap::ArcSwap;
 use telegraft_ports::chain;
+use tokio::runtime::{Builder, Handle, Runtime};
 
 use crate::{
     settings::{Plaintext, PortTlsSettings, TlsSettings, format_roughly},
@@ -27,6 +28,9 @@ use crate::{
 
 /// Interval at which the files are read.
 const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum number of threads for handshakes.
+const THREADS_MAX: usize = 4;
 
 /// The TLS of one port.
 pub struct PortTls {
@@ -40,6 +44,8 @@ pub struct PortTls {
     pub failed_handshakes: AtomicU64,
     /// Number of connections without TLS that were accepted.
     pub plaintext_connections: AtomicU64,
+    /// The threads on which handshakes run.
+    pub threads: Handle,
     expiry_alarm: Duration,
     current: ArcSwap<Credentials>,
     reloads: AtomicU64,
@@ -81,6 +87,15 @@ pub fn start(settings: &TlsSettings) -> anyhow::Result<AllPorts> {
     Ok(all)
 }
 
+/// The threads for the handshakes of all ports: one for every four cores. Any stranger can make a host compute a handshake,
+/// and on the I/O threads a burst of them would delay Raft's heartbeats.
+fn handshake_threads() -> anyhow::Result<Handle> {
+    static THREADS: OnceLock<std::io::Result<Runtime>> = OnceLock::new();
+    let count = (std::thread::available_parallelism().map_or(1, usize::from) / 4).clamp(1, THREADS_MAX);
+    let start = || Builder::new_multi_thread().worker_threads(count).thread_name("tg-tls").enable_time().build();
+    Ok(THREADS.get_or_init(start).as_ref().context("cannot start the threads for handshakes")?.handle().clone())
+}
+
 async fn watch(all: AllPorts) {
     let mut seen: [Seen; 3] = Default::default();
     loop {
@@ -116,6 +131,7 @@ impl PortTls {
             settings,
             failed_handshakes: AtomicU64::new(0),
             plaintext_connections: AtomicU64::new(0),
+            threads: handshake_threads()?,
             expiry_alarm,
             reloads: AtomicU64::new(0),
             broken: Mutex::default(),
