@@ -1,9 +1,10 @@
-//! The chat module: `chat.v1.Chat` as a replicated state machine. This file has its writes. They use as few statements
-//! as possible, and look for a reason only if a statement wrote nothing.
+//! The chat module: `chat.v1.Chat` as a replicated state machine. This file has its writes. They use few statements,
+//! and look for a reason only if a statement wrote nothing.
 
 #![deny(unsafe_code)]
 
 mod checks;
+mod mode;
 mod queries;
 mod schema;
 #[cfg(test)]
@@ -23,11 +24,17 @@ use crate::checks::{NAME_CHARACTERS_MAX, TITLE_CHARACTERS_MAX};
 /// The chat module.
 pub struct Chat;
 
-telegraft_guest::module!(Chat { name: "chat", migrations: schema::MIGRATIONS, services: [ChatService] });
+telegraft_guest::module!(Chat {
+    name: "chat",
+    migrations: schema::MIGRATIONS,
+    services: [ChatService],
+    downgrade: mode::downgrade
+});
 
 impl proto::Chat for Chat {
     fn create_user(cx: &Command<'_>, request: CreateUserRequest) -> Result<CreateUserReply, Failure> {
         checks::label("name", &request.name, NAME_CHARACTERS_MAX)?;
+        mode::require_name(cx, &request.name)?;
         let id = cx.new_id();
         let created = cx.execute(
             "INSERT INTO users (id, name) VALUES (?1, ?2) ON CONFLICT (name) DO NOTHING",
@@ -42,14 +49,12 @@ impl proto::Chat for Chat {
     fn create_chat(cx: &Command<'_>, request: CreateChatRequest) -> Result<CreateChatReply, Failure> {
         let creator = parse_id("creator_id", &request.creator_id)?;
         checks::label("title", &request.title, TITLE_CHARACTERS_MAX)?;
+        mode::require_self(cx, &creator)?;
         let id = cx.new_id();
-        let joined = cx.execute(
+        cx.execute(
             "INSERT INTO members (user, chat, name) SELECT id, ?2, name FROM users WHERE id = ?1",
             params![creator, id],
         )?;
-        if joined == 0 {
-            return Err(unknown_user(&creator));
-        }
         cx.execute("INSERT INTO chats (id, title) VALUES (?1, ?2)", params![id, request.title])?;
         Ok(CreateChatReply { chat_id: id.to_string() })
     }
@@ -57,6 +62,7 @@ impl proto::Chat for Chat {
     fn join_chat(cx: &Command<'_>, request: JoinChatRequest) -> Result<JoinChatReply, Failure> {
         let user = parse_id("user_id", &request.user_id)?;
         let chat = parse_id("chat_id", &request.chat_id)?;
+        mode::require_self(cx, &user)?;
         let joined = cx.execute(
             "INSERT INTO members (user, chat, name) \
              SELECT users.id, chats.id, users.name FROM users, chats WHERE users.id = ?1 AND chats.id = ?2 \
@@ -64,13 +70,12 @@ impl proto::Chat for Chat {
             params![user, chat],
         )?;
         if joined == 0 {
-            require_user(cx, &user)?;
             require_chat(cx, &chat)?;
         }
         Ok(JoinChatReply { joined: joined > 0 })
     }
 
-    /// Usually one statement both checks the membership and writes.
+    /// Usually one statement checks the caller and the membership, and writes.
     fn send_message(cx: &Command<'_>, request: SendMessageRequest) -> Result<SendMessageReply, Failure> {
         let user = parse_id("user_id", &request.user_id)?;
         let chat = parse_id("chat_id", &request.chat_id)?;
@@ -78,11 +83,12 @@ impl proto::Chat for Chat {
         let id = cx.new_id();
         let written = cx.execute(
             "INSERT INTO messages (chat, time_us, entry, id, sender, content) \
-             SELECT chat, ?3, ?4, ?5, user, ?6 FROM members WHERE user = ?1 AND chat = ?2",
-            params![user, chat, cx.now_us(), cx.index(), id, request.content],
+             SELECT chat, ?3, ?4, ?5, user, ?6 FROM members WHERE user = ?1 AND chat = ?2 \
+             AND (name = ?7 OR NOT EXISTS (SELECT 1 FROM self_only))",
+            params![user, chat, cx.now_us(), cx.index(), id, request.content, cx.caller().principal],
         )?;
         if written == 0 {
-            require_user(cx, &user)?;
+            mode::require_self(cx, &user)?;
             require_chat(cx, &chat)?;
             return Err(Failure::permission_denied(format!("user {user} is not in chat {chat}: JoinChat comes first")));
         }
@@ -100,13 +106,9 @@ impl proto::Chat for Chat {
     fn get_chat_users(cx: &Query<'_>, request: GetChatUsersRequest) -> Result<GetChatUsersReply, Failure> {
         queries::get_chat_users(cx, request)
     }
-}
 
-/// Returns NOT_FOUND if the user does not exist.
-fn require_user(cx: &Query<'_>, user: &Uuid) -> Result<(), Failure> {
-    match cx.query_value::<i64>("SELECT 1 FROM users WHERE id = ?1", params![user])? {
-        Some(_) => Ok(()),
-        None => Err(unknown_user(user)),
+    fn set_mode(cx: &Command<'_>, request: SetModeRequest) -> Result<SetModeReply, Failure> {
+        Ok(SetModeReply { changed: mode::set(cx, request.self_only)? })
     }
 }
 

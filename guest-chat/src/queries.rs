@@ -3,11 +3,12 @@
 use telegraft_guest::{Failure, Page, Query, Uuid, page_limit, params, parse_id};
 
 use crate::{
+    mode::{require_member, require_self},
     proto::{
         ChatMessage, ChatUser, GetChatUsersReply, GetChatUsersRequest, GetMessagesReply, GetMessagesRequest,
         SearchMessagesReply, SearchMessagesRequest,
     },
-    require_chat, require_user,
+    require_chat,
     words::Words,
 };
 
@@ -89,7 +90,7 @@ pub fn get_messages(cx: &Query<'_>, request: GetMessagesRequest) -> Result<GetMe
         None => (request.after_us, u64::MAX),
         Some(cursor) => read_position(&cursor)?,
     };
-    require_user(cx, &user)?;
+    require_self(cx, &user)?;
 
     let mut messages = Vec::new();
     let mut bytes = 0;
@@ -130,7 +131,7 @@ pub fn search_messages(cx: &Query<'_>, request: SearchMessagesRequest) -> Result
         None => (u64::MAX, u64::MAX),
         Some(cursor) => read_position(&cursor)?,
     };
-    require_user(cx, &user)?;
+    require_self(cx, &user)?;
 
     let mut messages = Vec::new();
     let mut bytes = 0;
@@ -170,6 +171,7 @@ pub fn get_chat_users(cx: &Query<'_>, request: GetChatUsersRequest) -> Result<Ge
         Some(cursor) => String::from_utf8(cursor).map_err(|_| Page::foreign_token())?,
     };
     require_chat(cx, &chat)?;
+    require_member(cx, &chat)?;
 
     let mut rows: Vec<(Uuid, String)> = cx.query_as(MEMBERS_BY_NAME, params![chat, after, limit + 1])?;
     let more = rows.len() > limit;

@@ -26,7 +26,7 @@ impl Machine {
     fn context(&self) -> Context {
         // Create entropy like that of real entries, in which consecutive values have no pattern.
         let entropy = self.index.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        Context { index: self.index, time_us: self.time_us, entropy: (entropy, !entropy) }
+        Context { index: self.index, time_us: self.time_us, entropy: (entropy, !entropy), caller: None }
     }
 
     fn apply_bytes(&mut self, method: &str, command: &[u8]) -> Result<Vec<u8>, Failure> {
@@ -133,7 +133,7 @@ fn some_id() -> String {
 #[test]
 fn describes_itself_with_its_service() {
     let files = telegraft_proto::chat::FILE_DESCRIPTOR_SET;
-    assert_eq!((Chat::NAME, Chat::VERSION, Chat::SCHEMA), ("chat", env!("CARGO_PKG_VERSION"), 1));
+    assert_eq!((Chat::NAME, Chat::VERSION, Chat::SCHEMA), ("chat", env!("CARGO_PKG_VERSION"), 2));
     assert_eq!(Chat::SERVICE, files);
     assert!(files.windows(11).any(|name| name == b"SendMessage"));
 }
@@ -556,7 +556,7 @@ fn a_failed_entry_is_rolled_back() {
 fn store_errors_become_failures_with_a_code() {
     // Without its tables, every statement of the module fails.
     let empty = MemoryStore::open().unwrap();
-    let context = Context { index: 1, time_us: 1, entropy: (1, 1) };
+    let context = Context { index: 1, time_us: 1, entropy: (1, 1), caller: None };
     let request = CreateUserRequest { name: "ada".into() }.encode_to_vec();
     let outcome = Chat::apply(&empty, &context, "chat.v1.Chat/CreateUser", &request);
     refused(outcome, FailureCode::Internal, "no such table");

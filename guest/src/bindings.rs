@@ -19,13 +19,13 @@ pub use wit_bindgen::rt as runtime;
 pub mod reversible {
     wit_bindgen::generate!({
         path: "../wit",
-        inline: "package telegraft:guest; world reversible { export telegraft:machine/downgrade@0.1.0; }",
+        inline: "package telegraft:guest; world reversible { export telegraft:machine/downgrade@0.2.0; }",
         world: "telegraft:guest/reversible",
         ownership: Borrowing { duplicate_if_necessary: true },
         pub_export_macro: true,
         export_macro_name: "export_downgrade",
         default_bindings_module: "telegraft_guest::bindings::reversible",
         runtime_path: "telegraft_guest::bindings::runtime",
-        with: { "telegraft:machine/types@0.1.0": crate::bindings::telegraft::machine::types },
+        with: { "telegraft:machine/types@0.2.0": crate::bindings::telegraft::machine::types },
     });
 }

@@ -5,7 +5,8 @@ use std::{cell::Cell, ops::Deref};
 use uuid::Uuid;
 
 use crate::{
-    Context, Failure, FromRow, FromValue, Ids, OutOfRange, Param, Random, Rows, Store, StoreError, rows::read_all,
+    Caller, Context, Failure, FromRow, FromValue, Ids, OutOfRange, Param, Random, Rows, Store, StoreError,
+    rows::read_all,
 };
 
 /// Defines the methods that return the rows of a statement. Both [`Query`] and [`Command`] have them; each runs the
@@ -112,6 +113,20 @@ impl<'a> Query<'a> {
     pub fn index(&self) -> u64 {
         self.context.index
     }
+
+    /// Who made this write or read, as the host has verified. Anonymous in migrations.
+    pub fn caller(&self) -> &'a Caller {
+        self.context.caller()
+    }
+
+    /// Refuses a caller that does not have this role: `cx.require_role("admin")?`.
+    ///
+    /// # Errors
+    ///
+    /// UNAUTHENTICATED if the caller is anonymous, otherwise PERMISSION_DENIED.
+    pub fn require_role(&self, role: &str) -> Result<(), Failure> {
+        self.caller().require_role(role)
+    }
 }
 
 /// The argument of a write: has everything that a [`Query`] has, and can also write, and create ids and random numbers.
@@ -181,7 +196,7 @@ mod tests {
     use super::*;
     use crate::{FailureCode, MemoryStore, params};
 
-    const CONTEXT: Context = Context { index: 9, time_us: 1_700_000_000_000_000, entropy: (1, 2) };
+    const CONTEXT: Context = Context { index: 9, time_us: 1_700_000_000_000_000, entropy: (1, 2), caller: None };
 
     #[test]
     fn rows_can_be_read_in_five_ways() {

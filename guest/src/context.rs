@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     fn context(time_us: u64, entropy: (u64, u64)) -> Context {
-        Context { index: 7, time_us, entropy }
+        Context { index: 7, time_us, entropy, caller: None }
     }
 
     #[test]

@@ -7,6 +7,7 @@ extern crate self as telegraft_guest;
 
 pub mod bindings;
 mod call;
+mod caller;
 mod collections;
 mod context;
 mod dispatch;
@@ -29,7 +30,7 @@ mod testing;
 
 pub use bindings::telegraft::machine::{
     store::{Error as StoreError, ValueParam as Param, ValueResult as Value},
-    types::{Context, Failure, FailureCode},
+    types::{Caller, CallerKind, Context, Failure, FailureCode},
 };
 pub use call::{Command, Query};
 pub use collections::{HashMap, HashSet};

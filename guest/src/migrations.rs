@@ -146,7 +146,7 @@ mod tests {
     #[test]
     fn migrations_run_once_in_both_directions() {
         let store = MemoryStore::open().unwrap();
-        let context = Context { index: 1, time_us: 5, entropy: (0, 0) };
+        let context = Context { index: 1, time_us: 5, entropy: (0, 0), caller: None };
         let command = Command::new(&store, &context);
         migrate("m", &command, None, &MIGRATIONS[..1]).unwrap();
         assert_eq!(tables(&store), [("t".into(), 1)]);
@@ -164,7 +164,7 @@ mod tests {
     #[test]
     fn unknown_schema_versions_are_refused() {
         let store = MemoryStore::open().unwrap();
-        let context = Context { index: 1, time_us: 5, entropy: (0, 0) };
+        let context = Context { index: 1, time_us: 5, entropy: (0, 0), caller: None };
         let command = Command::new(&store, &context);
         for from in [0, 3, 4, u32::MAX] {
             let failure = migrate("m", &command, Some(from), MIGRATIONS).unwrap_err();

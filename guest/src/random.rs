@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     fn random(entropy: (u64, u64), stream: u64) -> Random {
-        Random::new(&Context { index: 1, time_us: 1, entropy }, stream)
+        Random::new(&Context { index: 1, time_us: 1, entropy, caller: None }, stream)
     }
 
     #[test]

@@ -219,7 +219,7 @@ fn store_error(error: rusqlite::Error) -> StoreError {
 mod tests {
     use super::*;
 
-    const CONTEXT: Context = Context { index: 2, time_us: 1_700_000_000_123_456, entropy: (1, 2) };
+    const CONTEXT: Context = Context { index: 2, time_us: 1_700_000_000_123_456, entropy: (1, 2), caller: None };
 
     fn text(store: &MemoryStore, sql: &str) -> String {
         let store: &dyn Store = store;

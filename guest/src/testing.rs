@@ -5,7 +5,7 @@ use std::{marker::PhantomData, time::Duration};
 
 use prost::Message;
 
-use crate::{Command, Context, Downgrade, Failure, MemoryStore, Module, Query, random::mix};
+use crate::{Caller, Command, Context, Downgrade, Failure, MemoryStore, Module, Query, random::mix};
 
 /// The time of the first entry: 2023-11-14 22:13:20 UTC.
 const START_US: u64 = 1_700_000_000_000_000;
@@ -67,7 +67,7 @@ const STEP_US: u64 = 1_000;
 /// ```
 pub struct TestMachine<M> {
     store: MemoryStore,
-    /// The newest entry.
+    /// The newest entry, with the caller of the next call.
     context: Context,
     /// Time of the next entry, in microseconds since the Unix epoch.
     next_us: u64,
@@ -87,7 +87,7 @@ impl<M: Module> TestMachine<M> {
             Ok(store) => store,
             Err(error) => panic!("cannot open an in-memory store: {error:?}"),
         };
-        let context = Context { index: 0, time_us: START_US, entropy: (0, 0) };
+        let context = Context { index: 0, time_us: START_US, entropy: (0, 0), caller: None };
         let mut machine = Self { store, context, next_us: START_US, module: PhantomData };
         if let Err(failure) = machine.entry(|store, context| M::init(store, context, None)) {
             panic!("the init of module {} failed on an empty store: {failure:?}", M::NAME);
@@ -160,7 +160,7 @@ impl<M: Module> TestMachine<M> {
     pub fn upgrade<Newer: Module>(self) -> Result<TestMachine<Newer>, Failure> {
         let mut machine = self.with_module::<Newer>();
         if Newer::SCHEMA != M::SCHEMA {
-            machine.entry(|store, context| Newer::init(store, context, Some(M::SCHEMA)))?;
+            machine.migration(|store, context| Newer::init(store, context, Some(M::SCHEMA)))?;
         }
         Ok(machine)
     }
@@ -175,9 +175,16 @@ impl<M: Module> TestMachine<M> {
         M: Downgrade,
     {
         if Older::SCHEMA != M::SCHEMA {
-            self.entry(|store, context| M::downgrade(store, context, Older::SCHEMA))?;
+            self.migration(|store, context| M::downgrade(store, context, Older::SCHEMA))?;
         }
         Ok(self.with_module())
+    }
+
+    /// Sets who makes the following writes and reads: `machine.call_as(Caller::token("ada").with_role("admin"))`. At
+    /// first the caller is anonymous.
+    pub fn call_as(&mut self, caller: Caller) -> &mut Self {
+        self.context.caller = Some(caller);
+        self
     }
 
     /// Advances the time of the next entry.
@@ -200,10 +207,22 @@ impl<M: Module> TestMachine<M> {
     fn entry<T>(&mut self, run: impl FnOnce(&dyn crate::Store, &Context) -> Result<T, Failure>) -> Result<T, Failure> {
         let index = self.context.index + 1;
         // The entropy of consecutive entries has no pattern, as on a cluster.
-        self.context = Context { index, time_us: self.next_us, entropy: (mix(index), mix(!index)) };
+        let caller = self.context.caller.take();
+        self.context = Context { index, time_us: self.next_us, entropy: (mix(index), mix(!index)), caller };
         self.next_us = self.next_us.saturating_add(STEP_US);
         self.store.begin(&self.context);
         self.store.entry(|store| run(store, &self.context))
+    }
+
+    /// Runs an entry that has no caller, as on a host.
+    fn migration(
+        &mut self,
+        run: impl FnOnce(&dyn crate::Store, &Context) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let caller = self.context.caller.take();
+        let migrated = self.entry(run);
+        self.context.caller = caller;
+        migrated
     }
 
     fn with_module<Other>(self) -> TestMachine<Other> {

@@ -67,7 +67,7 @@ impl Probe {
         };
         let mut core = wat::parse_str(text.replace("{export_downgrade}", export)).context("probe.wat")?;
         let mut resolve = Resolve::default();
-        let (package, _) = resolve.push_path(Path::new(env!("CARGO_MANIFEST_DIR")).join("../wit"))?;
+        let (package, _) = resolve.push_path(Path::new(env!("CARGO_MANIFEST_DIR")).join("modules/contract-0.1"))?;
         let world = resolve.select_world(&[package], Some(world))?;
         embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8)?;
         ComponentEncoder::default().module(&core)?.validate(true).encode()

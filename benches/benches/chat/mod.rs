@@ -47,7 +47,7 @@ impl Chat {
             data: Bytes::from_static(telegraft_modules::CHAT),
             name: "chat".into(),
             version: "0".into(),
-            schema: 1,
+            schema: 2,
             stored: false,
         }));
         chat.apply(Body::Activate(Activate { digest, reuse, ..Activate::default() }));

@@ -51,7 +51,7 @@ struct Entry {
 impl Rules {
     /// Installs the rules on a new connection.
     pub(super) fn install(connection: &mut Connection) -> Result<Arc<Self>> {
-        let context = Context { index: 0, time_us: 0, entropy: (0, 0) };
+        let context = Context { index: 0, time_us: 0, entropy: (0, 0), caller: None };
         let entry = Mutex::new(Entry { time_us: 0, random: Random::new(&context, u64::MAX) });
         let (guest, refused, dropped) = (AtomicBool::new(true), AtomicBool::new(false), Mutex::default());
         let rules = Arc::new(Self { guest, refused, dropped, entry });

@@ -11,15 +11,17 @@ use wit_parser::{Resolve, WorldItem, WorldKey};
 
 use crate::BuildError;
 
-/// The interfaces that a module may import; see `wit/machine.wit`.
-const OFFERED: [&str; 3] =
-    ["telegraft:machine/log@0.1.0", "telegraft:machine/store@0.1.0", "telegraft:machine/types@0.1.0"];
+/// The versions of the contract that hosts run, the newest first. A project has its own copy of `wit/machine.wit`, which
+/// may be an older one.
+const VERSIONS: [&str; 2] = ["0.2.0", "0.1.0"];
 
-/// The interface that a module must export.
-const MACHINE: &str = "telegraft:machine/machine@0.1.0";
+/// The interfaces that a module may import.
+const OFFERED: [&str; 3] = ["log", "store", "types"];
 
-/// The interface that a module may export in addition.
-const DOWNGRADE: &str = "telegraft:machine/downgrade@0.1.0";
+/// The full name of an interface in a version of the contract.
+fn interface(name: &str, version: &str) -> String {
+    format!("telegraft:machine/{name}@{version}")
+}
 
 /// The name of a module's world. `is_reversible` says whether the module can migrate its data back.
 pub(crate) fn world(is_reversible: bool) -> &'static str {
@@ -67,19 +69,25 @@ pub fn check(file: &Path) -> Result<Built, BuildError> {
     let world = &resolve.worlds[world];
     let imports = names(&resolve, world.imports.iter());
     let exports = names(&resolve, world.exports.iter());
-    if let Some(foreign) = imports.iter().find(|name| !OFFERED.contains(&name.as_str())) {
+    let is_exported = |version: &&str| exports.contains(&interface("machine", version));
+    let is_imported = |version: &&str| imports.contains(&interface("store", version));
+    let version = VERSIONS.into_iter().find(is_exported).or_else(|| VERSIONS.into_iter().find(is_imported));
+    let version = version.unwrap_or(VERSIONS[0]);
+    let (machine, downgrade) = (interface("machine", version), interface("downgrade", version));
+    let offered = OFFERED.map(|name| interface(name, version));
+    if let Some(foreign) = imports.iter().find(|name| !offered.contains(name)) {
         return Err(wrong(format!(
             "it imports {foreign}, which hosts do not provide: clocks, files, sockets and random sources would differ \
              between hosts. Take time and ids from the context, and data from the store"
         )));
     }
     // Only interfaces have a colon in the name. componentize-py also exports an instance of its own, without a colon.
-    let is_foreign = |name: &&String| name.contains(':') && *name != MACHINE && *name != DOWNGRADE;
+    let is_foreign = |name: &&String| name.contains(':') && **name != machine && **name != downgrade;
     if let Some(foreign) = exports.iter().find(is_foreign) {
         return Err(wrong(format!("it exports {foreign}, which no host uses; remove the export")));
     }
-    if !exports.iter().any(|name| name == MACHINE) {
-        return Err(wrong(format!("it does not export {MACHINE}; in Rust, add `telegraft_guest::module!`")));
+    if !exports.contains(&machine) {
+        return Err(wrong(format!("it does not export {machine}; in Rust, add `telegraft_guest::module!`")));
     }
     let digest = Sha256::digest(&bytes).iter().map(|byte| format!("{byte:02x}")).collect();
     Ok(Built { file: file.to_owned(), size: bytes.len() as u64, digest, imports, exports })

@@ -18,7 +18,9 @@ use serde::Deserialize;
 use telegraft_author::{Language, Scaffolded, build, new};
 use telegraft_machine::{MachineReader, SqliteMachine, open};
 use telegraft_ports::{Code, Digest, Machine, Outcome, Queries, chain};
-use telegraft_proto::internal::{Activate, Call, Command as Entered, ModuleChunk, Rollback, command::Body};
+use telegraft_proto::internal::{
+    Activate, Call, Caller, Claim, Command as Entered, ModuleChunk, Rollback, caller::Kind, command::Body,
+};
 use telegraft_raft::{Entry, EntryKind};
 use telegraft_wasm::{Compiler, CompilerOptions};
 
@@ -72,6 +74,8 @@ struct Rig {
     machine: SqliteMachine,
     reader: MachineReader,
     pool: DescriptorPool,
+    /// Who makes the next calls.
+    caller: Option<Caller>,
     folder: tempfile::TempDir,
 }
 
@@ -81,7 +85,7 @@ impl Rig {
         let folder = tempfile::tempdir()?;
         let compiler = Compiler::new(CompilerOptions::new(folder.path().join("cache")))?;
         let (machine, reader) = open(compiler.clone(), &folder.path().join("machine"))?;
-        let mut rig = Self { compiler, machine, reader, pool: DescriptorPool::new(), folder };
+        let mut rig = Self { compiler, machine, reader, pool: DescriptorPool::new(), caller: None, folder };
         rig.install(module)?;
         Ok(rig)
     }
@@ -119,6 +123,7 @@ impl Rig {
             time_us: EPOCH_US + index,
             entropy_high: index.wrapping_mul(0x9e37_79b9_7f4a_7c15),
             entropy_low: index,
+            caller: self.caller.clone(),
             body: Some(body),
             ..Entered::default()
         };
@@ -132,7 +137,7 @@ impl Rig {
 
     fn ask_by_path(&mut self, method: String, is_query: bool, payload: Vec<u8>) -> Result<Outcome> {
         if is_query {
-            return Ok(self.reader.query(&method, &payload)?.1);
+            return Ok(self.reader.query_as(&method, &payload, self.caller.as_ref())?.1);
         }
         self.enter(Body::Call(Call { method, payload: payload.into() }))
     }
@@ -293,13 +298,13 @@ fn check(language: Language, tests: &[&str], main: &str, (named, unnamed): (&str
     let (ours, theirs) = (play(telegraft_modules::POLL)?, play(&module)?);
     ensure!(ours == theirs, "Rust: {ours:#?}\n{language}: {theirs:#?}");
 
-    run_tests(&project.folder, tests)?;
+    run_tests(&project.folder, tests, 5)?;
 
     // A method without a function fails the build.
     edit(&project, main, named, unnamed)?;
     let error = chain(&*component(&project).unwrap_err());
     ensure!(error.contains("no function for ClosePoll"), "{error}");
-    check_mirror(&project, main, module.len())
+    check_mirror(&project, tests, main, module.len())
 }
 
 /// Calls a module that returns its requests, with everything that protobuf can express.
@@ -320,15 +325,45 @@ fn check_replies(rig: &mut Rig, requests: &str) -> Result<()> {
     Ok(())
 }
 
+/// The answers of the mirror to writes and reads of several callers, with and without a role that they must have.
+fn visits(rig: &mut Rig) -> Result<Vec<Outcome>> {
+    let door = rig.pool.get_message_by_name("Odd_Names.V1.Door").context("no Door")?;
+    let claims =
+        [("floor", "3"), ("team", "caf\u{e9}")].map(|(name, value)| Claim { name: name.into(), value: value.into() });
+    let caller = |principal: &str, kind: Kind, role: &str, claims: &[Claim]| {
+        Some(Caller { principal: principal.into(), kind: kind.into(), roles: vec![role.into()], claims: claims.into() })
+    };
+    let mut answers = Vec::new();
+    for caller in [
+        caller("ada", Kind::Token, "admin", &claims),
+        caller("bob", Kind::Certificate, "write", &[]),
+        caller("", Kind::Anonymous, "read", &[]),
+        None,
+    ] {
+        rig.caller = caller;
+        for request in ["{}", r#"{"role": "admin"}"#] {
+            for (method, is_query) in [("Enter", false), ("Look", true)] {
+                let payload = json_to_bytes(door.clone(), request)?;
+                answers.push(rig.ask_by_path(format!("Odd_Names.V1.Rooms/{method}"), is_query, payload)?);
+            }
+        }
+    }
+    Ok(answers)
+}
+
 /// Changes the project to a module that returns its requests, and checks its replies, services and migrations. The project's
 /// first component had `first_len` bytes. (Each component costs a minute of CPU time, so this one serves for all of it.)
-fn check_mirror(project: &Scaffolded, main: &str, first_len: usize) -> Result<()> {
+fn check_mirror(project: &Scaffolded, tests: &[&str], main: &str, first_len: usize) -> Result<()> {
     let (source, named, unnamed) = match main {
         "module.py" => (include_str!("mirror/module.py"), "method=\"Users/Create\"", "method=\"Create\""),
         _ => (include_str!("mirror/module.js"), "\"Users/Create\": createUser", "create: createUser"),
     };
+    let test = match main {
+        "module.py" => ("test_module.py", include_str!("mirror/test_module.py")),
+        _ => ("module.test.js", include_str!("mirror/module.test.js")),
+    };
     let extended = ("proto/extended.proto", include_str!("mirror/extended.proto"));
-    for (file, text) in MIRROR_PROTO.into_iter().chain([extended, (main, source)]) {
+    for (file, text) in MIRROR_PROTO.into_iter().chain([extended, (main, source), test]) {
         let path = project.folder.join(file);
         std::fs::create_dir_all(path.parent().context("a folder")?)?;
         std::fs::write(path, text)?;
@@ -350,6 +385,8 @@ fn check_mirror(project: &Scaffolded, main: &str, first_len: usize) -> Result<()
     ensure!(written == 0, "{written} rows");
     check_replies(&mut rig, include_str!("mirror/requests.json"))?;
     check_replies(&mut rig, include_str!("mirror/extended.json"))?;
+    ensure!(visits(&mut rig)? == visits(&mut Rig::new(telegraft_modules::MIRROR)?)?, "{:#?}", visits(&mut rig)?);
+    run_tests(&project.folder, tests, 1)?;
     // The services of imported files do not belong to the module.
     let services: Vec<String> = rig.pool.services().map(|service| service.name().to_owned()).collect();
     ensure!(services == ["Users", "Rooms"], "{services:?}");
@@ -367,12 +404,13 @@ fn check_mirror(project: &Scaffolded, main: &str, first_len: usize) -> Result<()
     Ok(())
 }
 
-fn run_tests(folder: &Path, command: &[&str]) -> Result<()> {
+fn run_tests(folder: &Path, command: &[&str], count: u32) -> Result<()> {
     let [program, arguments @ ..] = command else { bail!("no command") };
     let program = if program.contains('/') { folder.join(program) } else { program.into() };
     let ran = Command::new(program).args(arguments).current_dir(folder).output()?;
     let printed = format!("{}{}", String::from_utf8_lossy(&ran.stdout), String::from_utf8_lossy(&ran.stderr));
-    ensure!(ran.status.success() && (printed.contains("Ran 5 tests") || printed.contains("pass 5")), "{printed}");
+    let counted = printed.contains(&format!("Ran {count} test")) || printed.contains(&format!("pass {count}"));
+    ensure!(ran.status.success() && counted, "{printed}");
     Ok(())
 }
 

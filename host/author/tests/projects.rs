@@ -106,7 +106,7 @@ fn a_rust_project_builds_repeatedly_outside_this_repository() -> Result<()> {
         "{built:?}\n{said}"
     );
     ensure!(check(&built.file)? == built, "the file is not the one that was checked");
-    ensure!(built.exports == ["telegraft:machine/machine@0.1.0"], "{built:?}");
+    ensure!(built.exports == ["telegraft:machine/machine@0.2.0"], "{built:?}");
     ensure!(built.size < 160 * 1024, "the module has {} bytes", built.size);
     let bytes = fs::read(&built.file)?;
     let path = project.folder.to_string_lossy().into_owned();

@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 
 use bytes::Bytes;
+use telegraft_proto::internal::Caller;
 use telegraft_raft::{Entry, Index, Snapshot, SnapshotMeta};
 
 use crate::{cancel::Cancellation, digest::Digest, fault::MachineFault, outcome::Outcome};
@@ -183,8 +184,8 @@ pub trait ModuleStore: Debug + Send + Sync {
 
 /// The reading half of a machine, shared by the threads that answer reads.
 pub trait Queries: Send + Sync {
-    /// Runs one read on the newest applied state. Returns the index of that state and the outcome, or `None` if the
-    /// read was canceled.
+    /// Runs one read on the newest applied state. `caller` is `None` for an anonymous caller without roles. Returns the
+    /// index of that state and the outcome, or `None` if the read was canceled.
     ///
     /// # Errors
     ///
@@ -193,16 +194,31 @@ pub trait Queries: Send + Sync {
         &self,
         method: &str,
         payload: &[u8],
+        caller: Option<&Caller>,
         cancellation: &Cancellation,
     ) -> Result<Option<(Index, Outcome)>, MachineFault>;
 
-    /// Runs one read that cannot be canceled.
+    /// Runs one read of an anonymous caller that cannot be canceled.
     ///
     /// # Errors
     ///
     /// As for [`Queries::query_until`].
     fn query(&self, method: &str, payload: &[u8]) -> Result<(Index, Outcome), MachineFault> {
-        let answer = self.query_until(method, payload, &Cancellation::default())?;
+        self.query_as(method, payload, None)
+    }
+
+    /// Runs one read of `caller` that cannot be canceled.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Queries::query_until`].
+    fn query_as(
+        &self,
+        method: &str,
+        payload: &[u8],
+        caller: Option<&Caller>,
+    ) -> Result<(Index, Outcome), MachineFault> {
+        let answer = self.query_until(method, payload, caller, &Cancellation::default())?;
         answer.ok_or_else(|| MachineFault::new("a query ended without an answer although it was not canceled"))
     }
 }

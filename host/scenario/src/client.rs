@@ -1,12 +1,11 @@
 //! The clients of a simulated cluster: which host they ask, when they retry, and when they have their reply. Every
 //! write has a session, so that it can be sent as often as necessary.
 
-use bytes::Bytes;
 use telegraft_ports::Outcome;
-use telegraft_proto::internal::{Command, command::Body};
+use telegraft_proto::internal::{Caller, Command, command::Body};
 use telegraft_raft::{Index, NodeId};
 use telegraft_sim::{
-    clients::{Consistency, Reply, Request, outcome_hash},
+    clients::{Consistency, Reading, Reply, Request, outcome_hash},
     settings::Micros,
 };
 
@@ -26,19 +25,19 @@ const ATTEMPT_BITS: u32 = 40;
 /// A client's request.
 #[derive(Clone, Debug)]
 pub(crate) enum Ask {
-    /// A write: its description, and the body of the log entry's command.
-    Write(String, Body),
+    /// A write: its description, the body of the log entry's command, and its caller.
+    Write(String, Body, Option<Box<Caller>>),
     /// A read of this host's current state, which may be outdated.
-    Local(Host, Box<(String, Bytes)>),
+    Local(Host, Box<Reading>),
     /// A linearizable read.
-    Linearizable(Box<(String, Bytes)>),
+    Linearizable(Box<Reading>),
 }
 
 impl Ask {
     fn describe(&self) -> &str {
         match self {
-            Ask::Write(words, _) => words,
-            Ask::Local(_, call) | Ask::Linearizable(call) => &call.0,
+            Ask::Write(words, ..) => words,
+            Ask::Local(_, call) | Ask::Linearizable(call) => &call.method,
         }
     }
 }
@@ -99,11 +98,11 @@ impl Cluster {
         }
         let begun = self.world.now();
         let client = &mut self.clients[number];
-        let command = if let Ask::Write(_, body) = &ask {
+        let command = if let Ask::Write(_, body, caller) = &ask {
             client.requests += 1;
             let (client_id, request_id) = (client.name.clone(), client.requests);
-            let body = Some(body.clone());
-            Some(Box::new(Command { body, client_id, request_id, ..Command::default() }))
+            let (body, caller) = (Some(body.clone()), caller.as_deref().cloned());
+            Some(Box::new(Command { body, client_id, request_id, caller, ..Command::default() }))
         } else {
             None
         };

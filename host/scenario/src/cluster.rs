@@ -9,9 +9,9 @@ use std::{
 use fastrand::Rng;
 use serde_json::Value;
 use telegraft_ports::Rejection;
-use telegraft_proto::internal::{Activate, Call as GuestCall, command::Body};
+use telegraft_proto::internal::{Activate, Call as GuestCall, Caller, command::Body};
 use telegraft_sim::{
-    clients::upload,
+    clients::{Reading, upload},
     driver::{NodeState, Notice},
     machine::{MachineDisk, wasm::WasmDisk},
     settings::{Micros, Settings},
@@ -174,7 +174,7 @@ impl Cluster {
     /// Returns [`Failure::Rejected`] if the module refuses the call. Also fails if the module has no such method, or if
     /// a rule is violated.
     pub fn call(&mut self, method: &str, request: Value) -> Result<Value, Failure> {
-        let (method, ask) = self.ask_for(method, &request, None)?;
+        let (method, ask) = self.ask_for(method, &request, None, None)?;
         self.begin(1, ask)?;
         let answer = self.wait_for(1)?;
         reply_of(&method, answer)
@@ -185,7 +185,7 @@ impl Cluster {
     /// # Errors
     /// Those of [`Cluster::call`].
     pub fn read_local(&mut self, host: Host, method: &str, request: Value) -> Result<Value, Failure> {
-        let (method, ask) = self.ask_for(method, &request, Some(host))?;
+        let (method, ask) = self.ask_for(method, &request, None, Some(host))?;
         self.begin(1, ask)?;
         let answer = self.wait_for(1)?;
         reply_of(&method, answer)
@@ -198,7 +198,7 @@ impl Cluster {
     pub fn call_concurrently(&mut self, calls: &[Call]) -> Result<Vec<Result<Value, Rejection>>, Failure> {
         let mut methods = Vec::with_capacity(calls.len());
         for (call, client) in calls.iter().zip(1..) {
-            let (method, ask) = self.ask_for(&call.method, &call.request, None)?;
+            let (method, ask) = self.ask_for(&call.method, &call.request, None, None)?;
             self.begin(client, ask)?;
             methods.push(method);
         }
@@ -292,7 +292,7 @@ impl Cluster {
 
     fn install(&mut self, module: &Module) -> Result<(), Failure> {
         for (words, body) in self.installation(module) {
-            self.begin(0, Ask::Write(words, body))?;
+            self.begin(0, Ask::Write(words, body, None))?;
             let answer = self.wait_for(0)?;
             if let Err(rejection) = answer.outcome {
                 return Err(Failure::Rejected(rejection));
@@ -323,7 +323,13 @@ impl Cluster {
     }
 
     /// Prepares a call of the newest module that has a method with this name.
-    pub(crate) fn ask_for(&self, name: &str, request: &Value, local: Option<Host>) -> Result<(Method, Ask), Failure> {
+    pub(crate) fn ask_for(
+        &self,
+        name: &str,
+        request: &Value,
+        caller: Option<Caller>,
+        local: Option<Host>,
+    ) -> Result<(Method, Ask), Failure> {
         let Some(method) = self.modules.iter().rev().find_map(|module| module.method(name)) else {
             let listing = self.modules.last().map(Module::listing).unwrap_or_default();
             return Err(Failure::bad_call(format!("the module does not have exactly one method {name:?}; {listing}")));
@@ -333,11 +339,13 @@ impl Cluster {
             Some(_) if !method.query => {
                 return Err(Failure::bad_call(format!("{} is a write: use a call, not a read", method.name)));
             }
-            Some(host) => Ask::Local(host, Box::new((method.name.clone(), payload))),
-            None if method.query => Ask::Linearizable(Box::new((method.name.clone(), payload))),
+            Some(host) => Ask::Local(host, Box::new(Reading { method: method.name.clone(), payload, caller })),
+            None if method.query => {
+                Ask::Linearizable(Box::new(Reading { method: method.name.clone(), payload, caller }))
+            }
             None => {
                 let call = GuestCall { method: method.name.clone(), payload };
-                Ask::Write(method.name.clone(), Body::Call(call))
+                Ask::Write(method.name.clone(), Body::Call(call), caller.map(Box::new))
             }
         };
         Ok((method.clone(), ask))

@@ -16,6 +16,7 @@ use telegraft_ports::Advised;
 use toml::Spanned;
 
 use crate::{
+    caller,
     cluster::HOSTS_MAX,
     event::{Chaos, Event, Host, RESTART},
     failure::code_named,
@@ -65,6 +66,7 @@ struct RawStep {
     call: Option<String>,
     read: Option<String>,
     request: Option<toml::Value>,
+    caller: Option<toml::Value>,
     expect: Option<toml::Value>,
     expect_error: Option<RawRejection>,
     may_fail: Option<OneOrMore<String>>,
@@ -111,6 +113,7 @@ impl RawStep {
             ("call", self.call.is_some()),
             ("read", self.read.is_some()),
             ("request", self.request.is_some()),
+            ("caller", self.caller.is_some()),
             ("expect", self.expect.is_some()),
             ("expect_error", self.expect_error.is_some()),
             ("may_fail", self.may_fail.is_some()),
@@ -319,7 +322,7 @@ impl Reader<'_> {
     }
 
     fn asking(&mut self, step: &RawStep, name: &str, reads: bool, more: &[&str]) -> Result<What, Why> {
-        let mut allowed = vec!["request", "expect", "expect_error", "may_fail", "save"];
+        let mut allowed = vec!["request", "caller", "expect", "expect_error", "may_fail", "save"];
         allowed.extend(if reads { &["read", "consistency", "host"][..] } else { &["call"] });
         allowed.extend(more);
         step.only(if reads { "a read" } else { "a call" }, &allowed)?;
@@ -342,7 +345,9 @@ impl Reader<'_> {
             method.encode(&request)?;
         }
         let reply = json(step.expect.as_ref())?;
-        for name in used.into_iter().chain(reply.as_ref().map(uses).unwrap_or_default()) {
+        let caller = step.caller.as_ref().map(plain);
+        caller.as_ref().map(caller::described).transpose()?;
+        for name in used.into_iter().chain(reply.iter().chain(&caller).flat_map(uses)) {
             if !self.variables.contains(&name) {
                 let known: Vec<&str> = self.variables.iter().map(String::as_str).collect();
                 return Err(
@@ -380,7 +385,7 @@ impl Reader<'_> {
             }
         };
         let method = method.name.clone();
-        Ok(What::Call(Box::new(Asking { method, request, local, expect, save })))
+        Ok(What::Call(Box::new(Asking { method, request, caller, local, expect, save })))
     }
 
     fn expect(&self, step: &RawStep, reply: Option<Value>) -> Result<Expect, String> {

@@ -60,6 +60,9 @@
 //!   seed.
 //! - **Refusals**: `expect_error` requires one, by its code and a part of its message; `may_fail = ["ABORTED"]` allows
 //!   some. Without either, a refusal fails the test.
+//! - **Callers**: a call or a read is anonymous, unless it has `caller = "ada"` (with a token, without roles) or
+//!   `caller = { principal = "user-{{client}}", kind = "certificate", roles = ["admin"], claims = { team = "a" } }`. The
+//!   module gets exactly this caller: the simulated hosts check no roles themselves.
 //! - **Retries** are automatic: every write carries a session and is sent again, whichever host leads, until it is
 //!   answered, for 60 simulated seconds.
 //! - **Events**: `kill-leader`, `kill`, `restart`, `lose-power`, `pause` (with `host` and `lasting`), `partition`
@@ -95,7 +98,7 @@
 //!
 //! | file | owns |
 //! |---|---|
-//! | `file.rs`, `scenario.rs` | a scenario's file, and the scenario read from it |
+//! | `file.rs`, `caller.rs`, `scenario.rs` | a scenario's file, and the scenario read from it |
 //! | `play.rs`, `seeds.rs` | one seed; many |
 //! | `cluster.rs`, `client.rs`, `event.rs`, `inject.rs` | the cluster, its clients, and what happens to it |
 //! | `check.rs` | what must hold for every module |
@@ -104,6 +107,7 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+mod caller;
 mod check;
 mod client;
 mod cluster;

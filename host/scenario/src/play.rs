@@ -9,6 +9,7 @@ use telegraft_proto::internal::command::Body;
 use telegraft_sim::{judge::Violation, panics::caught, settings::Micros, trace::Digest};
 
 use crate::{
+    caller,
     client::{Answer, Ask},
     cluster::{Cluster, Setup, reply_of},
     failure::Failure,
@@ -60,7 +61,7 @@ enum Now<'a> {
     Asks {
         asking: &'a Asking,
         method: Method,
-        ask: Ask,
+        ask: Box<Ask>,
         since: Micros,
     },
     /// The client waits until the operator's writes are answered.
@@ -148,7 +149,9 @@ impl Scenario {
                 // Either a read must be retried, or a pause has ended.
                 match std::mem::replace(&mut task.now, Now::Ready) {
                     Now::Asks { asking, method, ask, since } => {
-                        cluster.begin(task.client, ask.clone()).map_err(|failure| wrong(task.action(), &failure))?;
+                        cluster
+                            .begin(task.client, Ask::clone(&ask))
+                            .map_err(|failure| wrong(task.action(), &failure))?;
                         task.now = Now::Asks { asking, method, ask, since };
                     }
                     Now::Waits | Now::Ready => {}
@@ -179,10 +182,12 @@ impl Scenario {
                 task.variables.insert("round".to_owned(), Value::from(task.round));
                 let request =
                     fill(&asking.request, &task.variables).map_err(|what| failed(&Failure::bad_call(what)))?;
-                let asked = cluster.ask_for(&asking.method, &request, asking.local);
+                let caller = asking.caller.as_ref().map(|who| caller::described(&fill(who, &task.variables)?));
+                let caller = caller.transpose().map_err(|what| failed(&Failure::bad_call(what)))?.flatten();
+                let asked = cluster.ask_for(&asking.method, &request, caller, asking.local);
                 let (method, ask) = asked.map_err(|failure| failed(&failure))?;
                 cluster.begin(task.client, ask.clone()).map_err(|failure| failed(&failure))?;
-                task.now = Now::Asks { asking, method, ask, since: cluster.world.now() };
+                task.now = Now::Asks { asking, method, ask: Box::new(ask), since: cluster.world.now() };
             }
             What::Event(event) => {
                 cluster.inject(event).map_err(|failure| failed(&failure))?;
@@ -196,7 +201,7 @@ impl Scenario {
                 let mut rest = cluster.installation(module);
                 *cluster.tally.events.entry("upgrade").or_default() += 1;
                 if let Some((words, body)) = rest.pop_front() {
-                    cluster.begin(0, Ask::Write(words, body)).map_err(|failure| failed(&failure))?;
+                    cluster.begin(0, Ask::Write(words, body, None)).map_err(|failure| failed(&failure))?;
                     task.now = Now::Upgrades { module, expect, rest };
                 }
             }
@@ -236,7 +241,7 @@ impl Scenario {
             }
             Now::Upgrades { module, expect, mut rest } => {
                 if let (Ok(_), Some((words, body))) = (&answer.outcome, rest.pop_front()) {
-                    cluster.begin(0, Ask::Write(words, body)).map_err(|failure| wrong(action, &failure))?;
+                    cluster.begin(0, Ask::Write(words, body, None)).map_err(|failure| wrong(action, &failure))?;
                     task.now = Now::Upgrades { module, expect, rest };
                     return Ok(());
                 }

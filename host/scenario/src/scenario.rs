@@ -74,6 +74,8 @@ pub(crate) enum What {
 pub(crate) struct Asking {
     pub method: String,
     pub request: Value,
+    /// Who asks, as in the file; `None` if the caller is anonymous.
+    pub caller: Option<Value>,
     /// For a local read: the host whose state is read. The read is retried until the reply is as expected.
     pub local: Option<Host>,
     pub expect: Expect,

@@ -8,7 +8,7 @@ use fastrand::Rng;
 use prost::Message as _;
 use telegraft_ports::{Code, Outcome};
 use telegraft_proto::{
-    internal::{Activate, Call as GuestCall, Command, ModuleChunk, command::Body},
+    internal::{Activate, Call as GuestCall, Caller, Command, ModuleChunk, command::Body},
     kv,
 };
 use telegraft_raft::{Index, NodeId};
@@ -41,7 +41,18 @@ pub enum Request {
     /// A read of a key in the store.
     Read(Consistency, u64),
     /// A read by method and payload, for an external client.
-    Query(Consistency, Box<(String, Bytes)>),
+    Query(Consistency, Box<Reading>),
+}
+
+/// A read of a module.
+#[derive(Clone, Debug)]
+pub struct Reading {
+    /// The full name of the method.
+    pub method: String,
+    /// The encoded request message.
+    pub payload: Bytes,
+    /// Who reads; `None` if the caller is anonymous and has no roles.
+    pub caller: Option<Caller>,
 }
 
 /// The reply to a request.

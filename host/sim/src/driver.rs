@@ -6,13 +6,12 @@
 //! ([`World::take_notices`]). All randomness still comes from the seed: a driver that does the same things gets the
 //! same world.
 
-use bytes::Bytes;
 use fastrand::Rng;
 use telegraft_ports::chain;
 use telegraft_raft::{Index, NodeId, Role, Term};
 
 use crate::{
-    clients::{Reply, Request},
+    clients::{Reading, Reply, Request},
     judge::{Judge, Violation, violation},
     machine::MachineDisk,
     plan::{Fault, Planned},
@@ -69,9 +68,6 @@ pub struct NodeState {
     pub leads: Option<Term>,
 }
 
-/// The method and the payload of a read.
-type Reading = Box<(String, Bytes)>;
-
 /// The external clients, as the world knows them.
 #[derive(Debug)]
 pub struct ExternalClients {
@@ -79,12 +75,12 @@ pub struct ExternalClients {
     rng: Rng,
     notices: Vec<Notice>,
     /// For each client, its newest attempt, and the read that this attempt makes.
-    reads: Vec<(u64, Option<Reading>)>,
+    reads: Vec<(u64, Option<Box<Reading>>)>,
 }
 
 impl ExternalClients {
     /// The read of a ticket's attempt, if that is its client's newest attempt.
-    pub(crate) fn asked(&self, ticket: Ticket) -> Option<(String, Bytes)> {
+    pub(crate) fn asked(&self, ticket: Ticket) -> Option<Reading> {
         let (attempt, call) = self.reads.get(ticket.client)?;
         (*attempt == ticket.attempt).then(|| call.as_deref().cloned()).flatten()
     }

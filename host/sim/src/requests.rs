@@ -7,10 +7,11 @@ use bytes::Bytes;
 use prost::Message as _;
 use telegraft_node::{Input, ReadOutcome, Write, WriteOutcome};
 use telegraft_ports::chain;
+use telegraft_proto::internal::Caller;
 use telegraft_raft::NodeId;
 
 use crate::{
-    clients::{Consistency, Reply, Request, Step, get_call},
+    clients::{Consistency, Reading, Reply, Request, Step, get_call},
     driver::ExternalClients,
     judge::{Violation, violation},
     process::{Response, Ticket, data_hash},
@@ -50,7 +51,7 @@ impl World {
     pub(crate) fn read_now(&mut self, node: NodeId, ticket: Ticket, at_least: u64) -> Result<Option<Reply>, Violation> {
         let reply = match &self.external {
             Some(external) => match external.asked(ticket) {
-                Some((method, payload)) => self.query(node, &method, &payload)?,
+                Some(Reading { method, payload, caller }) => self.query(node, &method, &payload, caller.as_ref())?,
                 None => return Ok(None),
             },
             None => {
@@ -58,7 +59,7 @@ impl World {
                     return Ok(None);
                 };
                 let (method, payload) = get_call(key);
-                self.query(node, method, &payload)?
+                self.query(node, method, &payload, None)?
             }
         };
         if let Some(Reply::Read { index, .. }) = &reply
@@ -69,10 +70,16 @@ impl World {
         Ok(reply)
     }
 
-    pub(crate) fn query(&mut self, node: NodeId, method: &str, payload: &[u8]) -> Result<Option<Reply>, Violation> {
+    pub(crate) fn query(
+        &mut self,
+        node: NodeId,
+        method: &str,
+        payload: &[u8],
+        caller: Option<&Caller>,
+    ) -> Result<Option<Reply>, Violation> {
         let running = self.processes.get_mut(&node).and_then(|process| process.running.as_mut());
         let Some(running) = running else { return Ok(None) };
-        match running.machine.query(method, payload) {
+        match running.machine.query(method, payload, caller) {
             Ok((index, outcome)) => Ok(Some(Reply::Read { index, outcome })),
             Err(fault) => violation('P', format!("node {node}: {}", chain(&fault))),
         }
@@ -117,14 +124,14 @@ impl World {
             }
             Request::Read(asked, key) if process.paused_until <= self.now => {
                 let (method, payload) = get_call(key);
-                self.read_here(node, ticket, asked, (method, &payload))?;
+                self.read_here(node, ticket, asked, (method, &payload, None))?;
             }
             Request::Query(Consistency::Linearizable, _) => {
                 let responder = process.waiter(Some(ticket));
                 self.input(node, Input::Read(responder));
             }
             Request::Query(asked, call) if process.paused_until <= self.now => {
-                self.read_here(node, ticket, asked, (&call.0, &call.1))?;
+                self.read_here(node, ticket, asked, (&call.method, &call.payload, call.caller.as_ref()))?;
             }
             Request::Read(..) | Request::Query(..) => {}
         }
@@ -137,9 +144,9 @@ impl World {
         node: NodeId,
         ticket: Ticket,
         asked: Consistency,
-        (method, payload): (&str, &[u8]),
+        (method, payload, caller): (&str, &[u8], Option<&Caller>),
     ) -> Result<(), Violation> {
-        let Some(reply) = self.query(node, method, payload)? else { return Ok(()) };
+        let Some(reply) = self.query(node, method, payload, caller)? else { return Ok(()) };
         let early =
             matches!((&reply, asked), (Reply::Read { index, .. }, Consistency::AtLeast(least)) if *index < least);
         self.send_reply(ticket.client, ticket.attempt, if early { Reply::Elsewhere(0) } else { reply });
@@ -222,6 +229,6 @@ pub(crate) fn describe_request(request: &Request) -> String {
             }
         }
         Request::Read(consistency, key) => format!("read k{key} {consistency:?}"),
-        Request::Query(consistency, call) => format!("{} {consistency:?}", call.0),
+        Request::Query(consistency, call) => format!("{} {consistency:?}", call.method),
     }
 }

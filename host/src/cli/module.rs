@@ -454,7 +454,7 @@ fn inspect(file: &Path, output: Output) -> Result<(), Failure> {
             .collect();
         return output.json(&json!({
             "digest": seen.digest.to_string(), "size": seen.size, "name": seen.name, "version": seen.version, "schema": seen.schema,
-            "world": seen.world, "imports": seen.imports, "exports": seen.exports, "methods": methods,
+            "world": seen.contract.world(), "imports": seen.imports, "exports": seen.exports, "methods": methods,
         }));
     }
     let names = |list: &[String]| if list.is_empty() { "none".to_owned() } else { list.join(", ") };
@@ -463,7 +463,7 @@ fn inspect(file: &Path, output: Output) -> Result<(), Failure> {
         ("schema", seen.schema.to_string()),
         ("digest", seen.digest.to_string()),
         ("size", format!("{} bytes", grouped(seen.size))),
-        ("world", seen.world.clone()),
+        ("world", seen.contract.world()),
         ("imports", names(&seen.imports)),
         ("exports", names(&seen.exports)),
     ] {

@@ -12,8 +12,8 @@ use wasmtime::{
 
 use crate::{
     bindings::{
-        StateMachine,
-        telegraft::machine::{log, store, types},
+        Contract,
+        telegraft::machine::{log, store},
     },
     engine::CompilerError,
     limits::HOSTCALL_BYTES_MAX,
@@ -30,14 +30,20 @@ const VALUE_BYTES: usize = 16;
 /// Maximum bytes of a log line; the rest is cut off.
 const LOG_LINE_BYTES_MAX: usize = 1 << 10;
 
-/// Creates the linker, which offers only the store and the log to guests.
+/// Creates the linker, which offers only the store and the log to guests. They are the same in all versions of the
+/// contract.
 pub(crate) fn linker(engine: &Engine) -> Result<Linker<GuestState>, CompilerError> {
     let mut linker = Linker::new(engine);
-    StateMachine::add_to_linker::<_, HasSelf<GuestState>>(&mut linker, |state| state).map_err(CompilerError::engine)?;
+    let mut offer = |contract: Contract| {
+        linker.instance(&contract.name("types"))?;
+        let mut instance = linker.instance(&contract.name("store"))?;
+        store::add_to_linker_instance::<_, HasSelf<GuestState>>(&mut instance, |state| state)?;
+        let mut instance = linker.instance(&contract.name("log"))?;
+        log::add_to_linker_instance::<_, HasSelf<GuestState>>(&mut instance, |state| state)
+    };
+    Contract::ALL.into_iter().try_for_each(&mut offer).map_err(CompilerError::engine)?;
     Ok(linker)
 }
-
-impl types::Host for GuestState {}
 
 impl store::Host for GuestState {
     fn execute(&mut self, sql: String, params: Vec<store::Value>) -> wasmtime::Result<Result<u64, store::Error>> {

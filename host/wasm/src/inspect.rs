@@ -13,18 +13,7 @@ use wasmtime::{
     component::{Component, types::ComponentItem},
 };
 
-/// The world that a module must target.
-pub const WORLD: &str = "telegraft:machine/state-machine@0.1.0";
-
-/// The interface a module must export.
-pub(crate) const MACHINE_INTERFACE: &str = "telegraft:machine/machine@0.1.0";
-
-/// The interface that a module may export in addition.
-pub(crate) const DOWNGRADE_INTERFACE: &str = "telegraft:machine/downgrade@0.1.0";
-
-/// The interfaces that a module may import, in the versions that this host supports.
-const OFFERED: &[&str] =
-    &["telegraft:machine/types@0.1.0", "telegraft:machine/store@0.1.0", "telegraft:machine/log@0.1.0"];
+use crate::bindings::Contract;
 
 /// Maximum bytes of a module's name, and of its version.
 const LABEL_BYTES_MAX: usize = 64;
@@ -89,7 +78,7 @@ pub enum BadModule {
     /// The module has an import that hosts do not offer.
     #[error(
         "the module imports {name}, which is not offered to state machines{hint}; a module may import {} only",
-        OFFERED.join(", ")
+        Contract::NEWEST.offered().join(", ")
     )]
     ForeignImport {
         /// The import's full name.
@@ -99,15 +88,17 @@ pub enum BadModule {
     },
     /// The module lacks the required export.
     #[error(
-        "the component is for another world: it exports {exports}, not {MACHINE_INTERFACE}; build it against the world {WORLD}"
+        "the component is for another world: it exports {exports}, not {}; build it against the world {}",
+        Contract::NEWEST.name("machine"),
+        Contract::NEWEST.world()
     )]
     WrongWorld {
         /// The names of its exports, or "nothing".
         exports: String,
     },
     /// The module's imports or exports have the right names but not the right types.
-    #[error("the component does not fit the world {WORLD}")]
-    WrongTypes(#[source] Source),
+    #[error("the component does not fit the world {}", .0.world())]
+    WrongTypes(Contract, #[source] Source),
     /// The function `describe` did not return.
     #[error("the module cannot be described")]
     Undescribed(#[source] Cause),
@@ -154,8 +145,8 @@ pub struct Inspection {
     pub version: String,
     /// The module's schema version.
     pub schema: u32,
-    /// The world that the module targets.
-    pub world: String,
+    /// The version of the contract that the module was built for.
+    pub contract: Contract,
     /// Names of the module's imports.
     pub imports: Vec<String>,
     /// Names of the module's exports.
@@ -178,20 +169,33 @@ pub(crate) fn check_preamble(bytes: &[u8]) -> Result<(), BadModule> {
     }
 }
 
+/// What a component imports and exports.
+pub(crate) struct Interfaces {
+    /// The version of the contract, which follows from the exported `machine`.
+    pub contract: Contract,
+    pub imports: Vec<String>,
+    pub exports: Vec<String>,
+}
+
 /// Returns the names of a component's imports and exports. Refuses those that are not part of the world.
-pub(crate) fn check_world(engine: &Engine, component: &Component) -> Result<(Vec<String>, Vec<String>), BadModule> {
+pub(crate) fn check_world(engine: &Engine, component: &Component) -> Result<Interfaces, BadModule> {
     let ty = component.component_type();
     let imports: Vec<String> = ty.imports(engine).map(|(name, _)| name.to_owned()).collect();
     let exports: Vec<String> = ty.exports(engine).map(|(name, _)| name.to_owned()).collect();
-    if let Some(name) = imports.iter().find(|name| !OFFERED.contains(&name.as_str())) {
+    // Of several versions the oldest counts, as on hosts that do not know the newer ones.
+    let contract = Contract::ALL.into_iter().find(|contract| {
+        let machine = ty.get_export(engine, &contract.name("machine")).map(|export| export.ty);
+        matches!(machine, Some(ComponentItem::ComponentInstance(_)))
+    });
+    let offered = contract.map_or_else(|| Contract::ALL.map(Contract::offered).concat(), Contract::offered);
+    if let Some(name) = imports.iter().find(|name| !offered.contains(name)) {
         return Err(BadModule::ForeignImport { name: name.clone(), hint: hint(name) });
     }
-    let machine = ty.get_export(engine, MACHINE_INTERFACE).map(|export| export.ty);
-    if !matches!(machine, Some(ComponentItem::ComponentInstance(_))) {
+    let Some(contract) = contract else {
         let exports = if exports.is_empty() { "nothing".to_owned() } else { exports.join(", ") };
         return Err(BadModule::WrongWorld { exports: short(&exports) });
-    }
-    Ok((imports, exports))
+    };
+    Ok(Interfaces { contract, imports, exports })
 }
 
 fn hint(import: &str) -> &'static str {

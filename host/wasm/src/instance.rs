@@ -4,16 +4,17 @@ use std::{mem, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use telegraft_ports::{Cause, Ended, MachineFault, cause::Limit};
+use telegraft_proto::internal::{Caller, caller::Kind};
 use telegraft_sqlite::{Database, Stamp};
 use wasmtime::{
     PoolConcurrencyLimitError, Store, Trap,
-    component::{ComponentExportIndex, Instance, TypedFunc},
+    component::{Instance, Lower, TypedFunc},
 };
 
 use crate::{
-    bindings::{StateMachine, exports::telegraft::machine::machine, telegraft::machine::types},
+    bindings::{ContextV0_1, Contract, exports::telegraft::machine::machine, telegraft::machine::types},
     engine::{INSPECTION_FUEL, INSTANTIATION_FUEL},
-    inspect::{BadModule, DOWNGRADE_INTERFACE, Description, Service, check_description, label},
+    inspect::{BadModule, Description, Service, check_description, label},
     limits::{HOSTCALL_BYTES_MAX, InstanceLimits},
     prepared::{Functions, Prepared},
     slots::{KeptSlot, KeptSlots},
@@ -41,10 +42,15 @@ impl Context {
     }
 }
 
-impl From<Context> for machine::Context {
-    fn from(Context { index, time_us, entropy }: Context) -> Self {
-        machine::Context { index, time_us, entropy }
-    }
+/// Converts a caller for the guest.
+fn told(caller: &Caller) -> types::Caller {
+    let kind = match caller.kind() {
+        Kind::Anonymous => types::CallerKind::Anonymous,
+        Kind::Certificate => types::CallerKind::Certificate,
+        Kind::Token => types::CallerKind::Token,
+    };
+    let claims = caller.claims.iter().map(|claim| (claim.name.clone(), claim.value.clone())).collect();
+    types::Caller { principal: caller.principal.clone(), kind, roles: caller.roles.clone(), claims }
 }
 
 /// An instance of a module. After a call that ended with an error it must not be called again; see [`Guest::is_dead`].
@@ -60,6 +66,9 @@ pub struct Guest {
 /// What `apply` and `query` return.
 type Answer = Result<Vec<u8>, types::Failure>;
 
+/// What `init` and `downgrade` return.
+type Migrated = Result<(), types::Failure>;
+
 /// The exports of an instance. Most instances get one call, so only the type of that function is checked again.
 struct Exports {
     instance: Instance,
@@ -67,20 +76,60 @@ struct Exports {
 }
 
 impl Exports {
-    /// Calls `apply` or `query`.
-    fn call(
-        &self,
-        store: &mut Store<GuestState>,
-        function: &ComponentExportIndex,
-        arguments: (machine::Context, &str, &[u8]),
-    ) -> wasmtime::Result<Answer> {
-        let function: TypedFunc<_, (Answer,)> = self.instance.get_typed_func(&mut *store, function)?;
-        function.call(store, arguments).map(|(answer,)| answer)
+    /// Calls `describe`.
+    fn describe(&self, store: &mut Store<GuestState>) -> wasmtime::Result<machine::Description> {
+        match self.functions.contract {
+            Contract::V0_1 => self.check_types::<ContextV0_1>(store)?,
+            Contract::V0_2 => self.check_types::<types::Context>(store)?,
+        }
+        let describe: TypedFunc<(), (machine::Description,)> =
+            self.instance.get_typed_func(&mut *store, self.functions.describe)?;
+        describe.call(store, ()).map(|(description,)| description)
     }
 
-    /// All functions of the interface `machine`.
-    fn all(&self, store: &mut Store<GuestState>) -> wasmtime::Result<StateMachine> {
-        self.functions.all.load(store, &self.instance)
+    /// Checks the types of the functions of `machine` that take a context, which is a `C`.
+    fn check_types<C: Lower>(&self, store: &mut Store<GuestState>) -> wasmtime::Result<()> {
+        let Functions { init, apply, query, .. } = &*self.functions;
+        self.instance.get_typed_func::<(C, Option<u32>), (Migrated,)>(&mut *store, init)?;
+        for function in [apply, query] {
+            self.instance.get_typed_func::<(C, &str, &[u8]), (Answer,)>(&mut *store, function)?;
+        }
+        Ok(())
+    }
+
+    /// Calls the function for `ask`, with the context of the module's contract.
+    fn ask(&self, store: &mut Store<GuestState>, context: Context, ask: &Ask<'_>) -> wasmtime::Result<Answer> {
+        let Context { index, time_us, entropy } = context;
+        match self.functions.contract {
+            Contract::V0_1 => self.call(store, ContextV0_1 { index, time_us, entropy }, ask),
+            Contract::V0_2 => {
+                let caller = match *ask {
+                    Ask::Apply { caller, .. } | Ask::Query { caller, .. } => caller.map(told),
+                    Ask::Init { .. } | Ask::Downgrade { .. } => None,
+                };
+                self.call(store, types::Context { index, time_us, entropy, caller }, ask)
+            }
+        }
+    }
+
+    fn call<C: Lower>(&self, store: &mut Store<GuestState>, ctx: C, ask: &Ask<'_>) -> wasmtime::Result<Answer> {
+        let Self { instance, functions } = self;
+        let without_reply = |(migrated,): (Migrated,)| migrated.map(|()| Vec::new());
+        let (function, method, payload) = match *ask {
+            Ask::Apply { method, payload, .. } => (&functions.apply, method, payload),
+            Ask::Query { method, payload, .. } => (&functions.query, method, payload),
+            Ask::Init { from_schema } => {
+                let init = instance.get_typed_func(&mut *store, functions.init)?;
+                return init.call(store, (ctx, from_schema)).map(without_reply);
+            }
+            Ask::Downgrade { to_schema } => {
+                let missing = || wasmtime::Error::msg("the module offers no downgrade");
+                let downgrade = instance.get_typed_func(&mut *store, functions.downgrade.ok_or_else(missing)?)?;
+                return downgrade.call(store, (ctx, to_schema)).map(without_reply);
+            }
+        };
+        let function: TypedFunc<_, (Answer,)> = instance.get_typed_func(&mut *store, function)?;
+        function.call(store, (ctx, method, payload)).map(|(answer,)| answer)
     }
 }
 
@@ -103,6 +152,8 @@ pub enum Ask<'a> {
         method: &'a str,
         /// The encoded request message.
         payload: &'a [u8],
+        /// Who made the call; `None` if the caller is anonymous and has no roles.
+        caller: Option<&'a Caller>,
     },
     /// Answer a read.
     Query {
@@ -110,6 +161,8 @@ pub enum Ask<'a> {
         method: &'a str,
         /// The encoded request message.
         payload: &'a [u8],
+        /// Who made the call; `None` if the caller is anonymous and has no roles.
+        caller: Option<&'a Caller>,
     },
     /// Create the tables, or migrate them to the module's schema version.
     Init {
@@ -137,7 +190,7 @@ impl Guest {
         store.limiter(|state| state);
         store.set_hostcall_fuel(HOSTCALL_BYTES_MAX);
         store.set_fuel(fuel.unwrap_or(INSTANTIATION_FUEL)).map_err(engine_fault)?;
-        match pre.instance_pre().instantiate(&mut store) {
+        match pre.instantiate(&mut store) {
             Ok(instance) => {
                 let exports = Exports { instance, functions: Arc::clone(functions) };
                 Ok(Guest { store, exports, dead: false, refused_growth: false, kept: None })
@@ -179,8 +232,7 @@ impl Guest {
 
     /// Calls `describe`. The module has no store meanwhile.
     pub(crate) fn describe(&mut self) -> Result<Description, Ended> {
-        let described =
-            self.call(None, |store, exports| exports.all(store)?.telegraft_machine_machine().call_describe(store)).1?;
+        let described = self.call(None, |store, exports| exports.describe(store)).1?;
         let machine::Description { name, version, schema, service } = described;
         Ok(Description { name, version, schema, service })
     }
@@ -193,21 +245,8 @@ impl Guest {
         ask: &Ask<'_>,
     ) -> (Option<Box<Database>>, Result<Bytes, Ended>) {
         let begun = watch::begin(ctx.index, matches!(ask, Ask::Apply { .. }));
-        let ctx = machine::Context::from(ctx);
         let reply_bytes_max = self.store.data().limits.reply_bytes;
-        let (database, answer) = self.call(Some(database), |store, exports| match *ask {
-            Ask::Apply { method, payload } => exports.call(store, &exports.functions.apply, (ctx, method, payload)),
-            Ask::Query { method, payload } => exports.call(store, &exports.functions.query, (ctx, method, payload)),
-            Ask::Init { from_schema } => {
-                let all = exports.all(store)?;
-                all.telegraft_machine_machine()
-                    .call_init(store, ctx, from_schema)
-                    .map(|answer| answer.map(|()| Vec::new()))
-            }
-            Ask::Downgrade { to_schema } => {
-                call_downgrade(store, &exports.instance, ctx, to_schema).map(|answer| answer.map(|()| Vec::new()))
-            }
-        });
+        let (database, answer) = self.call(Some(database), |store, exports| exports.ask(store, ctx, ask));
         if let Some(begun) = begun {
             let method = match *ask {
                 Ask::Apply { method, .. } | Ask::Query { method, .. } => method,
@@ -250,21 +289,6 @@ impl Guest {
         self.dead |= result.is_err();
         (database, result)
     }
-}
-
-/// Calls the optional export `downgrade`. The generated bindings have only the exports of every module.
-fn call_downgrade(
-    store: &mut Store<GuestState>,
-    instance: &Instance,
-    ctx: machine::Context,
-    to_schema: u32,
-) -> wasmtime::Result<Result<(), types::Failure>> {
-    let missing = || wasmtime::Error::msg("the module offers no downgrade");
-    let interface = instance.get_export_index(&mut *store, None, DOWNGRADE_INTERFACE).ok_or_else(missing)?;
-    let export = instance.get_export_index(&mut *store, Some(&interface), "downgrade").ok_or_else(missing)?;
-    let downgrade =
-        instance.get_typed_func::<(machine::Context, u32), (Result<(), types::Failure>,)>(&mut *store, export)?;
-    downgrade.call(store, (ctx, to_schema)).map(|(answer,)| answer)
 }
 
 /// Gets a module's description of itself from a temporary instance. The outer error is this host's, the inner one the

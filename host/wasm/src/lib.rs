@@ -10,7 +10,7 @@
 //! let compiler = Compiler::new(CompilerOptions::new(folder))?;
 //! let prepared = compiler.prepare(&digest, || bytes)??;
 //! let mut guest = Guest::instantiate(&prepared, limits, label, None)?;
-//! let (database, answer) = guest.ask(database, context, &Ask::Query { method, payload });
+//! let (database, answer) = guest.ask(database, context, &Ask::Query { method, payload, caller });
 //! ```
 //!
 //! This crate uses `telegraft-sqlite` for the SQL that a guest calls, and knows nothing about logs, entries or
@@ -19,7 +19,7 @@
 //!
 //! | room | what it is |
 //! |---|---|
-//! | `bindings` | generated from the contract, `wit/machine.wit` |
+//! | `bindings` | generated from the contract, `wit/machine.wit`; its versions |
 //! | `slots`, `limits` | the number of instances for reads; the limits of an instance |
 //! | `engine` | every setting of Wasmtime, each with its reason |
 //! | `inspect`, `traps` | the checks before a module runs; the ends of calls |
@@ -45,11 +45,10 @@ mod state;
 mod traps;
 mod watch;
 
+pub use bindings::Contract;
 pub use compiler::{Compiler, CompilerOptions, CompilerProcess, check_complexity, compile_for_parent};
 pub use engine::{CompilerError, PROCESSOR, SETTINGS, WASMTIME};
-pub use inspect::{
-    BadModule, Description, Inspection, Method, Service, WORLD, decode_descriptors, decode_service, label,
-};
+pub use inspect::{BadModule, Description, Inspection, Method, Service, decode_descriptors, decode_service, label};
 pub use instance::{Ask, Context, Cost, Guest, describe};
 pub use limits::{InstanceLimits, MEMORY_BYTES_MAX};
 pub use prepared::Prepared;

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use wasmtime::component::{ComponentExportIndex, InstancePre};
 
 use crate::{
-    bindings::{StateMachineIndices, StateMachinePre},
-    inspect::{BadModule, DOWNGRADE_INTERFACE, Description, MACHINE_INTERFACE, Service, decode_service},
+    bindings::Contract,
+    inspect::{BadModule, Description, Interfaces, Service, decode_service},
     limits::InstanceLimits,
     state::GuestState,
 };
@@ -14,28 +14,40 @@ use crate::{
 /// A module that can be instantiated.
 #[derive(Clone)]
 pub struct Prepared {
-    pub(crate) pre: StateMachinePre<GuestState>,
+    pub(crate) pre: InstancePre<GuestState>,
     pub(crate) functions: Arc<Functions>,
     pub(crate) imports: Arc<[String]>,
     pub(crate) exports: Arc<[String]>,
     known: Arc<Mutex<Known>>,
 }
 
-/// Where a module's instances have the functions of the interface `machine`.
+/// Where a module's instances have the functions that the host calls.
 pub(crate) struct Functions {
-    pub all: StateMachineIndices,
+    /// The version of the contract, which decides their types.
+    pub contract: Contract,
+    pub describe: ComponentExportIndex,
+    pub init: ComponentExportIndex,
     pub apply: ComponentExportIndex,
     pub query: ComponentExportIndex,
+    pub downgrade: Option<ComponentExportIndex>,
 }
 
 impl Functions {
-    pub(crate) fn of(pre: &InstancePre<GuestState>) -> wasmtime::Result<Self> {
-        let find = |within, name: &str| {
-            let missing = || wasmtime::Error::msg(format!("the component does not export `{name}`"));
-            pre.component().get_export_index(within, name).ok_or_else(missing)
+    fn of(pre: &InstancePre<GuestState>, contract: Contract) -> wasmtime::Result<Self> {
+        let find = |interface: &str, name: &str| {
+            let (component, interface) = (pre.component(), contract.name(interface));
+            let within = component.get_export_index(None, interface.as_str());
+            let missing = || wasmtime::Error::msg(format!("its export `{interface}` has no `{name}`"));
+            within.and_then(|within| component.get_export_index(Some(&within), name)).ok_or_else(missing)
         };
-        let (all, machine) = (StateMachineIndices::new(pre)?, find(None, MACHINE_INTERFACE)?);
-        Ok(Self { all, apply: find(Some(&machine), "apply")?, query: find(Some(&machine), "query")? })
+        Ok(Self {
+            contract,
+            describe: find("machine", "describe")?,
+            init: find("machine", "init")?,
+            apply: find("machine", "apply")?,
+            query: find("machine", "query")?,
+            downgrade: find("downgrade", "downgrade").ok(),
+        })
     }
 }
 
@@ -48,13 +60,11 @@ struct Known {
 }
 
 impl Prepared {
-    pub(crate) fn new(
-        pre: StateMachinePre<GuestState>,
-        functions: Functions,
-        (imports, exports): (Vec<String>, Vec<String>),
-    ) -> Self {
-        let (functions, known) = (Arc::new(functions), Arc::default());
-        Self { pre, functions, imports: imports.into(), exports: exports.into(), known }
+    /// Fails if a function of the interface `machine` is missing.
+    pub(crate) fn new(pre: InstancePre<GuestState>, interfaces: Interfaces) -> wasmtime::Result<Self> {
+        let Interfaces { contract, imports, exports } = interfaces;
+        let (functions, known) = (Arc::new(Functions::of(&pre, contract)?), Arc::default());
+        Ok(Self { pre, functions, imports: imports.into(), exports: exports.into(), known })
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {
@@ -88,6 +98,6 @@ impl Prepared {
     /// Whether the module exports `downgrade`, which migrates its data back for an older version of itself.
     #[must_use]
     pub fn downgrades(&self) -> bool {
-        self.exports.iter().any(|name| name == DOWNGRADE_INTERFACE)
+        self.exports.contains(&self.functions.contract.name("downgrade"))
     }
 }

@@ -4,7 +4,7 @@
 
 #![forbid(unsafe_code)]
 
-/// The chat module (`chat.v1.Chat`), a component for the world `telegraft:machine/state-machine`.
+/// The chat module (`chat.v1.Chat`), a component for the world `telegraft:machine/reversible-state-machine`.
 pub const CHAT: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/chat.wasm"));
 
 /// The key-value module (`kv.v1.Kv`), a component for the world `telegraft:machine/state-machine`.
@@ -17,9 +17,12 @@ pub const POLL: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/poll.wasm"));
 /// `telegraft:machine/reversible-state-machine`.
 pub const GREETINGS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/greetings.wasm"));
 
-/// The module that returns its requests (`Odd_Names.V1.Users` and others), a component for the world
+/// The module that returns its requests and its callers (`Odd_Names.V1.Users` and others), a component for the world
 /// `telegraft:machine/state-machine`. Only tests use it, so it is not in [`ALL`].
 pub const MIRROR: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/mirror.wasm"));
+
+/// The chat module as it was built for version 0.1 of the contract; see `contract-0.1/README.md`.
+pub const CHAT_0_1: &[u8] = include_bytes!("../contract-0.1/chat.wasm");
 
 /// All modules that can be written as files, with the names of these.
 pub const ALL: [(&str, &[u8]); 4] =

@@ -37,9 +37,9 @@ fn modules_import_the_store_and_the_log_and_nothing_else() {
         let imports = interfaces(&resolve, resolve.worlds[world].imports.iter());
         // The third interface has only types, so nothing can be called through it.
         let offered: [(&str, &[&str]); 3] = [
-            ("telegraft:machine/log@0.1.0", &["write"]),
-            ("telegraft:machine/store@0.1.0", &["execute", "query", "select"]),
-            ("telegraft:machine/types@0.1.0", &[]),
+            ("telegraft:machine/log@0.2.0", &["write"]),
+            ("telegraft:machine/store@0.2.0", &["execute", "query", "select"]),
+            ("telegraft:machine/types@0.2.0", &[]),
         ];
         assert_eq!(imports.len(), offered.len(), "{name}: {imports:?}");
         for ((interface, functions), (expected, known)) in imports.iter().zip(offered) {
@@ -58,9 +58,9 @@ fn modules_export_the_machine_and_a_downgrade_only_if_they_have_one() {
     for (name, component) in telegraft_modules::ALL {
         let (resolve, world) = world(component);
         let exports = interfaces(&resolve, resolve.worlds[world].exports.iter());
-        let mut expected = vec![("telegraft:machine/machine@0.1.0", 4)];
-        if name == "greetings.wasm" {
-            expected.insert(0, ("telegraft:machine/downgrade@0.1.0", 1));
+        let mut expected = vec![("telegraft:machine/machine@0.2.0", 4)];
+        if ["chat.wasm", "greetings.wasm"].contains(&name) {
+            expected.insert(0, ("telegraft:machine/downgrade@0.2.0", 1));
         }
         let found: Vec<_> = exports.iter().map(|(name, functions)| (name.as_str(), functions.len())).collect();
         assert_eq!(found, expected, "{name}");

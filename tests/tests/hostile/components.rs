@@ -126,7 +126,7 @@ impl Core {
     fn component(&self) -> Vec<u8> {
         let mut core = wat::parse_str(self.text()).expect("WebAssembly text");
         let mut resolve = Resolve::default();
-        let wit = Path::new(env!("CARGO_MANIFEST_DIR")).join("../wit");
+        let wit = Path::new(env!("CARGO_MANIFEST_DIR")).join("modules/contract-0.1");
         let (package, _) = resolve.push_path(wit).expect("the contract");
         let world = resolve.select_world(&[package], Some("state-machine")).expect("the world");
         embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8).expect("metadata");

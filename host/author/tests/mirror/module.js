@@ -32,10 +32,18 @@ const extend = (store, context, request) => {
   return reply;
 };
 
+const look = (_store, context, door) => {
+  if (door.role) {
+    context.requireRole(door.role);
+  }
+  const { principal, kind, roles, claims } = context.caller();
+  return { principal, kind, roles, claims: [...claims].map(([name, value]) => `${name}=${value}`) };
+};
+
 const module = new Module({
   migrations: [schema1, [schema2, backTo1]],
-  commands: { extend, "Users/Create": createUser, "Rooms/Create": answer, import: answer },
-  queries: { getURL: answer },
+  commands: { extend, "Users/Create": createUser, "Rooms/Create": answer, import: answer, enter: look },
+  queries: { getURL: answer, look },
 });
 
 export default module;

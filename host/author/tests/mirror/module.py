@@ -86,3 +86,17 @@ def import_(store, context, request):
 @module.query
 def get_url(store, context, request):
     return fields(request)
+
+
+@module.query
+def look(store, context, door):
+    if door.role:
+        context.require_role(door.role)
+    caller = context.caller()
+    claims = [f"{name}={value}" for name, value in caller.claims.items()]
+    return {"principal": caller.principal, "kind": caller.kind, "roles": list(caller.roles), "claims": claims}
+
+
+@module.command
+def enter(store, context, door):
+    return look(store, context, door)

@@ -5,7 +5,7 @@ use telegraft_ports::Cause;
 use telegraft_proto::internal::{Activate, Command, Rollback, command::Body, rollback::Way};
 use telegraft_raft::{Entry, EntryKind};
 
-use crate::state::sessions::{CLIENT_ID_BYTES_MAX, CallHash, call_hash};
+use crate::state::sessions::{CLIENT_ID_BYTES_MAX, CallHash, Request, call_hash};
 
 /// The decoded data of an entry.
 pub(crate) enum Decoded {
@@ -43,9 +43,6 @@ pub(crate) fn replaces_the_data(body: &Body) -> bool {
     matches!(body, Body::Rollback(rollback) if rollback.way() == Way::KeptState)
 }
 
-/// A request of a client's session: client id, request number, and hash of the request.
-pub(crate) type Request<'c> = (&'c str, u64, CallHash);
-
 /// The session request that an entry carries, or `None` if it belongs to no session. The error is the reason to refuse
 /// the entry.
 pub(crate) fn request<'c>(command: &'c Command, body: &Body) -> Result<Option<Request<'c>>, Cause> {
@@ -56,7 +53,7 @@ pub(crate) fn request<'c>(command: &'c Command, body: &Body) -> Result<Option<Re
     if client.len() > CLIENT_ID_BYTES_MAX {
         return Err(Cause::ClientIdTooLong { bytes: client.len() as u64, max: CLIENT_ID_BYTES_MAX as u64 });
     }
-    Ok(Some((client, command.request_id, body_hash(body))))
+    Ok(Some(Request::new(client, command.caller.as_ref(), command.request_id, body_hash(body))))
 }
 
 /// Hashes a request without its time and entropy, which differ in a retry.

@@ -5,7 +5,7 @@
 
 use prost::Message;
 use telegraft_ports::{Digest, MachineFault, WaitsFor, chain};
-use telegraft_proto::internal::{Activate, Command, Rollback, command::Body, rollback::Way};
+use telegraft_proto::internal::{Activate, Command, Rollback, caller::Kind, command::Body, rollback::Way};
 use telegraft_sqlite::REBUILD;
 
 use super::entry::request;
@@ -37,9 +37,7 @@ impl Core {
         };
         Ok(match request(command, body) {
             Ok(None) => Some(why),
-            Ok(Some((client, number, call))) => {
-                self.answer_before(now.meta.applied + 1, client, number, &call)?.is_none().then_some(why)
-            }
+            Ok(Some(request)) => self.answer_before(now.meta.applied + 1, &request)?.is_none().then_some(why),
             // The entry is rejected on all hosts.
             Err(_) => None,
         })
@@ -175,5 +173,6 @@ impl Core {
 fn has_unknown_parts(command: &Command, data: &[u8]) -> bool {
     let has_unknown_way =
         || matches!(&command.body, Some(Body::Rollback(rollback)) if Way::try_from(rollback.way).is_err());
-    command.time_us > 0 && (command.encoded_len() < data.len() || has_unknown_way())
+    let has_unknown_kind = || command.caller.as_ref().is_some_and(|caller| Kind::try_from(caller.kind).is_err());
+    command.time_us > 0 && (command.encoded_len() < data.len() || has_unknown_way() || has_unknown_kind())
 }

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use telegraft_ports::{Cause, Ended, MachineFault, Rejection};
-use telegraft_proto::internal::command::Body;
-use telegraft_raft::{Entry, Index};
+use telegraft_proto::internal::{Command, command::Body};
+use telegraft_raft::Entry;
 use telegraft_sqlite::fault;
 use telegraft_wasm::Ask;
 
@@ -41,8 +41,8 @@ impl SqliteMachine {
             Ok(session) => session,
             Err(refused) => return Ok(Applied::refused(refused)),
         };
-        if let Some((client, request, hash)) = &session
-            && let Some(answer) = self.core.answer_before(entry.index, client, *request, hash)?
+        if let Some(request) = &session
+            && let Some(answer) = self.core.answer_before(entry.index, request)?
         {
             return Ok(Applied::Done(answer));
         }
@@ -53,7 +53,7 @@ impl SqliteMachine {
         self.core.database()?.effects().begin(i64::try_from(room).unwrap_or(i64::MAX));
         let outcome = match failed {
             Some(rejection) => Err(rejection.clone()),
-            None => match self.run_in_savepoint(batch, entry.index, body)? {
+            None => match self.run_in_savepoint(batch, command, body)? {
                 Applied::Done(outcome) => outcome,
                 lost => return Ok(lost),
             },
@@ -68,19 +68,19 @@ impl SqliteMachine {
                 .map_err(|e| fault("cannot read the schema", e))?;
             batch.extend_chain(effects);
         }
-        if let Some((client, request, hash)) = &session {
-            self.core.remember(entry.index, client, *request, hash, &outcome)?;
+        if let Some(request) = &session {
+            self.core.remember(entry.index, request, &outcome)?;
         }
         Ok(Applied::Done(outcome))
     }
 
-    fn run_in_savepoint(&mut self, batch: &mut Batch, index: Index, body: &Body) -> Result<Applied, MachineFault> {
-        let before = batch.now().clone();
+    fn run_in_savepoint(&mut self, batch: &mut Batch, command: &Command, body: &Body) -> Result<Applied, MachineFault> {
+        let (index, before) = (batch.meta().applied, batch.now().clone());
         self.core.execute("SAVEPOINT _telegraft_entry")?;
         let (mut reused, mut worn) = (false, false);
         let result = match body {
             Body::Call(call) => {
-                let ask = Ask::Apply { method: &call.method, payload: &call.payload };
+                let ask = Ask::Apply { method: &call.method, payload: &call.payload, caller: command.caller.as_ref() };
                 match self.audit(batch, index, &ask)? {
                     Audit::Lost { rejection, worn } => return self.lost_by_reuse(index, rejection, worn),
                     audit @ (Audit::None | Audit::Watched(_)) => {

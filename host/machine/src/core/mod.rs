@@ -39,7 +39,7 @@ use crate::{
         limits::Limits,
         published::Published,
         schema,
-        sessions::{CallHash, Sessions},
+        sessions::{Request, Sessions},
     },
 };
 
@@ -369,27 +369,14 @@ impl Core {
     }
 
     /// The earlier answer to the same request, if it is still remembered at the entry `at`.
-    pub(crate) fn answer_before(
-        &self,
-        at: Index,
-        client: &str,
-        request: u64,
-        call: &CallHash,
-    ) -> Result<Option<Outcome>, MachineFault> {
-        self.loaded.sessions.answer(self.conn()?, at, client, request, call)
+    pub(crate) fn answer_before(&self, at: Index, request: &Request<'_>) -> Result<Option<Outcome>, MachineFault> {
+        self.loaded.sessions.answer(self.conn()?, at, request)
     }
 
     /// Remembers the answer to a request, in the open transaction.
-    pub(crate) fn remember(
-        &mut self,
-        at: Index,
-        client: &str,
-        request: u64,
-        call: &CallHash,
-        outcome: &Outcome,
-    ) -> Result<(), MachineFault> {
+    pub(crate) fn remember(&mut self, at: Index, request: &Request<'_>, outcome: &Outcome) -> Result<(), MachineFault> {
         let conn = self.open.database.as_deref().ok_or_else(database_lost)?.host();
-        self.loaded.sessions.record(conn, at, client, request, call, outcome)
+        self.loaded.sessions.record(conn, at, request, outcome)
     }
 }
 

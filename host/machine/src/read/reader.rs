@@ -8,7 +8,10 @@ use std::{
 };
 
 use telegraft_ports::{Cancellation, Cause, Digest, MachineFault, Outcome, Queries};
-use telegraft_proto::{internal::Remove, v1::RemovedModules};
+use telegraft_proto::{
+    internal::{Caller, Remove},
+    v1::RemovedModules,
+};
 use telegraft_raft::Index;
 use telegraft_sqlite::{Database, database_lost, fault, on_large_stack};
 use telegraft_wasm::{Ask, Compiler, Context, Guest};
@@ -257,6 +260,7 @@ impl Queries for MachineReader {
         &self,
         method: &str,
         payload: &[u8],
+        caller: Option<&Caller>,
         cancellation: &Cancellation,
     ) -> Result<Option<(Index, Outcome)>, MachineFault> {
         let inner = &*self.inner;
@@ -264,7 +268,7 @@ impl Queries for MachineReader {
             return Ok(None);
         };
         let _entered = inner.connections.enter();
-        let answer = on_large_stack(|| inner.answer(method, payload, cancellation))?;
+        let answer = on_large_stack(|| inner.answer(&Ask::Query { method, payload, caller }, cancellation))?;
         // The outcome of a canceled read depends on the moment, not on the module.
         Ok(answer.filter(|_| !cancellation.is_canceled()))
     }
@@ -272,12 +276,7 @@ impl Queries for MachineReader {
 
 impl Inner {
     /// Answers a read; `None` if it was canceled before it began. After an error the connection is not used again.
-    fn answer(
-        &self,
-        method: &str,
-        payload: &[u8],
-        cancellation: &Cancellation,
-    ) -> Result<Option<(Index, Outcome)>, MachineFault> {
+    fn answer(&self, read: &Ask<'_>, cancellation: &Cancellation) -> Result<Option<(Index, Outcome)>, MachineFault> {
         let mut database = self.connections.take()?;
         let begun = Instant::now();
         let (meta, active) = loop {
@@ -307,7 +306,7 @@ impl Inner {
             Some(active) => match other_engine(&active.record, &self.options.engine) {
                 Some(rejection) => Err(rejection),
                 None => {
-                    let (back, outcome) = ask(&active, database, context(&meta), method, payload, cancellation)?;
+                    let (back, outcome) = ask(&active, database, context(&meta), read, cancellation)?;
                     database = back;
                     outcome
                 }
@@ -324,14 +323,13 @@ fn ask(
     active: &ActiveModule,
     mut database: Box<Database>,
     context: Context,
-    method: &str,
-    payload: &[u8],
+    read: &Ask<'_>,
     cancellation: &Cancellation,
 ) -> Result<(Box<Database>, Outcome), MachineFault> {
     let answer = match Guest::instantiate(&active.prepared, active.limits.instance(), Arc::clone(&active.label), None) {
         Ok(mut guest) => {
             database.enter_query(&active.limits.sql(), &context.stamp(), cancellation);
-            let (back, answer) = guest.ask(database, context, &Ask::Query { method, payload });
+            let (back, answer) = guest.ask(database, context, read);
             database = back.ok_or_else(database_lost)?;
             database.leave_guest();
             answer

@@ -217,6 +217,9 @@ fn take_parts(rest: &mut Bytes) -> Option<Vec<Bytes>> {
 
 #[cfg(test)]
 mod tests {
+    use telegraft_proto::internal::Caller;
+    use telegraft_raft::MemStorage;
+
     use super::*;
 
     fn segment() -> Segment {
@@ -243,6 +246,17 @@ mod tests {
             }
         }
         assert!(matches!(Segment::read(&*sealed(b"TGLOGSEG\0\0\0\x02"), "a.2"), Err(BadSegment::Later(2))));
+    }
+
+    #[test]
+    fn an_entry_keeps_its_caller() {
+        let caller = Some(Caller { principal: "ada".to_owned(), ..Caller::default() });
+        let data = Command { caller, ..Command::default() }.encode_to_vec().into();
+        let entries = [Entry { term: 1, index: 1, kind: EntryKind::Normal, data }];
+        let mut log = MemStorage::new();
+        log.append(&entries).unwrap();
+        let file = Segment::of_log(&log, 1..=1, |_| Ok(None)).unwrap().encode("a.2");
+        assert_eq!(Segment::read(&*file, "a.2").unwrap().entries().collect::<Vec<_>>(), entries);
     }
 
     #[test]

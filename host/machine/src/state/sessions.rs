@@ -6,6 +6,9 @@
 //! are in `_telegraft_sessions` by the index of their entry, which makes writing an append; the map
 //! from (client, request) to the index is kept in memory and read from the table when the machine
 //! is opened. Rows that are no longer remembered are ignored at once and deleted from time to time.
+//!
+//! Each caller with a name has its own sessions ([`Request::new`]), so that it can neither get
+//! another caller's answers nor use up another caller's request numbers.
 
 use std::{
     borrow::Cow,
@@ -17,6 +20,7 @@ use bytes::Bytes;
 use rusqlite::{Connection, params};
 use sha2::{Digest as _, Sha256};
 use telegraft_ports::{Cause, Code, MachineFault, Outcome, Rejection};
+use telegraft_proto::internal::Caller;
 use telegraft_raft::{
     Index,
     defects::{self, Defect},
@@ -60,6 +64,35 @@ pub(crate) fn call_hash(parts: &[&[u8]]) -> CallHash {
     short
 }
 
+/// A request of a client's session.
+pub(crate) struct Request<'c> {
+    /// The client id, as the client gave it.
+    client: &'c str,
+    /// The name of the session in the table.
+    session: Cow<'c, str>,
+    number: u64,
+    call: CallHash,
+}
+
+impl<'c> Request<'c> {
+    /// The session of an anonymous caller is named by the client id. For any other caller, `@` and 64 hexadecimal digits
+    /// follow: the BLAKE3 of its kind (4 bytes, little-endian) and its principal. That is longer than any client id, so no
+    /// anonymous caller can choose it. Roles and claims do not count, because they may change before a retry.
+    pub(crate) fn new(client: &'c str, caller: Option<&Caller>, number: u64, call: CallHash) -> Self {
+        let session = match caller.filter(|caller| !caller.principal.is_empty()) {
+            None => Cow::Borrowed(client),
+            Some(caller) => {
+                let mut hasher = blake3::Hasher::new();
+                hasher.update(&caller.kind.to_le_bytes()).update(caller.principal.as_bytes());
+                Cow::Owned([client, "@", hasher.finalize().to_hex().as_str()].concat())
+            }
+        };
+        Request { client, session, number, call }
+    }
+}
+
+const _: () = assert!(CLIENT_ID_BYTES_MAX <= 2 * blake3::OUT_LEN, "see `Request::new`");
+
 /// The remembered requests, each with the index of its entry.
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
@@ -96,14 +129,13 @@ impl Sessions {
         &self,
         conn: &Connection,
         at: Index,
-        client: &str,
-        request: u64,
-        call: &CallHash,
+        request: &Request<'_>,
     ) -> Result<Option<Outcome>, MachineFault> {
+        let &Request { client, ref session, number: request, call } = request;
         if defects::active(Defect::RetryAppliedTwice) {
             return Ok(None);
         }
-        let Some(first) = self.by_client.get(client).and_then(|requests| requests.get(&request)).copied() else {
+        let Some(first) = self.by_client.get(&**session).and_then(|requests| requests.get(&request)).copied() else {
             return Ok(None);
         };
         if at.saturating_sub(first) > REMEMBERED {
@@ -133,11 +165,10 @@ impl Sessions {
         &mut self,
         conn: &Connection,
         at: Index,
-        client: &str,
-        request: u64,
-        call: &CallHash,
+        request: &Request<'_>,
         outcome: &Outcome,
     ) -> Result<(), MachineFault> {
+        let (client, call, request) = (&*request.session, &request.call, request.number);
         let (code, body): (i32, Cow<'_, [u8]>) = match outcome {
             Ok(reply) if reply.len() > REPLY_BYTES_KEPT_MAX => (NOT_KEPT, Cow::default()),
             Ok(reply) => (REPLY, Cow::Borrowed(reply)),
@@ -238,25 +269,25 @@ mod tests {
     fn an_answer_is_remembered_for_exactly_so_many_entries_whether_or_not_rows_were_deleted() {
         let conn = table();
         let mut sessions = Sessions::default();
-        let call = call_hash(&[b"m", b"p"]);
-        sessions.record(&conn, 10, "c", 1, &call, &Ok(Bytes::from_static(b"r"))).unwrap();
-        let at_last = sessions.answer(&conn, 10 + REMEMBERED, "c", 1, &call).unwrap();
+        let call = Request::new("c", None, 1, call_hash(&[b"m", b"p"]));
+        sessions.record(&conn, 10, &call, &Ok(Bytes::from_static(b"r"))).unwrap();
+        let at_last = sessions.answer(&conn, 10 + REMEMBERED, &call).unwrap();
         assert_eq!(at_last, Some(Ok(Bytes::from_static(b"r"))));
-        assert_eq!(sessions.answer(&conn, 11 + REMEMBERED, "c", 1, &call).unwrap(), None);
+        assert_eq!(sessions.answer(&conn, 11 + REMEMBERED, &call).unwrap(), None);
         sessions.prune(&conn, 10 + REMEMBERED).unwrap();
-        assert_eq!(sessions.answer(&conn, 10 + REMEMBERED, "c", 1, &call).unwrap(), None);
+        assert_eq!(sessions.answer(&conn, 10 + REMEMBERED, &call).unwrap(), None);
     }
 
     #[test]
     fn a_forgotten_request_made_again_is_remembered_again() {
         let conn = table();
         let mut sessions = Sessions::default();
-        let call = call_hash(&[b"x"]);
-        sessions.record(&conn, 1, "c", 1, &call, &Ok(Bytes::from_static(b"old"))).unwrap();
+        let call = Request::new("c", None, 1, call_hash(&[b"x"]));
+        sessions.record(&conn, 1, &call, &Ok(Bytes::from_static(b"old"))).unwrap();
         let later = 2 + REMEMBERED;
-        sessions.record(&conn, later, "c", 1, &call, &Ok(Bytes::from_static(b"new"))).unwrap();
+        sessions.record(&conn, later, &call, &Ok(Bytes::from_static(b"new"))).unwrap();
         sessions.prune(&conn, later).unwrap();
-        let answer = sessions.answer(&conn, later + 1, "c", 1, &call).unwrap();
+        let answer = sessions.answer(&conn, later + 1, &call).unwrap();
         assert_eq!(answer, Some(Ok(Bytes::from_static(b"new"))));
     }
 
@@ -264,16 +295,16 @@ mod tests {
     fn a_rejection_is_given_again_as_it_was_and_one_of_an_unknown_encoding_is_a_fault() {
         let conn = table();
         let mut sessions = Sessions::default();
-        let call = call_hash(&[b"x"]);
+        let call = Request::new("c", None, 1, call_hash(&[b"x"]));
         let refused = Err(Cause::UploadNotBegun { digest: "ab".to_owned(), offset: 7 }.into());
-        sessions.record(&conn, 5, "c", 1, &call, &refused).unwrap();
-        assert_eq!(sessions.answer(&conn, 6, "c", 1, &call).unwrap(), Some(refused));
+        sessions.record(&conn, 5, &call, &refused).unwrap();
+        assert_eq!(sessions.answer(&conn, 6, &call).unwrap(), Some(refused));
         // The form that versions before typed causes wrote.
         conn.execute("UPDATE _telegraft_sessions SET body = CAST('no part is here' AS BLOB)", []).unwrap();
         let text = Err(Rejection::module(Code::FailedPrecondition, "no part is here"));
-        assert_eq!(sessions.answer(&conn, 6, "c", 1, &call).unwrap(), Some(text));
+        assert_eq!(sessions.answer(&conn, 6, &call).unwrap(), Some(text));
         conn.execute("UPDATE _telegraft_sessions SET body = x'ff7f7f'", []).unwrap();
-        let fault = sessions.answer(&conn, 6, "c", 1, &call).unwrap_err();
+        let fault = sessions.answer(&conn, 6, &call).unwrap_err();
         assert!(fault.message.contains("unknown encoding"), "{fault}");
     }
 

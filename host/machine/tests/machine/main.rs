@@ -3,6 +3,7 @@
 mod administer;
 mod batches;
 mod begin_again;
+mod callers;
 mod closing;
 mod context;
 mod effects;

@@ -14,7 +14,7 @@ use prost_types::{
 use telegraft_machine::{MachineOptions, UPLOADS_MAX, open};
 use telegraft_ports::{Code, Digest, Machine as _, MachineFault, ModuleStore, chain};
 use telegraft_proto::internal::{ModuleChunk, command::Body};
-use telegraft_wasm::{BadModule, Compiler, CompilerOptions, WORLD};
+use telegraft_wasm::{BadModule, Compiler, CompilerOptions};
 
 use crate::probe::{
     PROBE, Probe, Rig, activation, call, chunk, code, command, compiler, entry, message, number, whole, with_session,
@@ -59,7 +59,7 @@ fn inspection_says_what_a_good_module_is() {
     assert_eq!(found.digest, Digest::of(&bytes));
     assert_eq!((found.name.as_str(), found.version.as_str(), found.schema), ("probe", "1.0.0", 1));
     assert_eq!(found.size, bytes.len() as u64);
-    assert_eq!(found.world, WORLD);
+    assert_eq!(found.contract.world(), "telegraft:machine/state-machine@0.1.0");
     assert!(found.imports.contains(&"telegraft:machine/store@0.1.0".to_owned()), "{:?}", found.imports);
     assert_eq!(found.exports, ["telegraft:machine/machine@0.1.0"]);
     let methods: Vec<_> = found.methods.iter().map(|m| (m.name.as_str(), m.input.as_str(), m.query)).collect();
@@ -90,7 +90,7 @@ fn bad_files_are_refused_with_the_reason() {
         ),
         (foreign("wasi:cli/environment@0.2.0"), "wasm32-unknown-unknown"),
         (foreign("telegraft:machine/store@0.9.0"), "another version of the contract"),
-        (foreign("who:knows/what"), "may import telegraft:machine/types@0.1.0"),
+        (foreign("who:knows/what"), "may import telegraft:machine/types@0.2.0"),
         (wat("(component)"), "exports nothing"),
         (wat(other_types), "does not fit the world"),
     ] {

@@ -78,7 +78,7 @@ impl Probe {
     pub fn build(&self) -> Vec<u8> {
         let mut core = self.core();
         let mut resolve = Resolve::default();
-        let wit = include_str!("../../../../wit/machine.wit");
+        let wit = include_str!("../../../../tests/modules/contract-0.1/machine.wit");
         let package = resolve.push_source("machine.wit", wit).expect("wit");
         let world = if self.downgrade.is_empty() { "state-machine" } else { "reversible-state-machine" };
         let world = resolve.select_world(&[package], Some(world)).expect("world");

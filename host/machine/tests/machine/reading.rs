@@ -68,7 +68,8 @@ fn cancel_while_it_runs(rig: &Rig, method: &'static str, sql: &'static str) {
     let (reader, cancellation) = (rig.reader.clone(), Cancellation::default());
     let (send, ended) = mpsc::channel();
     let canceled = cancellation.clone();
-    let thread = std::thread::spawn(move || send.send(reader.query_until(method, sql.as_bytes(), &canceled)).unwrap());
+    let thread =
+        std::thread::spawn(move || send.send(reader.query_until(method, sql.as_bytes(), None, &canceled)).unwrap());
     let early = ended.recv_timeout(Duration::from_millis(500));
     assert!(early.is_err(), "{method} has ended by itself: {early:?}");
     cancellation.cancel();
@@ -112,13 +113,13 @@ fn a_query_that_is_canceled_ends_soon_and_leaves_its_connection_sound() {
 fn a_query_that_is_canceled_before_it_begins_does_not_run() {
     let rig = Rig::probe();
     let cancellation = Cancellation::default();
-    let asked = |cancellation| rig.reader.query_until("q", b"SELECT 7", cancellation).unwrap();
+    let asked = |cancellation| rig.reader.query_until("q", b"SELECT 7", None, cancellation).unwrap();
     assert_eq!(asked(&cancellation).map(|(_, outcome)| number(&outcome)), Some(7));
     cancellation.cancel();
     assert_eq!(asked(&cancellation), None);
     assert_eq!(asked(&Cancellation::default()).map(|(_, outcome)| number(&outcome)), Some(7));
     let empty = Rig::empty();
-    assert_eq!(empty.reader.query_until("q", b"SELECT 7", &cancellation).unwrap(), None);
+    assert_eq!(empty.reader.query_until("q", b"SELECT 7", None, &cancellation).unwrap(), None);
 }
 
 #[test]

@@ -54,7 +54,7 @@ impl Logged {
         self.command(command(index, body))
     }
 
-    fn command(&mut self, command: Command) -> Outcome {
+    pub fn command(&mut self, command: Command) -> Outcome {
         let entry = entry(self.rig.next(), command);
         self.log.append(std::slice::from_ref(&entry)).expect("append");
         self.rig.machine.apply(&[entry]).expect("apply").remove(0)

@@ -37,7 +37,7 @@ impl Fixture {
             .replace("{number}", self.number);
         let mut core = wat::parse_str(text).expect("fixture.wat");
         let mut resolve = Resolve::default();
-        let wit = include_str!("../../../../wit/machine.wit");
+        let wit = include_str!("../../../../tests/modules/contract-0.1/machine.wit");
         let package = resolve.push_source("machine.wit", wit).expect("wit");
         let world = resolve.select_world(&[package], Some("state-machine")).expect("world");
         embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8).expect("metadata");

@@ -7,7 +7,7 @@ mod mistakes;
 use bytes::Bytes;
 use fixture::{LATER, REMEMBERS, STUCK};
 use serde_json::json;
-use telegraft_modules::{CHAT, KV, POLL};
+use telegraft_modules::{CHAT, KV, MIRROR, POLL};
 use telegraft_ports::chain;
 use telegraft_scenario::{Call, Cluster, Event, Failed, Failure, Host, Mistake, Module, NotPassed, Report, Scenario};
 
@@ -248,4 +248,32 @@ fn concurrent_calls_each_get_their_own_reply() {
     let what = chain(&*what);
     assert!(what.contains("'kee'") && what.ends_with(". Its fields are key, value"), "{what}");
     cluster.check().unwrap();
+}
+
+#[test]
+fn calls_and_reads_have_the_caller_of_their_step() {
+    let text = r#"
+[[step]]
+parallel = [
+  { call = "Enter", caller = "user-{{client}}", clients = 2, expect = { principal = "user-{{client}}", kind = "token" } },
+  { event = "lose-replies", lasting = "500ms" },
+]
+
+[[step]]
+read = "Look"
+caller = { principal = "ada", kind = "certificate", roles = ["write", "admin"], claims = { team = "a", floor = 3 } }
+expect = { principal = "ada", kind = "certificate", roles = ["admin", "write"], claims = ["floor=3", "team=a"] }
+
+[[step]]
+read = "Look"
+consistency = "local"
+caller = { roles = ["read"] }
+expect = { kind = "anonymous", roles = ["read"] }
+
+[[step]]
+call = "Enter"
+request = { role = "admin" }
+expect_error = { code = "UNAUTHENTICATED" }
+"#;
+    passes(&scenario_of(MIRROR, text).unwrap(), 2);
 }

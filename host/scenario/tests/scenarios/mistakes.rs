@@ -45,6 +45,10 @@ fn steps_without_meaning() {
     refused(&step("call = \"Put\"\nexpect_error = { code = \"OOPS\" }"), Some(2), "the codes are INVALID_ARGUMENT");
     refused(&step("call = \"Put\"\nexpect = {}\nexpect_error = {}"), Some(2), "remove one of them");
     refused(&step("read = \"Get\"\nconsistency = \"strong\""), Some(2), "\"linearizable\" or \"local\"");
+    refused(&step("call = \"Put\"\ncaller = 7"), Some(2), "7 is not a caller");
+    refused(&step("call = \"Put\"\ncaller = { name = \"ada\" }"), Some(2), "unknown field `name`");
+    refused(&step("call = \"Put\"\ncaller = { kind = \"token\" }"), Some(2), "needs a principal");
+    refused(&step("call = \"Put\"\ncaller = \"$nobody\""), Some(2), "no variable \"nobody\"");
     refused(&step("read = \"Get\"\nhost = 4"), Some(2), "numbered 1 to 3");
 }
 

@@ -73,7 +73,7 @@ fn replay(judge: &mut Judge, reads: &[PlainRead]) -> Result<(), Violation> {
         }
         for read in reads {
             let (method, payload) = get_call(read.key);
-            let expected = model.query(method, &payload).ok().and_then(|(_, outcome)| seen_in(&outcome));
+            let expected = model.query(method, &payload, None).ok().and_then(|(_, outcome)| seen_in(&outcome));
             judge.checks += 1;
             if expected.as_ref() != Some(&read.seen) {
                 return violation(

@@ -3,6 +3,7 @@
 //! simulated seconds.
 
 use telegraft_ports::{Machine, MachineFault, Outcome};
+use telegraft_proto::internal::Caller;
 use telegraft_raft::Index;
 
 pub mod plain;
@@ -18,7 +19,12 @@ pub trait RunningMachine: Machine {
     /// # Errors
     ///
     /// Fails only if the machine is defective.
-    fn query(&mut self, method: &str, payload: &[u8]) -> Result<(Index, Outcome), MachineFault>;
+    fn query(
+        &mut self,
+        method: &str,
+        payload: &[u8],
+        caller: Option<&Caller>,
+    ) -> Result<(Index, Outcome), MachineFault>;
 
     /// The digest of all state that entries determine, with its index. It is equal on all replicas at the same index.
     ///

@@ -17,7 +17,7 @@ use prost::Message;
 use telegraft_machine::{CLIENT_ID_BYTES_MAX, REMEMBERED};
 use telegraft_ports::{Cause, Code, Machine, MachineFault, Outcome, Rejection};
 use telegraft_proto::{
-    internal::{Call, Command, command::Body},
+    internal::{Call, Caller, Command, command::Body},
     kv,
 };
 use telegraft_raft::{Entry, EntryKind, Index, Snapshot, SnapshotMeta};
@@ -169,7 +169,7 @@ impl Machine for PlainMachine {
 }
 
 impl RunningMachine for PlainMachine {
-    fn query(&mut self, method: &str, payload: &[u8]) -> Result<(Index, Outcome), MachineFault> {
+    fn query(&mut self, method: &str, payload: &[u8], _: Option<&Caller>) -> Result<(Index, Outcome), MachineFault> {
         let state = lock(&self.state);
         let outcome = match method {
             "kv.v1.Kv/Get" => answer(payload, |request: kv::GetRequest| state.get(&request)),

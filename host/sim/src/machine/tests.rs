@@ -126,7 +126,7 @@ fn both_machines_give_the_same_outcomes() {
         assert!(first.iter().any(Result::is_err) && first.iter().any(Result::is_ok));
         for key in ["k0", "k1", "k2", "k3", "k4", "é\"\n", "", "none"] {
             let request = kv::GetRequest { key: key.to_owned() }.encode_to_vec();
-            let answers = [&mut plain, &mut wasm].map(|machine| machine.query("kv.v1.Kv/Get", &request).unwrap());
+            let answers = [&mut plain, &mut wasm].map(|machine| machine.query("kv.v1.Kv/Get", &request, None).unwrap());
             assert_eq!(answers[0], answers[1], "seed {seed}, key {key:?}");
         }
     }

@@ -19,6 +19,7 @@ use std::{
 use bytes::Bytes;
 use telegraft_machine::{MachineReader, SqliteMachine};
 use telegraft_ports::{Advised, Machine, MachineFault, Outcome, Queries, WaitsFor};
+use telegraft_proto::internal::Caller;
 use telegraft_raft::{Entry, Index, Snapshot, SnapshotMeta};
 use telegraft_wasm::{Compiler, CompilerError, CompilerOptions};
 use tempfile::TempDir;
@@ -239,9 +240,14 @@ impl Machine for WasmMachine {
 }
 
 impl RunningMachine for WasmMachine {
-    fn query(&mut self, method: &str, payload: &[u8]) -> Result<(Index, Outcome), MachineFault> {
+    fn query(
+        &mut self,
+        method: &str,
+        payload: &[u8],
+        caller: Option<&Caller>,
+    ) -> Result<(Index, Outcome), MachineFault> {
         self.machine.make_visible()?;
-        self.reader.query(method, payload)
+        self.reader.query_as(method, payload, caller)
     }
 
     fn state_digest(&mut self) -> Result<(Index, String), MachineFault> {

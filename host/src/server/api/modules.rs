@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_directory::{MODULES_LEVEL, command};
+use telegraft_directory::{ACCESS_LEVEL, MODULES_LEVEL, command};
 use telegraft_machine::{ModuleRecord, engine_name};
 use telegraft_ports::{Cause as Rejected, Digest, cause::Limit, cut};
 use telegraft_proto::{
@@ -23,7 +23,7 @@ use telegraft_proto::{
     },
 };
 use telegraft_raft::Index;
-use telegraft_wasm::{Compiler, Inspection};
+use telegraft_wasm::{Compiler, Contract, Inspection};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -74,6 +74,7 @@ impl Modules for ModulesService {
         of.check_not_halted()?;
         let bytes = upload::module(&of, first, stream).await?;
         let inspection = self.inspect(bytes.clone()).await?;
+        check_contract(inspection.contract, of.host.directory.borrow().level)?;
         let mut uploaded = UploadedModule {
             digest: inspection.digest.to_string(),
             size: inspection.size,
@@ -254,6 +255,20 @@ impl ModulesService {
 fn chunks_of(bytes: &Bytes) -> impl Iterator<Item = (u64, Bytes)> {
     let starts = (0..bytes.len()).step_by(CHUNK_BYTES);
     starts.map(|start| (start as u64, bytes.slice(start..bytes.len().min(start + CHUNK_BYTES))))
+}
+
+/// Refuses a module that some hosts of a cluster with this feature level cannot run. They would reject its activation while
+/// the others apply it. The level never falls, so a module that was accepted can be activated at any later time.
+fn check_contract(contract: Contract, level: u32) -> Result<(), Refusal> {
+    if contract == Contract::V0_1 || level >= ACCESS_LEVEL {
+        return Ok(());
+    }
+    let message = format!(
+        "the module is built for {}, which not all hosts of the cluster can run yet: upgrade the remaining hosts, and upload \
+         it again",
+        contract.world()
+    );
+    Err(Refusal::new(Cause::BadModule, message))
 }
 
 /// Whether machines can get a module without storing it again. A file that is lost on this host is replaced by storing it.
@@ -449,4 +464,16 @@ fn nothing_before(active: Option<&ModuleRecord>, from: Option<Digest>) -> String
         )
     });
     format!("{first}there is no earlier module to roll back to: `telegraft machine history` shows which were active")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_module_is_refused_until_all_hosts_know_its_contract() {
+        assert!(check_contract(Contract::V0_1, 1).is_ok() && check_contract(Contract::V0_2, ACCESS_LEVEL).is_ok());
+        let refusal = Status::from(check_contract(Contract::V0_2, ACCESS_LEVEL - 1).unwrap_err());
+        assert!(refusal.message().contains("upgrade the remaining hosts"), "{refusal}");
+    }
 }

@@ -207,7 +207,7 @@ impl Reads {
             return Box::pin(elsewhere::read(&self.host, &self.group, asked, deadline)).await;
         }
         let (machine, name) = (self.machine.clone(), method.clone());
-        let query = Box::new(move |cancellation: &_| machine.query_until(&method, &payload, cancellation));
+        let query = Box::new(move |cancellation: &_| machine.query_until(&method, &payload, None, cancellation));
         let (index, outcome) = self.run(name, query, consistency, min_index, deadline).await?;
         outcome.map(|reply| (index, reply)).map_err(Refusal::rejected)
     }

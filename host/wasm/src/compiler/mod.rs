@@ -30,13 +30,12 @@ use self::{
     process::Priority,
 };
 use crate::{
-    bindings::StateMachinePre,
     engine::{self, CompilerError},
     imports,
-    inspect::{BadModule, Inspection, WORLD, check_preamble, check_world, source},
+    inspect::{BadModule, Inspection, check_preamble, check_world, source},
     instance::{Guest, describe},
     limits::InstanceLimits,
-    prepared::{Functions, Prepared},
+    prepared::Prepared,
     slots::{KeptSlots, SlotGuard, Slots},
     state::GuestState,
 };
@@ -162,7 +161,7 @@ impl Compiler {
             name: description.name,
             version: description.version,
             schema: description.schema,
-            world: WORLD.to_owned(),
+            contract: prepared.functions.contract,
             imports: prepared.imports.to_vec(),
             exports: prepared.exports.to_vec(),
             methods: service.methods.clone(),
@@ -283,16 +282,11 @@ impl Compiler {
     }
 
     fn link(&self, component: &Component) -> Result<Prepared, BadModule> {
-        let (imports, exports) = check_world(&self.inner.engine, component)?;
-        let link = || {
-            let pre = self.inner.linker.instantiate_pre(component)?;
-            let functions = Functions::of(&pre)?;
-            Ok((StateMachinePre::new(pre)?, functions))
-        };
-        let (pre, functions) = link().map_err(|error: wasmtime::Error| {
-            BadModule::WrongTypes(source(Advised::new(error, "Build it against this host's wit/machine.wit")))
-        })?;
-        Ok(Prepared::new(pre, functions, (imports, exports)))
+        let interfaces = check_world(&self.inner.engine, component)?;
+        let contract = interfaces.contract;
+        self.inner.linker.instantiate_pre(component).and_then(|pre| Prepared::new(pre, interfaces)).map_err(|error| {
+            BadModule::WrongTypes(contract, source(Advised::new(error, "Build it against this host's wit/machine.wit")))
+        })
     }
 }
 

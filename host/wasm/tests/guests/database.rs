@@ -33,7 +33,8 @@ impl Data {
         database.begin().expect("begin");
         database.effects().begin(i64::MAX);
         database.enter_guest(&LIMITS, &CONTEXT.stamp(), None);
-        let (database, answer) = guest.ask(database, CONTEXT, &Ask::Apply { method, payload: payload.as_bytes() });
+        let (database, answer) =
+            guest.ask(database, CONTEXT, &Ask::Apply { method, payload: payload.as_bytes(), caller: None });
         let mut database = database.expect("it comes back however the call ended");
         database.leave_guest();
         if answer.is_ok() { database.commit() } else { database.roll_back() }.expect("the end of the transaction");
@@ -45,7 +46,7 @@ impl Data {
     pub fn query(&self, guest: &mut Guest, payload: &str, cancellation: &Cancellation) -> Result<Bytes, Cause> {
         let mut database = Database::open_reader(&self.folder.path().join("machine.db")).expect("database");
         database.enter_query(&LIMITS, &CONTEXT.stamp(), cancellation);
-        let ask = Ask::Query { method: "", payload: payload.as_bytes() };
+        let ask = Ask::Query { method: "", payload: payload.as_bytes(), caller: None };
         guest.ask(Box::new(database), CONTEXT, &ask).1.map_err(cause)
     }
 

@@ -41,7 +41,7 @@ impl Module {
             .replace("{call}", self.call);
         let mut core = wat::parse_str(text).expect("module.wat");
         let mut resolve = Resolve::default();
-        let wit = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../wit");
+        let wit = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/modules/contract-0.1");
         let (package, _) = resolve.push_path(wit).expect("wit");
         let world = resolve.select_world(&[package], Some("state-machine")).expect("world");
         embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8).expect("metadata");

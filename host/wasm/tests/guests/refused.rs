@@ -1,7 +1,7 @@
 //! Tests that invalid components are refused before anything is replicated, each for the right reason.
 
 use telegraft_ports::{Cause, cause::Limit};
-use telegraft_wasm::{BadModule, WORLD};
+use telegraft_wasm::{BadModule, Contract};
 
 use crate::module::{IDLE, Module, compiler};
 
@@ -17,7 +17,7 @@ fn a_sound_module_is_described() {
     let bytes = IDLE.build();
     let found = compiler().inspect(&bytes).unwrap();
     assert_eq!((found.name.as_str(), found.version.as_str(), found.schema), ("guest", "1.0.0", 0));
-    assert_eq!((found.size, found.world.as_str()), (bytes.len() as u64, WORLD));
+    assert_eq!((found.size, found.contract), (bytes.len() as u64, Contract::V0_1));
     assert!(found.exports.contains(&"telegraft:machine/machine@0.1.0".to_owned()), "{found:?}");
 }
 
@@ -37,7 +37,7 @@ fn each_bad_component_is_refused_for_what_is_wrong_with_it() {
         (wasm("(component)"), |bad| matches!(bad, BadModule::WrongWorld { exports } if exports == "nothing")),
         (wasm(clock), |bad| matches!(bad, BadModule::ForeignImport { hint, .. } if hint.contains("the context"))),
         (wasm(later), |bad| matches!(bad, BadModule::ForeignImport { hint, .. } if hint.contains("another version"))),
-        (wasm(hollow), |bad| matches!(bad, BadModule::WrongTypes(_))),
+        (wasm(hollow), |bad| matches!(bad, BadModule::WrongTypes(..))),
         (sound[..sound.len() - 1].to_vec(), |bad| matches!(bad, BadModule::Invalid(_))),
         (describing("(unreachable)"), |bad| matches!(bad, BadModule::Undescribed(Cause::Trapped { .. }))),
         (describing("(loop $l (br $l))"), |bad| {

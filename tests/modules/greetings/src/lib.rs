@@ -1,4 +1,4 @@
-//! The module shown in `guest/README.md`, verbatim, and the only one here with two schema versions
+//! The module shown in `guest/README.md`, verbatim, which has two schema versions
 //! and a downgrade.
 
 #![deny(unsafe_code)]

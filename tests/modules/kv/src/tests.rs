@@ -6,7 +6,7 @@ use telegraft_proto::kv::*;
 
 use crate::{Kv, operations};
 
-const CONTEXT: Context = Context { index: 9, time_us: 1_700_000_000_000_000, entropy: (1, 2) };
+const CONTEXT: Context = Context { index: 9, time_us: 1_700_000_000_000_000, entropy: (1, 2), caller: None };
 
 struct Machine(MemoryStore);
 

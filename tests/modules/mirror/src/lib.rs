@@ -11,13 +11,13 @@ pub mod proto {
 }
 
 use proto::{
-    Rooms, Shapes, Users, Words,
+    Door, Rooms, Shapes, Users, Visitor, Words,
     shop::{
         stock::v1::{Stock, StockService},
         r#type::Money,
     },
 };
-use telegraft_guest::{Command, Failure, Query};
+use telegraft_guest::{Caller, CallerKind, Command, Failure, Query};
 
 /// The mirror module.
 pub struct Mirror;
@@ -40,6 +40,24 @@ impl Rooms for Mirror {
     fn create(_: &Command<'_>, request: Words) -> Result<Words, Failure> {
         Ok(request)
     }
+
+    fn enter(cx: &Command<'_>, door: Door) -> Result<Visitor, Failure> {
+        Self::look(cx, door)
+    }
+
+    fn look(cx: &Query<'_>, door: Door) -> Result<Visitor, Failure> {
+        if !door.role.is_empty() {
+            cx.require_role(&door.role)?;
+        }
+        let Caller { principal, kind, roles, claims } = cx.caller().clone();
+        let kind = match kind {
+            CallerKind::Anonymous => "anonymous",
+            CallerKind::Certificate => "certificate",
+            CallerKind::Token => "token",
+        };
+        let claims = claims.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        Ok(Visitor { principal, kind: kind.to_owned(), roles, claims })
+    }
 }
 
 impl Stock for Mirror {
@@ -57,7 +75,7 @@ telegraft_guest::module!(Mirror {
 
 #[cfg(test)]
 mod tests {
-    use telegraft_guest::{TestMachine, prost_types::Timestamp};
+    use telegraft_guest::{FailureCode, TestMachine, prost_types::Timestamp};
 
     use super::*;
     use crate::proto::{
@@ -65,6 +83,18 @@ mod tests {
         shapes::{Choice, Nested},
         shop::r#type::money::Part,
     };
+
+    #[test]
+    fn a_test_chooses_the_caller_of_writes_and_reads() {
+        let mut machine = TestMachine::<Mirror>::new();
+        let enter = |cx: &Command<'_>| Mirror::enter(cx, Door { role: "admin".into() });
+        assert_eq!(machine.command(enter).unwrap_err().code, FailureCode::Unauthenticated);
+        let ada = Caller::token("ada").with_role("write").with_claim("team", "a");
+        assert_eq!(machine.call_as(ada.clone()).command(enter).unwrap_err().code, FailureCode::PermissionDenied);
+        assert_eq!(machine.call_as(ada.with_role("admin")).command(enter).unwrap().roles, ["admin", "write"]);
+        let claims = machine.read(|cx| Ok(["team", "floor"].map(|name| cx.caller().claim(name).map(str::to_owned))));
+        assert_eq!(claims.unwrap(), [Some("a".to_owned()), None]);
+    }
 
     #[test]
     fn every_message_comes_back_as_it_was() {

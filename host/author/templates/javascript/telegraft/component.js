@@ -2,11 +2,11 @@
 // store as a `Store`. Imported only inside the component, where the bindings
 // (`telegraft:machine/…`) exist.
 
-import { write } from "telegraft:machine/log@0.1.0";
-import { execute, query } from "telegraft:machine/store@0.1.0";
+import { write } from "telegraft:machine/log@0.2.0";
+import { execute, query } from "telegraft:machine/store@0.2.0";
 
 import project from "telegraft-module";
-import { Context, Failure, Store, StoreError } from "./index.js";
+import { Caller, Context, Failure, Store, StoreError } from "./index.js";
 
 const INTEGER_MIN = -(1n << 63n);
 const INTEGER_MAX = (1n << 63n) - 1n;
@@ -59,9 +59,9 @@ class HostStore extends Store {
   }
 }
 
-function answerWith(answer, { index, timeUs, entropy }, ...rest) {
+function answerWith(answer, { index, timeUs, entropy, caller }, ...rest) {
   try {
-    return answer(new HostStore(), new Context(index, timeUs, entropy), ...rest);
+    return answer(new HostStore(), new Context(index, timeUs, entropy, caller && new Caller(caller)), ...rest);
   } catch (failure) {
     if (failure instanceof Failure) {
       // The bindings return a thrown value as the error of the result.

@@ -47,17 +47,63 @@ export class StoreError extends Error {
 
 const TAIL = (1n << 62n) - 1n;
 
+/** Who made a call, as the host has verified. In tests: `new Caller({ principal: "ada", roles: ["admin"] })`. */
+export class Caller {
+  constructor({ principal = "", kind = principal ? "token" : "anonymous", roles = [], claims = [] } = {}) {
+    /** The caller's name; empty if the caller is anonymous. */
+    this.principal = principal;
+    /** How the caller proved its name: "anonymous", "certificate" or "token". */
+    this.kind = kind;
+    /** The caller's roles on this machine, an array. */
+    this.roles = roles;
+    /** The claims of the caller's token that the operator chose to pass: a Map of texts by their names. */
+    this.claims = new Map(Symbol.iterator in claims ? claims : Object.entries(claims));
+  }
+
+  /** Whether the caller has not proved a name. */
+  isAnonymous() {
+    return this.kind === "anonymous";
+  }
+
+  /** Whether the caller has the role with exactly this name. No role includes another one here, not even "admin". */
+  hasRole(role) {
+    return this.roles.includes(role);
+  }
+
+  /** Throws `Failure` unless the caller has this role: UNAUTHENTICATED if it is anonymous, else PERMISSION_DENIED. */
+  requireRole(role) {
+    if (!this.hasRole(role)) {
+      throw this.isAnonymous()
+        ? new Failure("UNAUTHENTICATED", `this call needs the role ${role}, and the caller is anonymous`)
+        : new Failure("PERMISSION_DENIED", `this call needs the role ${role}, which ${this.principal} does not have`);
+    }
+  }
+}
+
 /** The context of a log entry: the same on every replica. */
 export class Context {
+  #caller;
+
   /**
    * `index` (of the entry in the machine's log) and `timeUs` (microseconds since the Unix epoch, never smaller than an
    * earlier entry's) are BigInts. `entropy` is two 64-bit BigInts drawn by the leader: the only source of randomness; both
    * are 0 in some reads.
    */
-  constructor(index, timeUs, entropy) {
+  constructor(index, timeUs, entropy, caller) {
     this.index = index;
     this.timeUs = timeUs;
     this.entropy = entropy;
+    this.#caller = caller;
+  }
+
+  /** Who made this write or read: a `Caller`. */
+  caller() {
+    return this.#caller ?? new Caller();
+  }
+
+  /** Throws `Failure` unless the caller has this role; see `Caller.requireRole`. */
+  requireRole(role) {
+    this.caller().requireRole(role);
   }
 
   /** The entry's time as a Date, which has milliseconds. */

@@ -80,6 +80,12 @@ export class Machine {
     this.#rollingBack(() => this.module.downgrade(this.store, this.#context(), toSchema));
   }
 
+  /** Sets the `Caller` of the following writes and reads, and returns the machine. At first it is anonymous. */
+  callAs(caller) {
+    this.caller = caller;
+    return this;
+  }
+
   /** Applies one command, named as in the .proto ("CreatePoll"), and returns the reply. Throws `Failure`. */
   apply(method, fields = {}) {
     this.index += 1n;
@@ -97,14 +103,15 @@ export class Machine {
     }
   }
 
-  #context() {
-    return new Context(this.index, this.timeUs, [BigInt.asUintN(64, this.index * 0x9e3779b97f4a7c15n), this.index]);
+  #context(caller) {
+    const entropy = [BigInt.asUintN(64, this.index * 0x9e3779b97f4a7c15n), this.index];
+    return new Context(this.index, this.timeUs, entropy, caller);
   }
 
   #call(answer, name, fields) {
     const { path, input, output } = this.module.method(name);
     const request = toBinary(input, create(input, fields));
-    return fromBinary(output, this.module[answer](this.store, this.#context(), path, request));
+    return fromBinary(output, this.module[answer](this.store, this.#context(this.caller), path, request));
   }
 
   /** Rolls back what an entry wrote if it fails, like the host. */

@@ -9,7 +9,7 @@ import functools
 
 from . import codec
 
-__all__ = ["Context", "Failure", "Module", "Store", "StoreError"]
+__all__ = ["Caller", "Context", "Failure", "Module", "Store", "StoreError"]
 
 
 class Failure(Exception):
@@ -51,16 +51,55 @@ _TAIL = (1 << 62) - 1
 _WORD = (1 << 64) - 1
 
 
+class Caller:
+    """Who made a call, as the host has verified. In tests: `Caller("ada", roles=["admin"])`; `Caller()` is anonymous."""
+
+    def __init__(self, principal="", kind=None, roles=(), claims=()):
+        #: The caller's name; empty if the caller is anonymous.
+        self.principal = principal
+        #: How the caller proved its name: "anonymous", "certificate" or "token".
+        self.kind = kind or ("token" if principal else "anonymous")
+        #: The caller's roles on this machine, sorted.
+        self.roles = tuple(sorted(roles))
+        #: The claims of the caller's token that the operator chose to pass: texts by their names.
+        self.claims = dict(claims)
+
+    def is_anonymous(self):
+        """Whether the caller has not proved a name."""
+        return self.kind == "anonymous"
+
+    def has_role(self, role):
+        """Whether the caller has the role with exactly this name. No role includes another one here, not even "admin"."""
+        return role in self.roles
+
+    def require_role(self, role):
+        """Raises `Failure` unless the caller has this role: UNAUTHENTICATED if it is anonymous, else PERMISSION_DENIED."""
+        if self.has_role(role):
+            return
+        if self.is_anonymous():
+            raise Failure("UNAUTHENTICATED", f"this call needs the role {role}, and the caller is anonymous")
+        raise Failure("PERMISSION_DENIED", f"this call needs the role {role}, which {self.principal} does not have")
+
+
 class Context:
     """The context of a log entry: the same on every replica."""
 
-    def __init__(self, index, time_us, entropy):
+    def __init__(self, index, time_us, entropy, caller=None):
         #: Index of the entry in the machine's log.
         self.index = index
         #: Microseconds since the Unix epoch; never smaller than an earlier entry's.
         self.time_us = time_us
         #: Two 64-bit integers drawn by the leader: the only source of randomness. Both 0 in some reads.
         self.entropy = entropy
+        self._caller = caller
+
+    def caller(self):
+        """Who made this write or read: a `Caller`."""
+        return self._caller or Caller()
+
+    def require_role(self, role):
+        """Raises `Failure` unless the caller has this role; see `Caller.require_role`."""
+        self.caller().require_role(role)
 
     def now(self):
         """The entry's time as an aware `datetime` in UTC."""

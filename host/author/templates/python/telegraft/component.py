@@ -13,7 +13,7 @@ from wit_world import exports
 from wit_world.exports.machine import Description
 from wit_world.imports import log, store, types
 
-from . import Context, Failure, Store, StoreError
+from . import Caller, Context, Failure, Store, StoreError
 
 project = importlib.import_module(telegraft_description.MAIN)
 
@@ -71,7 +71,9 @@ def _log(level, message):
 
 
 def _answer_with(answer, context, *arguments):
-    context = Context(context.index, context.time_us, context.entropy)
+    who = context.caller
+    caller = who and Caller(who.principal, who.kind.name.lower(), who.roles, who.claims)
+    context = Context(context.index, context.time_us, context.entropy, caller)
     try:
         return answer(HostStore(), context, *arguments)
     except Failure as failure:

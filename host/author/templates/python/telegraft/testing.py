@@ -39,6 +39,7 @@ class Machine:
     def __init__(self, module, store=None):
         """A machine at the module's schema. Pass a `store` created by another module to test an upgrade."""
         self.module = module
+        self.caller = None
         self.index = 1
         self.time_us = 1_700_000_000_000_000
         self.store = store or MemoryStore()
@@ -52,6 +53,11 @@ class Machine:
     def downgrade(self, to_schema):
         """Rolls back to a version of the module with this schema."""
         self._rolling_back(lambda: self.module.downgrade(self.store, self._context(), to_schema))
+
+    def call_as(self, caller):
+        """Sets the `Caller` of the following writes and reads, and returns the machine. At first it is anonymous."""
+        self.caller = caller
+        return self
 
     def apply(self, method, /, **fields):
         """Applies one command, named as in the .proto ("CreatePoll"); the reply is a message. Raises `Failure`."""
@@ -67,13 +73,14 @@ class Machine:
         finally:
             self.store.connection.execute("PRAGMA query_only = false")
 
-    def _context(self):
-        return Context(self.index, self.time_us, (self.index * 0x9E3779B97F4A7C15 & (1 << 64) - 1, self.index))
+    def _context(self, caller=None):
+        entropy = (self.index * 0x9E3779B97F4A7C15 & (1 << 64) - 1, self.index)
+        return Context(self.index, self.time_us, entropy, caller)
 
     def _call(self, answer, name, fields):
         method = self.module.method(name)
         request = codec.encode(method.request, fields)
-        return codec.decode(method.reply, answer(self.store, self._context(), method.path, request))
+        return codec.decode(method.reply, answer(self.store, self._context(self.caller), method.path, request))
 
     def _rolling_back(self, run):
         """Rolls back what an entry wrote if it fails, like the host."""

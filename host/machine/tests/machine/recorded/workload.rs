@@ -5,7 +5,8 @@
 use bytes::Bytes;
 use prost::Message;
 use telegraft_attacks::HOSTILE;
-use telegraft_modules::{CHAT, KV, POLL};
+// The recording has the chat that was built for version 0.1 of the contract, and the other two for the newest one.
+use telegraft_modules::{CHAT_0_1 as CHAT, KV, POLL};
 use telegraft_ports::Digest;
 use telegraft_ports::{Machine, Outcome};
 use telegraft_proto::internal::{
@@ -141,9 +142,9 @@ fn name_all(r: &mut Recorder) {
     for form in PROBES {
         r.masks.module(&format!("probe {form}"), &probe(form), false);
     }
-    // These modules have the workspace's version.
-    for name in ["chat", "kv"] {
-        r.masks.text(format!("{name} {}", env!("CARGO_PKG_VERSION")), name, true);
+    // The chat has the version that the workspace had when it was built.
+    for (name, version) in [("chat", "0.1.0"), ("kv", env!("CARGO_PKG_VERSION"))] {
+        r.masks.text(format!("{name} {version}"), name, true);
     }
 }
 
