@@ -18,6 +18,7 @@ use super::{
         connections::Port,
         identity::{Id, Identity, Membership},
         stop::Stop,
+        systemd,
     },
 };
 use crate::settings::{HostAddress, LogKind, Settings};
@@ -96,6 +97,7 @@ pub async fn become_member(
     let (member, answer) = loop {
         let CreateRequest { name, answer } = tokio::select! {
             () = stop.wait() => return Ok(None),
+            () = systemd::report_waiting(&waiting.why, Duration::ZERO) => continue,
             reply = join(&request, &candidates, &waiting.why) => break (membership(settings, reply)?, None),
             Some(create) = waiting.create_requests.recv() => create,
         };

@@ -83,6 +83,7 @@ use self::{
         host::HostState,
         identity::{Identity, Recovery},
         stop::Stop,
+        systemd,
         telemetry::{guests, slow, traces},
     },
 };
@@ -191,6 +192,7 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     let peer_server = tokio::spawn(listen::serve_peers(peers, host.services.for_peers()));
     tokio::select! {
         () = host.until_main(&waiting.why) => {}
+        () = systemd::report_waiting(&waiting.why, systemd::SERVING_WAIT_MAX) => {}
         fault = fault_inbox.recv() => {
             return fault.map_or(Ok(()), |fault| Err(fault.into()));
         }
@@ -314,6 +316,7 @@ impl Host {
         let fault = tokio::select! {
             () = told.wait() => None,
             fault = faults.recv() => fault,
+            () = systemd::report_serving(host.id(), &host.member.cluster, || machines.not_ready()) => None,
         };
         if matches!(fault, Some(Fault::Log(_))) {
             machines.replicas().iter().for_each(|replica| replica.end_turns());
@@ -327,6 +330,7 @@ impl Host {
             Some(fault) => tracing::error!(fault = chain(&**fault), "a fault stops this host"),
         }
         host.stopping.store(true, Relaxed);
+        systemd::report_stopping().await;
         // The host serves as usual until other hosts lead its groups.
         let led = fault.is_none() && hand_over(machines).await;
         // Calls under way may end. They need the connections to the peers, whose streams never end by themselves.

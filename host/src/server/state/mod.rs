@@ -25,6 +25,7 @@ pub mod simulated;
 pub mod snapshots;
 pub mod space;
 pub mod stop;
+pub mod systemd;
 pub mod telemetry;
 pub mod tls;
 pub mod troubles;
