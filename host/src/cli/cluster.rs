@@ -19,6 +19,7 @@ use super::{
     backup,
     connect::{Connection, Target},
     failure::Failure,
+    init_once::{Once, init_once},
     output::{Output, counted, number},
     recover::{RecoverArgs, recover},
     streams::stderr_line,
@@ -44,6 +45,7 @@ Example:
   telegraft serve --data-dir b --join HOST:7401       on each other host: the peer address of a member
 
   telegraft cluster init --from main.tar              instead of the second line: with the data of a backup
+  telegraft cluster init --once --host A --host B     in a script that runs at every start
 
 If the host's settings list the first hosts (`[[hosts]]`), those join automatically when they start.")]
     Init(InitArgs),
@@ -101,6 +103,10 @@ pub struct InitArgs {
     /// Backup from which the machine `main` is restored; other machines are restored later, with `telegraft restore`
     #[arg(long, value_name = "FILE")]
     from: Option<PathBuf>,
+    /// Safe to repeat: name all hosts with --host. Does nothing if one is a member of a cluster; otherwise waits until
+    /// all answer (5 minutes, or --timeout), and creates the cluster with the first
+    #[arg(long, conflicts_with = "from")]
+    once: bool,
 }
 
 /// The argument of commands about one host.
@@ -124,13 +130,16 @@ pub async fn run(target: &Target, command: &ClusterCommand, output: Output) -> R
     if let ClusterCommand::Recover(args) = command {
         return recover(args, output);
     }
+    if let ClusterCommand::Init(InitArgs { name, once: true, .. }) = command {
+        return print_once(init_once(target, name.as_deref(), output).await?, output);
+    }
     let connection = target.connect().await?;
     match command {
         ClusterCommand::Recover(_) => Ok(()),
-        ClusterCommand::Init(InitArgs { name, from: None }) => {
+        ClusterCommand::Init(InitArgs { name, from: None, .. }) => {
             print_init(&init(&connection, name.clone()).await?, output)
         }
-        ClusterCommand::Init(InitArgs { name, from: Some(backup) }) => {
+        ClusterCommand::Init(InitArgs { name, from: Some(backup), .. }) => {
             backup::check(backup).await?;
             let created = init(&connection, name.clone()).await?;
             restore_main(target, backup).await?;
@@ -268,9 +277,22 @@ async fn until_done(
 fn print_init(done: &InitializedCluster, output: Output) -> Result<(), Failure> {
     let InitializedCluster { cluster_id, name, host_id } = done;
     if output.json {
-        return output.json(&json!({ "cluster_id": cluster_id, "name": name, "host_id": host_id }));
+        return output.json(&json!({ "cluster_id": cluster_id, "name": name, "host_id": host_id, "created": true }));
     }
     output.line(&format!("created the cluster {name}; its first host has the id {host_id}"));
+    Ok(())
+}
+
+fn print_once(done: Once, output: Output) -> Result<(), Failure> {
+    let status = match done {
+        Once::Created(created) => return print_init(&created, output),
+        Once::Found(status) => status,
+    };
+    let (id, name, host) = (&status.cluster_id, &status.cluster, status.host_id);
+    if output.json {
+        return output.json(&json!({ "cluster_id": id, "name": name, "host_id": host, "created": false }));
+    }
+    output.line(&format!("the cluster {name} exists already: {} is its host {host}", status.client_address));
     Ok(())
 }
 

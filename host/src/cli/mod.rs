@@ -12,10 +12,12 @@ mod descriptors;
 mod dev;
 mod each_host;
 mod failure;
+mod init_once;
 mod local;
 mod logs;
 mod machine;
 mod machines;
+mod manual;
 mod module;
 mod module_remove;
 mod module_test;
@@ -34,7 +36,7 @@ mod watch;
 
 use std::{ffi::OsString, future::Future, process::ExitCode, time::Duration};
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory, Parser, Subcommand};
 use telegraft_wasm::CompilerProcess;
 
 pub(crate) use connect::{Connection, Timeout, endpoint};
@@ -179,6 +181,10 @@ less. If a result has more than 100,000 rows or 16 MiB, the first ones are print
     Config(Box<serve::SettingArgs>),
     /// Put load on a cluster and report its throughput and latency
     Bench(Box<bench::BenchArgs>),
+    /// Print the script with which a shell completes commands and options
+    Completions(manual::CompletionsArgs),
+    /// Write this help as man pages
+    ManPages(manual::ManPagesArgs),
     /// Compile a module for the process that has started this one
     #[command(name = CompilerProcess::ARGUMENT, hide = true)]
     CompileModule,
@@ -189,6 +195,7 @@ impl Command {
     fn has_target(&self) -> bool {
         match self {
             Self::Serve(_) | Self::Dev(_) | Self::Certs(_) | Self::Config(_) | Self::CompileModule => false,
+            Self::Completions(_) | Self::ManPages(_) => false,
             Self::Bench(args) => !args.has_own_cluster(),
             _ => true,
         }
@@ -232,6 +239,8 @@ pub fn run() -> ExitCode {
             Err(Failure::usage("`bench` puts its load on the machine main: leave --machine out"))
         }
         Command::Bench(args) => bench::run(args, &target.hosts, timeout, output),
+        Command::Completions(args) => manual::completions(&Cli::command(), args),
+        Command::ManPages(args) => manual::man_pages(Cli::command(), args, output),
         Command::CompileModule => return telegraft_wasm::compile_for_parent(),
     };
     let failed = result.err().map(|failure| failure.report(output.json));
@@ -283,8 +292,6 @@ fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Fa
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     fn parse(line: &str) -> Result<Cli, clap::Error> {

@@ -1,0 +1,77 @@
+//! `telegraft cluster init --once`: the form of `cluster init` that a script may run at every start.
+//!
+//! A host that has lost its data looks like a new one, and cannot tell the difference while the others are down. So a
+//! cluster is created only after every host has answered that it belongs to none.
+
+use std::time::{Duration, Instant};
+
+use telegraft_proto::v1::{HostStatus, InitCluster, InitializedCluster, cluster_client::ClusterClient};
+
+use super::{
+    connect::{Connection, Target, Timeout},
+    failure::{Failure, Kind, in_one_line},
+    output::Output,
+    streams::stderr_line,
+};
+
+/// How long to wait for all hosts, unless `--timeout` sets another time. They may have to fetch an image first.
+const WAIT: Duration = Duration::from_secs(300);
+/// Deadline of the call that creates the cluster, for which the host asks the other hosts.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Pause between two rounds of questions.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// How the command has ended.
+pub enum Once {
+    /// It has created this cluster.
+    Created(InitializedCluster),
+    /// This host was a member already.
+    Found(Box<HostStatus>),
+}
+
+/// Creates a cluster with the first of the target's hosts, unless one of them is a member of a cluster.
+///
+/// # Errors
+///
+/// Fails if no host is known to be a member, and not all have answered in time.
+pub async fn init_once(target: &Target, name: Option<&str>, output: Output) -> Result<Once, Failure> {
+    let (begun, mut reported) = (Instant::now(), String::new());
+    loop {
+        let missing = match round(&target.hosts, name).await {
+            Ok(done) => return Ok(done),
+            Err(missing) => missing,
+        };
+        if begun.elapsed() >= target.timeout.or(WAIT) {
+            let advice = "start all hosts, and run this command again: a host that does not answer may have the data";
+            return Err(Failure::new(Kind::Unreachable, format!("no cluster yet: {missing}\n  what to do: {advice}")));
+        }
+        if !output.json && missing != reported {
+            stderr_line(format_args!("waiting for {missing}"));
+            reported = missing;
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// Asks all hosts, and creates the cluster if all are new. The error names the hosts that keep it from deciding.
+async fn round(hosts: &[String], name: Option<&str>) -> Result<Once, String> {
+    let ask = async |address: &String| {
+        let connection = Connection::to(address, Timeout::default()).await?;
+        let status = connection.status(false).await.map_err(|status| in_one_line(&status))?;
+        Ok::<_, String>((connection, status))
+    };
+    let (mut first, mut silent) = (None, Vec::new());
+    for (address, answer) in hosts.iter().zip(futures::future::join_all(hosts.iter().map(ask)).await) {
+        match answer {
+            Ok((_, status)) if !status.cluster_id.is_empty() => return Ok(Once::Found(Box::new(status))),
+            Ok((connection, _)) => first = first.or(Some((address, connection))),
+            Err(why) => silent.push(format!("{address}: {why}")),
+        }
+    }
+    let Some((address, connection)) = first.filter(|_| silent.is_empty()) else { return Err(silent.join("; ")) };
+    let request = connection.request_within(InitCluster { name: name.unwrap_or_default().to_owned() }, CREATE_TIMEOUT);
+    match ClusterClient::new(connection.channel.clone()).init(request).await {
+        Ok(created) => Ok(Once::Created(created.into_inner())),
+        Err(status) => Err(format!("{address}: {}", in_one_line(&status))),
+    }
+}
