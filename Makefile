@@ -64,6 +64,32 @@ modules: programs ## Write chat.wasm and the other modules to a folder of files 
 	@$(BIN)/telegraft-modules $(MODULES)
 	@echo "The modules are in $(MODULES)."
 
+PACKAGES := $(TARGET_DIR)/package
+ENGINE ?= $(if $(shell command -v podman),podman,docker)
+IMAGE ?= localhost/telegraft:latest
+# The Debian release of this computer, whose C library the program needs.
+BASE ?= docker.io/library/$(shell . /etc/os-release && echo "$$ID:$$VERSION_CODENAME$$(test $$ID != debian || echo -slim)")
+
+.PHONY: package
+package: setup-package modules ## The Debian package, as target/package/telegraft.deb
+	@CARGO=$(CARGO) deploy/debian/build $(BIN)/telegraft $(MODULES) $(PACKAGES)
+
+.PHONY: image
+image: package ## The container image, from the package: make image [ENGINE=podman] [IMAGE=NAME:TAG] [BASE=IMAGE]
+	$(ENGINE) build --file deploy/container/Containerfile --build-arg BASE=$(BASE) --tag $(IMAGE) $(PACKAGES)
+
+.PHONY: package-check
+package-check: setup-package-check package ## As root: install, join, upgrade and remove the package on three systems with systemd
+	@deploy/check/package $(PACKAGES)/telegraft.deb
+
+.PHONY: image-check
+image-check: setup-image-check package ## As root: build the image, and run both compose files in Podman
+	@deploy/check/image $(PACKAGES)/telegraft.deb
+
+.PHONY: chart-check
+chart-check: setup-chart-check package ## As root: install the Helm chart into a control plane, and run its pods in Podman
+	@deploy/check/chart $(PACKAGES)/telegraft.deb
+
 .PHONY: raft-scripts
 raft-scripts: setup ## Run interaction scripts against the consensus core: make raft-scripts SCRIPTS=DIR
 	@test -n "$(SCRIPTS)" || { echo "Name the folder of the scripts: make raft-scripts SCRIPTS=DIR" >&2; exit 2; }
@@ -230,6 +256,32 @@ setup-prometheus:
 	  if apt-cache show promtool 2>/dev/null | grep '^Package:' >/dev/null; then apt-get download promtool; fi; \
 	  for package in *.deb; do dpkg-deb --extract "$$package" .; rm "$$package"; done; \
 	fi
+
+.PHONY: setup-package
+setup-package:
+	@if ! command -v dpkg-shlibdeps >/dev/null; then \
+	  $(call install,dpkg-shlibdeps,dpkg-dev,The package is built on Debian or Ubuntu.); \
+	fi
+
+.PHONY: setup-package-check
+setup-package-check:
+	@if ! type debootstrap systemd-nspawn ip lintian zsh fish >/dev/null 2>&1; then \
+	  $(call install,A tool for the check of the package,--no-install-recommends debootstrap systemd-container iproute2 lintian zsh fish,and run the check as root.); \
+	fi
+
+CONTAINER_TOOLS := debootstrap iproute2 iptables buildah podman crun netavark aardvark-dns docker-compose
+
+.PHONY: setup-image-check
+setup-image-check:
+	@if ! dpkg --status $(CONTAINER_TOOLS) >/dev/null 2>&1; then \
+	  $(call install,A tool for the check of the image,--no-install-recommends $(CONTAINER_TOOLS),and run the check as root.); \
+	fi
+
+.PHONY: setup-chart-check
+setup-chart-check: setup-image-check
+	@type helm kubectl kube-apiserver kube-controller-manager etcd curl openssl python3 >/dev/null || { \
+	  echo "Put the missing programs on the PATH. conda-forge has those of Kubernetes:" >&2; \
+	  echo "    micromamba create -p DIR -c conda-forge kubernetes-helm kubernetes-client kubernetes-server etcd" >&2; exit 1; }
 
 .PHONY: setup-fuzz
 setup-fuzz: setup-rust

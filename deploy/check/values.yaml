@@ -1,0 +1,19 @@
+# Values other than the defaults, so that deploy/check/chart renders the optional parts of the templates.
+replicas: 5
+image: { pullPolicy: Always, pullSecrets: [{ name: registry }] }
+settings: { raft.heartbeat: 100ms, raft.pre_vote: true, snapshots.entries: 1000000 }
+env: [{ name: AWS_SECRET_ACCESS_KEY, valueFrom: { secretKeyRef: { name: backups, key: secret } } }]
+storage: { size: 100Gi, className: fast }
+networkPolicy: { clients: [], monitoring: [{ namespaceSelector: { matchLabels: { team: monitoring } } }] }
+antiAffinity: preferred
+resources: { limits: { memory: 8Gi } }
+clusterDomain: example.org
+serviceAccountName: backups
+podAnnotations: { prometheus.io/scrape: "true" }
+nodeSelector: { disk: nvme }
+tolerations: [{ key: storage, operator: Exists }]
+topologySpreadConstraints:
+  - maxSkew: 1
+    topologyKey: topology.kubernetes.io/zone
+    whenUnsatisfiable: DoNotSchedule
+    labelSelector: { matchLabels: { app.kubernetes.io/component: host } }

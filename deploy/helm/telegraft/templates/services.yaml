@@ -1,0 +1,25 @@
+# Gives each host a name of its own, also while it is not ready: hosts become ready by reaching each other.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "telegraft.name" . }}-hosts
+  labels: {{- include "telegraft.labels" . | nindent 4 }}
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {{- include "telegraft.hosts" . | nindent 4 }}
+  ports:
+    - { name: client, port: 7400, targetPort: client }
+    - { name: peer, port: 7401, targetPort: peer }
+    - { name: http, port: 7402, targetPort: http }
+---
+# For clients: the hosts that are ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ include "telegraft.name" . }}
+  labels: {{- include "telegraft.labels" . | nindent 4 }}
+spec:
+  selector: {{- include "telegraft.hosts" . | nindent 4 }}
+  ports:
+    - { name: client, port: 7400, targetPort: client }

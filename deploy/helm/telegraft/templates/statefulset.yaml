@@ -1,0 +1,121 @@
+{{- $name := include "telegraft.name" . }}
+{{- $domain := include "telegraft.domain" . -}}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  labels: {{- include "telegraft.labels" . | nindent 4 }}
+spec:
+  replicas: {{ .Values.replicas }}
+  serviceName: {{ $name }}-hosts
+  # No host is ready without a majority, so they must not wait for each other. Updates still take one at a time.
+  podManagementPolicy: Parallel
+  minReadySeconds: 10
+  selector:
+    matchLabels: {{- include "telegraft.hosts" . | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "telegraft.hosts" . | nindent 8 }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{- toYaml . | nindent 8 }}
+      {{- end }}
+    spec:
+      {{- include "telegraft.pod" . | nindent 6 }}
+      {{- with .Values.serviceAccountName }}
+      serviceAccountName: {{ . | quote }}
+      {{- end }}
+      terminationGracePeriodSeconds: 60
+      affinity:
+        podAntiAffinity:
+          {{- if eq .Values.antiAffinity "required" }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {{- include "telegraft.hosts" . | nindent 18 }}
+          {{- else }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: {{- include "telegraft.hosts" . | nindent 20 }}
+          {{- end }}
+      {{- with .Values.topologySpreadConstraints }}
+      topologySpreadConstraints: {{- toYaml . | nindent 8 }}
+      {{- end }}
+      containers:
+        - name: host
+          {{- include "telegraft.container" . | nindent 10 }}
+          # A host never creates a cluster by itself. With an empty volume it can only ask to join one.
+          args: [serve]
+          env:
+            - name: POD_NAME
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
+            - name: TELEGRAFT_CLUSTER
+              value: {{ $name | quote }}
+            - name: TELEGRAFT_CLIENT_LISTEN
+              value: 0.0.0.0:7400
+            - name: TELEGRAFT_PEER_LISTEN
+              value: 0.0.0.0:7401
+            - name: TELEGRAFT_HTTP_LISTEN
+              value: 0.0.0.0:7402
+            - name: TELEGRAFT_CLIENT_ADDRESS
+              value: $(POD_NAME).{{ $domain }}:7400
+            - name: TELEGRAFT_PEER_ADDRESS
+              value: $(POD_NAME).{{ $domain }}:7401
+            # The first three pods, so that more replicas restart no pod.
+            {{- $join := list }}
+            {{- range until (int (min 3 .Values.replicas)) }}
+            {{- $join = append $join (printf "%s-%d.%s:7401" $name . $domain) }}
+            {{- end }}
+            - name: TELEGRAFT_JOIN
+              value: {{ join "," $join }}
+            {{- range $key, $value := .Values.settings }}
+            - name: TELEGRAFT_{{ $key | replace "." "_" | upper }}
+              {{- /* Helm reads numbers as fractions, and would print a large one with an exponent. */}}
+              value: {{ ternary (int64 $value) $value (kindIs "float64" $value) | quote }}
+            {{- end }}
+            {{- with .Values.env }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          ports:
+            - { name: client, containerPort: 7400 }
+            - { name: peer, containerPort: 7401 }
+            - { name: http, containerPort: 7402 }
+          # After a crash, the host reads its log first.
+          startupProbe:
+            httpGet: { path: /livez, port: http }
+            periodSeconds: 2
+            timeoutSeconds: 5
+            failureThreshold: 450
+          # Never depends on other hosts: a restart would not bring a majority back.
+          livenessProbe:
+            httpGet: { path: /livez, port: http }
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          # Ready: the host has applied what was committed when it was asked. An update waits for that.
+          readinessProbe:
+            httpGet: { path: "/readyz?sync&timeout=3s", port: http }
+            periodSeconds: 5
+            timeoutSeconds: 5
+            failureThreshold: 2
+          resources: {{- toYaml .Values.resources | nindent 12 }}
+          volumeMounts:
+            - { name: data, mountPath: /var/lib/telegraft }
+            - { name: tmp, mountPath: /tmp }
+      volumes:
+        - { name: tmp, emptyDir: {} }
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ . | quote }}
+        {{- end }}
+        resources:
+          requests:
+            storage: {{ .Values.storage.size | quote }}

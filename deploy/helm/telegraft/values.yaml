@@ -1,0 +1,54 @@
+# The number of hosts. Three survive the loss of one, five the loss of two. Before you lower it, remove the hosts of the
+# last pods with `telegraft cluster remove`.
+replicas: 3
+
+image:
+  # Required, because no image is published: push the result of `make image` to a registry of your own.
+  repository: ""
+  # The default is the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+init:
+  # Whether `helm install` starts a job that creates the cluster if all hosts answer that they belong to none. Turn it off
+  # to begin with a backup (`telegraft cluster init --from`).
+  enabled: true
+
+# Settings of all hosts, by their keys in `telegraft config`, for example `raft.heartbeat: 100ms`.
+settings: {}
+
+# Further environment variables of the hosts, in the form of a container's `env`; for example credentials of S3.
+env: []
+
+# Each host's volume. Neither `helm uninstall` nor fewer replicas delete it.
+storage:
+  size: 10Gi
+  # Empty: the default class.
+  className: ""
+
+networkPolicy:
+  # Only the hosts may connect to the peer port. It has no effect if the network plugin does not enforce policies.
+  enabled: true
+  # Who else may connect to the client port, and to the port for metrics, in the form of a policy's `from`. The default is
+  # the pods of the release's namespace.
+  clients:
+    - podSelector: {}
+  monitoring:
+    - podSelector: {}
+
+# required: no two hosts run on one node. preferred: they may, and the loss of that node may then stop the cluster.
+antiAffinity: required
+
+resources:
+  requests:
+    cpu: 500m
+    memory: 1Gi
+
+clusterDomain: cluster.local
+# An existing service account, for example one that may write backups to S3.
+serviceAccountName: ""
+podAnnotations: {}
+nodeSelector: {}
+tolerations: []
+topologySpreadConstraints: []
