@@ -19,7 +19,7 @@ use crate::{
 /// The level of the directory's commands and of log entries that this version understands. A cluster uses only what all
 /// of its hosts understand, so that hosts of two versions keep equal replicas. Raise it with each new command or field
 /// that older versions do not know.
-pub const FEATURE_LEVEL: u32 = 7;
+pub const FEATURE_LEVEL: u32 = 8;
 /// The feature level from which on the directory keeps the machines' modules.
 pub const MODULES_LEVEL: u32 = 2;
 /// The feature level from which on logs are compacted, because all hosts can fetch snapshots.
@@ -33,7 +33,8 @@ pub const BALANCE_LEVEL: u32 = 5;
 /// The feature level from which on a machine can take the place of another one, such as `main`.
 pub const REPLACEMENT_LEVEL: u32 = 6;
 /// The feature level from which on entries name their caller, and the directory has tokens, roles and the audit log.
-pub const ACCESS_LEVEL: u32 = 7;
+/// Level 7 has no features of its own.
+pub const ACCESS_LEVEL: u32 = 8;
 
 /// Maximum number of voters of the directory's own group.
 const DIRECTORY_REPLICAS: u32 = 5;
@@ -75,6 +76,10 @@ pub(crate) fn apply(state: &mut State, command: DirectoryCommand) -> Option<Outc
             let moved = u32::try_from(balance(state)).unwrap_or(u32::MAX);
             Ok(BalancedReplicas { moved }.encode_to_vec().into())
         }
+        Body::PutAccess(record) => state.access.put(record).map(|()| Bytes::new()),
+        Body::RemoveAccess(remove) => state.access.remove(remove.kind(), &remove.name).map(|()| Bytes::new()),
+        // These change only the audit log, which sees every command.
+        Body::BeginAction(_) | Body::EndAction(_) => Ok(Bytes::new()),
     })
 }
 
@@ -384,6 +389,8 @@ impl State {
     /// The error message for a machine that does not exist. Suggests similar names.
     #[must_use]
     pub fn unknown_machine(&self, name: &str) -> String {
+        // The search takes time in proportion to the name's length, which a client chooses.
+        let name = telegraft_ports::cut(name, NAME_BYTES_MAX + 1);
         let like = self.names_like(name, SUGGESTIONS_MAX);
         let hint = if like.is_empty() { String::new() } else { format!("; did you mean {}?", like.join(" or ")) };
         format!("there is no machine {name}{hint}")
@@ -406,7 +413,7 @@ mod tests {
     }
 
     fn run(state: &mut State, body: Body) -> Outcome {
-        apply(state, DirectoryCommand { body: Some(body) }).unwrap()
+        apply(state, DirectoryCommand { body: Some(body), actor: None }).unwrap()
     }
 
     fn refused(outcome: Outcome) -> (Code, String) {
@@ -546,9 +553,11 @@ mod tests {
 
     #[test]
     fn a_command_of_a_newer_version_is_not_carried_out() {
-        assert!(apply(&mut new_cluster(), DirectoryCommand { body: None }).is_none());
-        let early =
-            apply(&mut State::default(), DirectoryCommand { body: Some(Body::DropMachine(DropMachine::default())) });
+        assert!(apply(&mut new_cluster(), DirectoryCommand { body: None, actor: None }).is_none());
+        let early = apply(
+            &mut State::default(),
+            DirectoryCommand { body: Some(Body::DropMachine(DropMachine::default())), actor: None },
+        );
         assert_eq!(refused(early.unwrap()).0, Code::FailedPrecondition);
     }
 }

@@ -11,6 +11,9 @@
 //! | `placement` | which hosts should have the replicas of a machine |
 //! | `certificates` | which peer certificate belongs to which member |
 //! | `commands` | what each command changes, and why it may be refused |
+//! | `roles` | permissions, built-in roles, and grants |
+//! | `access` | tokens, the grants of certificates, custom roles, and signers |
+//! | `audit`, `actions` | the audit log, and what it records of each command |
 //! | `modules` | the files with the modules' bytes |
 //! | `members` | the next step of a group from its current members to the wanted ones |
 //! | `machine` | the implementation of [`Machine`](telegraft_ports::Machine), durable in SQLite |
@@ -20,19 +23,26 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+mod access;
+mod actions;
+mod audit;
 mod certificates;
 mod commands;
 mod machine;
 mod members;
 mod modules;
 mod placement;
+mod roles;
 mod state;
 
+pub use access::{Access, GRANTS_MAX, kind_name};
+pub use audit::{AUDIT_RECORDS_MAX, AuditLog, DONE};
 pub use commands::{
     ACCESS_LEVEL, BALANCE_LEVEL, COMPACTION_LEVEL, ENGINES_LEVEL, FEATURE_LEVEL, MACHINES_MAX, MODULES_LEVEL,
     REPLACEMENT_LEVEL, SNAPSHOTS_LEVEL,
 };
-pub use machine::{Directory, command};
+pub use machine::{Directory, command, command_by};
 pub use members::{Members, next_change};
 pub use modules::ModuleFiles;
+pub use roles::{ADMIN_ROLE, BUILT_IN_ROLES, Grant, Permission};
 pub use state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, State, StoredModule, has_replica, is_everywhere};

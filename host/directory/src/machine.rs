@@ -1,21 +1,22 @@
 //! The directory as a replicated state machine. Owns its SQLite file, in which every record is a row, and the files of the
 //! modules. A commit writes only changed records, and is durable when it returns.
 
-use std::{collections::BTreeSet, path::Path};
+use std::{collections::BTreeSet, path::Path, sync::Arc};
 
 use bytes::Bytes;
 use imbl::{OrdMap, ordmap::DiffItem};
 use prost::Message;
-use rusqlite::{Connection, OptionalExtension as _, Transaction, TransactionBehavior, params};
+use rusqlite::{Connection, OptionalExtension as _, ToSql, Transaction, TransactionBehavior, params};
 use telegraft_ports::{Cause, Digest, Machine, MachineFault, Outcome, Root, conf_state};
 use telegraft_proto::internal::{
-    Call, Command, DirectoryCommand, DirectoryState, HostRecord, MachineRecord, RaftSnapshot, StoreModule, command,
-    directory_command::Body,
+    Actor, Call, Command, DirectoryCommand, DirectoryState, HostRecord, MachineRecord, RaftSnapshot, StoreModule,
+    command, directory_command::Body,
 };
 use telegraft_raft::{Entry, EntryKind, Index, Snapshot, SnapshotMeta, Storage};
 
 use crate::{
-    commands,
+    actions,
+    commands::{self, ACCESS_LEVEL},
     modules::ModuleFiles,
     state::{State, StoredModule},
 };
@@ -32,6 +33,8 @@ const SCHEMA: &str = "
         digest BLOB PRIMARY KEY, size INTEGER NOT NULL, stored INTEGER NOT NULL, first INTEGER NOT NULL
     ) STRICT, WITHOUT ROWID;
     CREATE TABLE IF NOT EXISTS retired (digest BLOB PRIMARY KEY, at INTEGER NOT NULL) STRICT, WITHOUT ROWID;
+    CREATE TABLE IF NOT EXISTS access (id TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
+    CREATE TABLE IF NOT EXISTS audit (id INTEGER PRIMARY KEY, record BLOB NOT NULL) STRICT;
 ";
 
 /// Bytes of the log that are read at once to find a module.
@@ -43,7 +46,13 @@ const METHOD: &str = "directory";
 /// Wraps a command of the directory in a log entry's command.
 #[must_use]
 pub fn command(body: Body) -> Command {
-    let payload = DirectoryCommand { body: Some(body) }.encode_to_vec().into();
+    command_by(None, body)
+}
+
+/// Like [`command`], with the actor for the audit log. Hosts below [`ACCESS_LEVEL`] halt at a command that has one.
+#[must_use]
+pub fn command_by(actor: Option<Actor>, body: Body) -> Command {
+    let payload = DirectoryCommand { body: Some(body), actor }.encode_to_vec().into();
     Command { body: Some(command::Body::Call(Call { method: METHOD.to_owned(), payload })), ..Command::default() }
 }
 
@@ -100,7 +109,10 @@ impl Directory {
         next.index = applied;
         let saved = self.file.transaction_with_behavior(TransactionBehavior::Immediate).and_then(|transaction| {
             save_hosts(&transaction, &self.state, &next)?;
-            save_machines(&transaction, &self.state, &next)?;
+            let (old, by_number) = (&self.state, |number: &u64| number.cast_signed());
+            save_records(&transaction, "machines", [&old.machines, &next.machines], by_number)?;
+            save_records(&transaction, "audit", [&old.audit.records, &next.audit.records], by_number)?;
+            save_records(&transaction, "access", [&old.access.records, &next.access.records], String::clone)?;
             save_modules(&transaction, &self.state, &next)?;
             let head = DirectoryState {
                 cluster_id: next.cluster_id.clone(),
@@ -219,21 +231,31 @@ fn apply(state: &mut State, entry: &Entry) -> Option<(Outcome, Option<StoreModul
         return None;
     }
     let chunk = if let Some(Body::StoreModule(chunk)) = &inner.body { Some(chunk.clone()) } else { None };
-    let outcome = commands::apply(state, inner)?;
+    let before = state.clone();
+    let mut outcome = commands::apply(state, inner.clone())?;
+    if let Ok(reply) = &mut outcome
+        && state.level >= ACCESS_LEVEL
+    {
+        actions::record(&before, state, inner, command.time_us, reply);
+    }
     let is_stored = outcome.is_ok();
     Some((outcome, chunk.filter(|_| is_stored)))
 }
 
-/// Writes new and changed machines, and deletes those that no longer exist.
-fn save_machines(transaction: &Transaction<'_>, old: &State, new: &State) -> rusqlite::Result<()> {
-    for change in old.machines.diff(&new.machines) {
+/// Writes new and changed records, and deletes those that no longer exist. `id` converts a key to the table's.
+fn save_records<K: Ord + Clone, R: Message + PartialEq, I: ToSql>(
+    transaction: &Transaction<'_>,
+    table: &str,
+    [old, new]: [&OrdMap<K, Arc<R>>; 2],
+    id: impl Fn(&K) -> I,
+) -> rusqlite::Result<()> {
+    for change in old.diff(new) {
         match change {
-            DiffItem::Add(group, record) | DiffItem::Update { new: (group, record), .. } => {
-                put(transaction, "machines", *group, &**record)?;
+            DiffItem::Add(key, record) | DiffItem::Update { new: (key, record), .. } => {
+                put(transaction, table, id(key), &**record)?;
             }
-            DiffItem::Remove(group, _) => {
-                let mut remove = transaction.prepare_cached("DELETE FROM machines WHERE id = ?1")?;
-                remove.execute([group.cast_signed()])?;
+            DiffItem::Remove(key, _) => {
+                transaction.prepare_cached(&format!("DELETE FROM {table} WHERE id = ?1"))?.execute([id(key)])?;
             }
         }
     }
@@ -243,14 +265,14 @@ fn save_machines(transaction: &Transaction<'_>, old: &State, new: &State) -> rus
 /// Writes new and changed hosts. None is ever deleted.
 fn save_hosts(transaction: &Transaction<'_>, old: &State, new: &State) -> rusqlite::Result<()> {
     for (id, record) in new.hosts.iter().filter(|(id, record)| old.hosts.get(id) != Some(record)) {
-        put(transaction, "hosts", *id, &**record)?;
+        put(transaction, "hosts", id.cast_signed(), &**record)?;
     }
     Ok(())
 }
 
-fn put(transaction: &Transaction<'_>, table: &str, id: u64, record: &impl Message) -> rusqlite::Result<()> {
+fn put(transaction: &Transaction<'_>, table: &str, id: impl ToSql, record: &impl Message) -> rusqlite::Result<()> {
     let mut put = transaction.prepare_cached(&format!("INSERT OR REPLACE INTO {table} VALUES (?1, ?2)"))?;
-    put.execute(params![id.cast_signed(), record.encode_to_vec()]).map(drop)
+    put.execute(params![id, record.encode_to_vec()]).map(drop)
 }
 
 /// Writes new and changed modules, and deletes removed ones.
@@ -329,6 +351,8 @@ fn load(file: &Connection) -> rusqlite::Result<(Index, State, Option<SnapshotMet
     let Some((applied, mut state, restored_from)) = head else { return Ok((0, State::default(), None)) };
     state.hosts = records::<HostRecord>(file, "hosts")?;
     state.machines = records::<MachineRecord>(file, "machines")?;
+    state.access = records(file, "access")?;
+    state.audit = records(file, "audit")?;
     let state = State { index: applied.cast_unsigned(), modules: modules(file)?, ..state.into() };
     Ok((state.index, state, restored_from.and_then(|bytes| decode_meta(&bytes))))
 }
@@ -362,9 +386,9 @@ fn fault(doing: &str, error: rusqlite::Error) -> MachineFault {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Mutex};
+    use std::sync::Mutex;
 
-    use telegraft_proto::internal::{AdmitHost, CreateMachine, FoundCluster, RemoveModule};
+    use telegraft_proto::internal::{AccessKind, AccessRecord, AdmitHost, CreateMachine, FoundCluster, RemoveModule};
     use telegraft_raft::{ConfState, MemStorage};
 
     use super::*;
@@ -507,6 +531,22 @@ mod tests {
         let (other, restored) = open(to.path());
         assert_eq!((other.applied_index(), other.restored_from()), (6, Some(meta)));
         assert_eq!(*restored.lock().unwrap(), *state.lock().unwrap());
+    }
+
+    #[test]
+    fn changes_are_in_the_audit_log_and_refused_ones_are_not() {
+        let folder = tempfile::tempdir().unwrap();
+        let (mut directory, seen) = open(folder.path());
+        let role = AccessRecord { kind: AccessKind::Role.into(), name: "guest".into(), ..AccessRecord::default() };
+        let again = Body::AdmitHost(AdmitHost { host: Some(host(0)) });
+        directory.apply(&[entries(), vec![entry(6, again), entry(7, Body::PutAccess(role))]].concat()).unwrap();
+        let state = seen.lock().unwrap().clone();
+        let actions: Vec<_> =
+            state.audit.after(0).map(|record| format!("{} {}", record.action, record.target)).collect();
+        assert_eq!(actions, ["cluster.create test", "host.join 2", "machine.create orders", "role.set guest"]);
+        drop(directory);
+        assert_eq!(*open(folder.path()).1.lock().unwrap(), state);
+        assert_eq!(State { index: 7, ..DirectoryState::from(&state).into() }, state);
     }
 
     #[test]

@@ -4,8 +4,10 @@ use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
 use imbl::OrdMap;
 use telegraft_ports::Digest;
-use telegraft_proto::internal::{self, DirectoryState, HostRecord, HostState, MachineRecord};
+use telegraft_proto::internal::{self, AccessRecord, DirectoryState, HostRecord, HostState, MachineRecord};
 use telegraft_raft::{Index, NodeId};
+
+use crate::{access::Access, audit::AuditLog};
 
 /// The number of the directory's own Raft group.
 pub const DIRECTORY_GROUP: u64 = 0;
@@ -34,6 +36,10 @@ pub struct State {
     pub machines: OrdMap<u64, Arc<MachineRecord>>,
     /// The modules that all machines can use, complete or being stored.
     pub modules: OrdMap<Digest, StoredModule>,
+    /// Tokens, the grants of certificates, custom roles, and signers.
+    pub access: Access,
+    /// Who has changed what.
+    pub audit: AuditLog,
     /// Groups by the name of their machine.
     pub(crate) names: OrdMap<String, u64>,
     /// Number of votes that each host should have.
@@ -161,11 +167,13 @@ impl State {
 
 impl From<DirectoryState> for State {
     fn from(from: DirectoryState) -> Self {
-        let DirectoryState { cluster_id, name, level, last_group, hosts, machines, modules } = from;
+        let DirectoryState { cluster_id, name, level, last_group, hosts, machines, modules, access, audit } = from;
         let mut state = Self { cluster_id, name, level, last_group, ..Self::default() };
         hosts.into_iter().for_each(|host| state.put_host(host));
         machines.into_iter().for_each(|machine| state.put_machine(machine));
         state.modules = modules.iter().filter_map(stored_module).collect();
+        state.access = access.into_iter().collect();
+        state.audit = audit.into_iter().collect();
         state
     }
 }
@@ -180,6 +188,8 @@ impl From<&State> for DirectoryState {
             hosts: state.hosts.values().map(|host| HostRecord::clone(host)).collect(),
             machines: state.machines.values().map(|machine| MachineRecord::clone(machine)).collect(),
             modules: state.modules.iter().map(|(digest, module)| module_record(digest, module)).collect(),
+            access: state.access.records.values().map(|record| AccessRecord::clone(record)).collect(),
+            audit: state.audit.after(0).cloned().collect(),
         }
     }
 }

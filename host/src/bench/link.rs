@@ -26,7 +26,7 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
 use tonic::{Code, Status, transport::Endpoint};
 
-use crate::cli::{Failure, endpoint, open_channel, open_stream};
+use crate::cli::{Failure, endpoint, open_channel, open_stream, token};
 
 /// Length of the head of a gRPC message: whether it is compressed, and its length.
 const HEAD_BYTES: usize = 5;
@@ -193,6 +193,7 @@ impl Link {
             .header(header::TE, HeaderValue::from_static("trailers"))
             .header(HeaderName::from_static("grpc-timeout"), self.timeout_header.clone())
             .body(())?;
+        request.headers_mut().extend(token::request(()).into_parts().0.into_headers());
         call.add_metadata(request.headers_mut())?;
         Ok(request)
     }
@@ -255,7 +256,7 @@ impl Link {
             sent.send((id, answer)).ok().map(|()| StreamCall { id, timeout_ms, call: Some(call) })
         });
         let channel = open_channel(self.endpoint.clone(), PATIENCE).await.map_err(broken)?;
-        let mut replies = TelegraftClient::new(channel).client_stream(calls).await?.into_inner();
+        let mut replies = TelegraftClient::new(channel).client_stream(token::request(calls)).await?.into_inner();
         tokio::spawn(async move {
             let mut waiting = HashMap::new();
             while let Ok(Some(reply)) = replies.message().await {

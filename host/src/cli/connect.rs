@@ -6,8 +6,8 @@ use nix::errno::Errno;
 use telegraft_proto::{
     MACHINE_METADATA,
     v1::{
-        GetStatus, HostStatus, cluster_client::ClusterClient, machines_client::MachinesClient,
-        modules_client::ModulesClient, telegraft_client::TelegraftClient,
+        GetStatus, HostStatus, access_client::AccessClient, cluster_client::ClusterClient,
+        machines_client::MachinesClient, modules_client::ModulesClient, telegraft_client::TelegraftClient,
     },
 };
 use tonic::{
@@ -17,7 +17,7 @@ use tonic::{
 
 use super::{
     failure::{Failure, Kind, PORT_MAY_BE_FULL},
-    secure,
+    secure, token,
 };
 use crate::tls::dial::HandshakeError;
 
@@ -133,7 +133,7 @@ impl Connection {
 
     /// Creates a request whose deadline is `default` unless `--timeout` sets another.
     pub fn request_within<T>(&self, message: T, default: Duration) -> Request<T> {
-        let mut request = Request::new(message);
+        let mut request = token::request(message);
         request.set_timeout(self.timeout.or(default));
         if let Ok(machine) = self.machine.parse()
             && !self.machine.is_empty()
@@ -156,6 +156,11 @@ impl Connection {
     /// A client for operations on machines.
     pub fn machines(&self) -> MachinesClient<Channel> {
         MachinesClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+    }
+
+    /// A client for tokens, roles, signers and the audit log.
+    pub fn access(&self) -> AccessClient<Channel> {
+        AccessClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
     }
 
     /// Fetches the host's status; `digest` also requests the digests of its data.

@@ -1,6 +1,8 @@
 //! The command line: commands and exit codes. Each command has its own file; `local` runs a cluster of child processes
 //! for `dev` and `bench`.
 
+mod access;
+mod audit;
 mod author;
 mod backup;
 mod call;
@@ -28,13 +30,15 @@ mod recover;
 mod replay;
 mod secure;
 mod serve;
+mod signer;
 mod sql;
 mod status;
 mod streams;
+pub(crate) mod token;
 mod top;
 mod watch;
 
-use std::{ffi::OsString, future::Future, process::ExitCode, time::Duration};
+use std::{ffi::OsString, future::Future, path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use telegraft_wasm::CompilerProcess;
@@ -106,6 +110,9 @@ struct Global {
     timeout: Option<Duration>,
     #[command(flatten)]
     tls: secure::TlsFlags,
+    /// File with the token or JWT to send [default: the content of the variable TELEGRAFT_TOKEN]
+    #[arg(long, global = true, value_name = "FILE", env = "TELEGRAFT_TOKEN_FILE")]
+    token_file: Option<PathBuf>,
 }
 
 #[derive(Subcommand, Debug)]
@@ -177,6 +184,27 @@ less. If a result has more than 100,000 rows or 16 MiB, the first ones are print
     /// Create and revoke certificates for TLS
     #[command(subcommand)]
     Certs(certs::CertsCommand),
+    /// Create, list and revoke tokens
+    #[command(subcommand)]
+    Token(access::TokenCommand),
+    /// Give roles to client certificates
+    #[command(subcommand)]
+    Grant(access::GrantCommand),
+    /// List the roles, and define custom ones
+    #[command(subcommand)]
+    Role(access::RoleCommand),
+    /// Make keys for signing modules, and choose those that the cluster accepts
+    #[command(subcommand)]
+    Signer(signer::SignerCommand),
+    /// Show who the host takes you for, and your roles
+    Whoami,
+    /// Show who has changed modules, limits, machines, hosts and tokens
+    #[command(after_help = "\
+Examples:
+  telegraft audit --last 200
+  telegraft audit --after 0 --json > audit.jsonl       exports all records that are kept, one per line
+  telegraft audit --after 4711 --json >> audit.jsonl   and later the new ones")]
+    Audit(audit::AuditArgs),
     /// Print the effective settings, in the format of a settings file
     Config(Box<serve::SettingArgs>),
     /// Put load on a cluster and report its throughput and latency
@@ -210,7 +238,7 @@ pub fn run() -> ExitCode {
     };
     let output = Output::new(global.json);
     if command.has_target()
-        && let Err(failure) = global.tls.apply()
+        && let Err(failure) = global.tls.apply().and_then(|()| token::load(global.token_file.as_deref()))
     {
         return failure.report(output.json);
     }
@@ -235,6 +263,12 @@ pub fn run() -> ExitCode {
         Command::Query(args) => block_on(call::query(target, args, output)),
         Command::Call(args) => block_on(call::call(target, args, output)),
         Command::Sql(args) => block_on(sql::run(target, args, output)),
+        Command::Token(command) => block_on(access::token(target, command, output)),
+        Command::Grant(command) => block_on(access::grant(target, command, output)),
+        Command::Role(command) => block_on(access::role(target, command, output)),
+        Command::Signer(command) => block_on(signer::run(target, command, output)),
+        Command::Whoami => block_on(access::whoami(target, output)),
+        Command::Audit(args) => block_on(audit::run(target, args, output)),
         Command::Bench(_) if !target.machine.is_empty() => {
             Err(Failure::usage("`bench` puts its load on the machine main: leave --machine out"))
         }

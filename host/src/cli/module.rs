@@ -43,6 +43,8 @@ pub enum ModuleCommand {
     New(author::NewArgs),
     /// Build a project's component. Needs no cluster
     Build(author::BuildArgs),
+    /// Sign a component, for clusters that take only signed modules. Needs no cluster
+    Sign(super::signer::SignArgs),
     /// Upload a component; it is fully checked before anything is replicated
     Upload {
         /// The component
@@ -140,6 +142,7 @@ pub async fn run(target: &Target, command: &ModuleCommand, output: Output) -> Re
     match command {
         ModuleCommand::New(args) => author::new(args, output),
         ModuleCommand::Build(args) => author::build(args, output),
+        ModuleCommand::Sign(args) => super::signer::sign_module(args, output),
         ModuleCommand::Inspect { file } => inspect(file, output),
         ModuleCommand::Test(args) => super::module_test::run(args, output).await,
         ModuleCommand::Upload { file } => {

@@ -79,7 +79,7 @@ pub async fn rehearse(
     let head = TryModule { machine, reuse, last, ..TryModule::default() };
     // There is no deadline, because the time to rebuild the state grows with the log. The host ends the rehearsal when
     // this process ends.
-    let events = connection.modules().rehearse(tonic::Request::new(chunks(bytes, head))).await;
+    let events = connection.modules().rehearse(super::token::request(chunks(bytes, head))).await;
     let events = events.map_err(|status| Failure::of_status("the rehearsal was refused", &status))?.into_inner();
     let bar = if output.json { ProgressBar::hidden() } else { progress() };
     let received = receive(events, &bar).await;

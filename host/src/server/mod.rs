@@ -18,6 +18,7 @@
 //! | room | owns |
 //! |---|---|
 //! | `state` | what belongs to the host, what belongs to one machine, refusals, faults |
+//! | `access` | who a caller is, and what it may do |
 //! | `group` | the Raft groups: the tasks of each, the threads that run them, the queues between them, the choice of the next leader |
 //! | `listen` | sockets, TLS handshakes and the transport's settings |
 //! | `peers` | connections to the other hosts, Raft messages, decoding of other hosts' refusals |
@@ -32,6 +33,7 @@
 //! ARCHITECTURE.md says which room may use which. This file starts them, and stops them when the
 //! host is told to stop.
 
+mod access;
 mod api;
 mod calls;
 mod group;
@@ -65,7 +67,8 @@ use tokio::{
 pub use self::{listen::Remote, peers::wire, state::telemetry::recent::RecentLines};
 
 use self::{
-    api::{ForOthers, Services, waiting::Waiting, web::Web},
+    access::credentials::Authenticator,
+    api::{ForOthers, Services, guard::Guard, waiting::Waiting, web::Web},
     calls::forward::Forward,
     group::{groups::Groups, log::LogThread, start, tasks::Pools},
     joining::{become_member, check_folder, keep, own_address, record},
@@ -156,6 +159,8 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
         Err(error) => tracing::warn!(%error, "the limit of open files cannot be raised"),
     }
     let mut stop = Stop::listen().context("cannot listen for signals")?;
+    let authenticator = Authenticator::start(&settings.access)?;
+    settings.exposures().iter().for_each(|exposure| tracing::warn!("{exposure}"));
     // Bind the sockets first: a host that cannot be reached should not touch its data.
     let (sockets, waiting_sockets) = Sockets::bind(&settings).await?.share()?;
     let ports = Arc::new(Ports::new(&settings).with_tls(&settings)?);
@@ -169,7 +174,7 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     // While the host waits to become a member, these servers say why.
     let address = own_address(&settings, settings.host_id)?.client;
     let Sockets { client, peer, http } = waiting_sockets;
-    let mut waiting = Waiting::start(client, peer, http, &ports, address, &settings);
+    let mut waiting = Waiting::start(client, peer, http, &ports, address, &settings, authenticator.clone());
     let identity = match known {
         Some(identity) if identity.member.is_some() => Some(identity),
         known => become_member(&settings, &mut waiting, &ports.peer, known, stop.clone()).await?,
@@ -184,7 +189,7 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     let (faults, mut fault_inbox) = mpsc::unbounded_channel();
     let address = own_address(&settings, member.host_id)?;
     let host = HostState::new(settings, folder_id, member, address, ports);
-    let host = Host::start(host, has_log, faults)?;
+    let host = Host::start(host, authenticator, has_log, faults)?;
     if let Some(recovery) = recovery {
         host.finish_recovery(recovery);
     }
@@ -215,7 +220,12 @@ struct Host {
 impl Host {
     /// Starts everything but the servers. Must be called within the runtime. `has_log` says whether the host has had a
     /// log before.
-    fn start(host: Arc<HostState>, has_log: bool, faults: Faults) -> anyhow::Result<Self> {
+    fn start(
+        host: Arc<HostState>,
+        authenticator: Arc<Authenticator>,
+        has_log: bool,
+        faults: Faults,
+    ) -> anyhow::Result<Self> {
         let settings = &host.settings;
         telegraft_machine::keep_temporary_files_in(&settings.data_dir);
         let process =
@@ -256,7 +266,8 @@ impl Host {
         let creation = (host.id() == host.member.founder).then(|| create_cluster(&host, own.clone()));
         spawn_task("known", faults.clone(), hosts.clone().keep_known(own, creation));
         let for_others = ForOthers::default();
-        let services = Services { host, roster, machines, hosts, directory, compiler, for_others, fetches };
+        let guard = Guard::new(authenticator, host.directory.subscribe());
+        let services = Services { host, guard, roster, machines, hosts, directory, compiler, for_others, fetches };
         Ok(Self { services, log_thread, faults })
     }
 

@@ -46,6 +46,7 @@ pub(super) fn check(settings: &Settings) -> Vec<Finding> {
     settings.tls.mistakes().into_iter().for_each(|(key, message)| findings.push(&[key], message));
     times(settings, &mut findings);
     bounds(settings, &mut findings);
+    settings.access.broken_rules().into_iter().for_each(|(key, why)| findings.push(&[key], why));
     disk(&settings.disk, &mut findings);
     clock(settings.clock.max_offset, &mut findings);
     settings.web.mistakes().into_iter().for_each(|(key, message)| findings.push(&[key], message));

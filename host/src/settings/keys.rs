@@ -79,6 +79,16 @@ keys! {
     "tls.http.key", tls.http.key, path, "FILE", "Private key of tls.http.cert";
     "tls.http.ca", tls.http.ca, path, "FILE", "If set, the HTTP port requires a certificate of one of these CAs";
     "tls.http.plaintext", tls.http.plaintext, plaintext, "MODE", "Connections without TLS to an HTTP port that has it: refuse or accept";
+    "access.required", access.required, boolean, "BOOL", "Calls need a permission; false: everyone may do everything";
+    "access.anonymous", access.anonymous, texts, "GRANT,…", "Grants of every caller, even one without credentials: ROLE, ROLE@MACHINE or ROLE@PREFIX*";
+    "access.admin_token_file", access.admin_token_file, path, "FILE", "File with a token that has the role admin";
+    "access.admin_certificates", access.admin_certificates, texts, "NAME,…", "Common names of client certificates that have the role admin";
+    "access.jwt_keys_file", access.jwt_keys_file, path, "FILE", "File with the public keys that may sign JWTs (JWKS); empty: JWTs are not accepted";
+    "access.jwt_issuer", access.jwt_issuer, text, "TEXT", "The claim iss that a JWT must have";
+    "access.jwt_audience", access.jwt_audience, text, "TEXT", "The claim aud that a JWT must have";
+    "access.jwt_grants", access.jwt_grants, texts, "GRANT,…", "Grants of every valid JWT";
+    "access.jwt_grants_claim", access.jwt_grants_claim, text, "NAME", "The claim of a JWT that has further grants; empty: none";
+    "access.jwt_claims", access.jwt_claims, texts, "NAME,…", "The claims of a JWT that modules see";
     "raft.tick", raft.tick, duration, "TIME", "One tick of consensus; the other raft times are multiples of it";
     "raft.heartbeat", raft.heartbeat, duration, "TIME", "Interval of a leader's heartbeats to its followers";
     "raft.election_min", raft.election_min, duration, "TIME", "Shortest time without a leader's message before a follower campaigns";

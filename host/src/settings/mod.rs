@@ -5,6 +5,7 @@
 //! The sources, in order of precedence: a flag of `telegraft serve`, a `TELEGRAFT_…` variable, the
 //! TOML file, the default.
 
+mod access;
 mod check;
 mod keys;
 mod load;
@@ -19,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use telegraft_machine::Limits;
 use telegraft_wasm::CompilerProcess;
 
+pub use access::AccessSettings;
 pub use keys::{KEYS, Key};
 pub use load::{Loaded, Mistake, Mistakes, Origin, Sources, load};
 pub use telemetry::{LogFormat, TelemetrySettings};
@@ -53,6 +55,8 @@ pub struct Settings {
     pub peer_address: String,
     /// TLS on the three ports.
     pub tls: TlsSettings,
+    /// Who may call this host.
+    pub access: AccessSettings,
     /// Times and limits of consensus.
     pub raft: RaftSettings,
     /// Limits of client requests.
@@ -74,6 +78,29 @@ pub struct Settings {
     /// The first hosts of the cluster, including this one; the same list on all of them. Read only when the cluster is
     /// created: afterwards the cluster itself keeps the list of its hosts.
     pub hosts: Vec<HostAddress>,
+}
+
+impl Settings {
+    /// Lists the ways in which these settings let strangers on the network control the cluster.
+    pub fn exposures(&self) -> Vec<String> {
+        let [client, peer, _] = self.tls.ports();
+        let (clients, peers) = (self.client_listen, self.peer_listen);
+        let in_plaintext = |port: &PortTlsSettings, address: SocketAddr| {
+            !address.ip().is_loopback() && (!port.is_on() || port.plaintext != Plaintext::Refuse)
+        };
+        let is_open = !self.access.required && !self.tls.require_client_cert && !clients.ip().is_loopback();
+        let found = [
+            is_open.then(|| {
+                format!("whoever reaches {clients} can read, change and delete all data: set access.required (docs/access.md)")
+            }),
+            (self.access.required && in_plaintext(&client, clients))
+                .then(|| format!("tokens can be sent to {clients} without TLS, and be read on the network (docs/tls.md)")),
+            in_plaintext(&peer, peers).then(|| {
+                format!("whoever reaches {peers} can act as a host, and read and change all data: require TLS there (docs/tls.md)")
+            }),
+        ];
+        found.into_iter().flatten().collect()
+    }
 }
 
 /// One host of the cluster, with the addresses that others use.
@@ -359,6 +386,7 @@ impl Default for Settings {
             client_address: String::new(),
             peer_address: String::new(),
             tls: TlsSettings::default(),
+            access: AccessSettings::default(),
             raft: RaftSettings {
                 tick: Duration::from_millis(10),
                 heartbeat: Duration::from_millis(50),

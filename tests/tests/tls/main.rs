@@ -3,4 +3,5 @@
 mod certs;
 mod clients;
 mod peers;
+mod roles;
 mod site;

@@ -7,7 +7,7 @@ use std::{
 };
 
 use telegraft_proto::{
-    internal::{Call, Command, command::Body},
+    internal::{Call, Caller, Command, command::Body},
     v1::{CallReply, Consistency, ReadCall, WriteCall},
 };
 use telegraft_raft::Index;
@@ -42,7 +42,12 @@ impl Calls {
     /// # Errors
     ///
     /// Returns the refusal to send to the client.
-    pub async fn write(&self, call: WriteCall, timeout: Option<Duration>) -> Result<CallReply, Refusal> {
+    pub async fn write(
+        &self,
+        call: WriteCall,
+        caller: Option<Caller>,
+        timeout: Option<Duration>,
+    ) -> Result<CallReply, Refusal> {
         let deadline = self.writes.deadline(timeout);
         self.check(&call.method, call.payload.len())?;
         if call.client_id.len() > CLIENT_ID_BYTES_MAX {
@@ -60,6 +65,7 @@ impl Calls {
         let command = Command {
             client_id: call.client_id,
             request_id: call.request_id,
+            caller,
             body: Some(Body::Call(Call { method: call.method, payload: call.payload })),
             ..Command::default()
         };
@@ -73,13 +79,19 @@ impl Calls {
     /// # Errors
     ///
     /// Returns the refusal to send to the client.
-    pub async fn read(&self, call: ReadCall, timeout: Option<Duration>) -> Result<CallReply, Refusal> {
+    pub async fn read(
+        &self,
+        call: ReadCall,
+        caller: Option<Caller>,
+        timeout: Option<Duration>,
+    ) -> Result<CallReply, Refusal> {
         let deadline = self.writes.deadline(timeout);
         self.check(&call.method, call.payload.len())?;
         let consistency = Consistency::try_from(call.consistency)
             .map_err(|e| Refusal::bad_call("`consistency` cannot be read").caused_by(e))?;
         let recording = Recording::begin(&self.host, self.group.id, Kind::Read, &call.method);
-        let answer = self.reads.read(call.method, call.payload, consistency, call.min_index, deadline).await;
+        let asked = Call { method: call.method, payload: call.payload };
+        let answer = self.reads.read(asked, caller, consistency, call.min_index, deadline).await;
         let (index, payload) = recording.end(answer)?;
         Ok(CallReply { payload, index })
     }

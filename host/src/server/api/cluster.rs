@@ -3,6 +3,7 @@
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
+use telegraft_directory::Permission;
 use telegraft_ports::FaultKind;
 use telegraft_proto::{
     internal::HostState as Standing,
@@ -18,6 +19,7 @@ use tonic::{Request, Response, Status};
 
 use super::{record::module_info, request::timeout};
 use crate::server::{
+    access::who::Who,
     calls::deadline::deadline,
     machines::{Machine, Machines},
     operations::{
@@ -49,7 +51,8 @@ impl Cluster for ClusterService {
     async fn status(&self, request: Request<GetStatus>) -> Result<Response<HostStatus>, Status> {
         let host = &self.host;
         let mut machines = Vec::new();
-        let all = self.machines.all();
+        let (who, mut all) = (Who::of(request.extensions()), self.machines.all());
+        all.retain(|machine| who.may(host, Permission::Inspect, &host.machine_name(machine.group.id)));
         futures::future::join_all(all.iter().map(|machine| machine.group.refresh())).await;
         for machine in all {
             let digest = if request.get_ref().digest { Some(state_digest(&machine).await?) } else { None };
@@ -74,6 +77,7 @@ impl Cluster for ClusterService {
         request: Request<TransferLeadership>,
     ) -> Result<Response<TransferredLeadership>, Status> {
         let deadline = deadline(&self.host.settings, timeout(request.metadata()));
+        Who::of(request.extensions()).permit(&self.host, Permission::Machines, &request.get_ref().machine)?;
         let TransferLeadership { machine, to } = request.into_inner();
         let machine = self.machines.named(&machine).await?;
         let Transferred { leader, term, previous } =
@@ -122,6 +126,7 @@ impl Cluster for ClusterService {
 
     async fn change_host(&self, request: Request<ChangeHost>) -> Result<Response<ChangedHost>, Status> {
         let deadline = deadline(&self.host.settings, timeout(request.metadata()));
+        let hosts = self.hosts.by(Who::of(request.extensions()).actor_in(&self.host));
         let ChangeHost { host_id, change } = request.into_inner();
         let change = match WireChange::try_from(change) {
             Ok(WireChange::Drain) => Change::Drain,
@@ -139,13 +144,14 @@ impl Cluster for ClusterService {
             let machines = self.machines.clone();
             async move { machines.members_now(deadline).await }
         };
-        let left = self.hosts.change(host_id, change, &self.machines.members(), current, deadline).await?;
+        let left = hosts.change(host_id, change, &self.machines.members(), current, deadline).await?;
         Ok(Response::new(ChangedHost { votes_left: u32::try_from(left).unwrap_or(u32::MAX) }))
     }
 
     async fn balance(&self, request: Request<BalanceMachines>) -> Result<Response<BalancedMachines>, Status> {
         let deadline = deadline(&self.host.settings, timeout(request.metadata()));
-        let moving = self.hosts.balance(&self.machines.members_now(deadline).await?, deadline).await?;
+        let hosts = self.hosts.by(Who::of(request.extensions()).actor_in(&self.host));
+        let moving = hosts.balance(&self.machines.members_now(deadline).await?, deadline).await?;
         Ok(Response::new(BalancedMachines { moving }))
     }
 }

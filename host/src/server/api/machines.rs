@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_directory::{SNAPSHOTS_LEVEL, command, has_replica};
+use telegraft_directory::{Permission, SNAPSHOTS_LEVEL, command_by, has_replica};
 use telegraft_machine::{HistoryPart, HistoryRecord, Limits, MachineReader, ModuleRecord};
 use telegraft_proto::{
     internal::{
@@ -23,9 +23,10 @@ use telegraft_proto::{
         modules_client::ModulesClient,
     },
 };
-use tonic::{Request, Response, Status, Streaming, transport::Channel};
+use tonic::{Code, Request, Response, Status, Streaming, transport::Channel};
 
 use super::{
+    audit::Action,
     backup::{self, Restored},
     client::Calls,
     modules::store_in_directory,
@@ -34,6 +35,7 @@ use super::{
     select,
 };
 use crate::server::{
+    access::who::Who,
     calls::writes::Writes,
     machines::{Machine, Machines, rebuild, replica::Replica, snapshots},
     peers::{
@@ -67,9 +69,23 @@ pub struct MachinesService {
 
 impl MachinesService {
     /// Has the directory change a machine. Returns the machine's record; it is empty if the reply has none.
-    async fn change(&self, body: Change, timeout: Option<Duration>) -> Result<MachineRecord, Refusal> {
-        let (_, reply) = self.directory.submit(command(body), self.directory.deadline(timeout)).await?;
+    async fn change(&self, who: &Who, body: Change, timeout: Option<Duration>) -> Result<MachineRecord, Refusal> {
+        let command = command_by(who.actor_in(&self.machines.shared().host), body);
+        let (_, reply) = self.directory.submit(command, self.directory.deadline(timeout)).await?;
         MachineRecord::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e))
+    }
+
+    /// Replaces the directory's refusal of an unknown machine, which suggests names that the caller may not know.
+    fn without_other_names(&self, refusal: Refusal, name: &str) -> Refusal {
+        let host = &self.machines.shared().host;
+        let hides = host.settings.access.required && refusal.cause.code() == Code::NotFound;
+        if hides { host.unknown_machine(name) } else { refusal }
+    }
+
+    /// Returns the caller of a request, if it has the permission for a machine.
+    fn permit<T>(&self, request: &Request<T>, permission: Permission, machine: &str) -> Result<Who, Refusal> {
+        let who = Who::of(request.extensions());
+        who.permit(&self.machines.shared().host, permission, machine).map(|()| who)
     }
 
     /// A request to another host.
@@ -187,12 +203,17 @@ impl MachinesApi for MachinesService {
     async fn create(&self, request: Request<v1::CreateMachine>) -> Result<Response<MachineInfo>, Status> {
         let timeout = timeout(request.metadata());
         let forwarded = is_introduced(request.metadata().as_ref());
+        let who = self.permit(&request, Permission::Machines, &request.get_ref().name)?;
+        if !request.get_ref().from.is_empty() {
+            self.permit(&request, Permission::Machines, &request.get_ref().from)?;
+        }
         let v1::CreateMachine { name, replicas, from } = request.into_inner();
         if !from.is_empty()
             && !forwarded
             && let Some(peer) = self.machines.elsewhere(&from, false)
         {
-            let request = self.introduced(v1::CreateMachine { name, replicas, from }, timeout);
+            let mut request = self.introduced(v1::CreateMachine { name, replicas, from }, timeout);
+            who.forward(request.metadata_mut());
             let created = MachinesClient::new(peer.channel.clone()).create(request).await?;
             self.until_known(created.get_ref().group, timeout).await;
             return Ok(created);
@@ -200,7 +221,7 @@ impl MachinesApi for MachinesService {
         // Read this first, so that nothing is created if the other machine does not exist.
         let template = if from.is_empty() { None } else { Some(Template::of(&*self.machines.named(&from).await?)?) };
         let created = self
-            .change(Change::CreateMachine(CreateMachine { name, replicas, ..CreateMachine::default() }), timeout)
+            .change(&who, Change::CreateMachine(CreateMachine { name, replicas, ..CreateMachine::default() }), timeout)
             .await?;
         self.until_known(created.group, timeout).await;
         self.until_it_runs(&created, timeout, |_| true).await;
@@ -215,15 +236,17 @@ impl MachinesApi for MachinesService {
     }
 
     async fn list(&self, request: Request<ListMachines>) -> Result<Response<MachineList>, Status> {
+        let (who, host) = (Who::of(request.extensions()), &self.machines.shared().host);
         let ListMachines { prefix, limit, page_token } = request.into_inner();
         let limit = match limit as usize {
             0 => PAGE,
             limit if limit <= PAGE_MAX => limit,
             _ => return Err(Refusal::bad_call(format!("`limit` is at most {PAGE_MAX}")).into()),
         };
-        let state = self.machines.shared().host.directory.borrow().clone();
+        let state = host.directory.borrow().clone();
         let after = if page_token.is_empty() { None } else { Some(&*page_token) };
-        let mut machines: Vec<MachineInfo> = state.named(&prefix, after).take(limit + 1).map(|one| info(one)).collect();
+        let visible = state.named(&prefix, after).filter(|one| who.may(host, Permission::Inspect, &one.name));
+        let mut machines: Vec<MachineInfo> = visible.take(limit + 1).map(|one| info(one)).collect();
         let more = machines.len() > limit;
         machines.truncate(limit);
         let next_page_token = machines.last().filter(|_| more).map(|last| last.name.clone()).unwrap_or_default();
@@ -232,28 +255,35 @@ impl MachinesApi for MachinesService {
 
     async fn drop(&self, request: Request<v1::DropMachine>) -> Result<Response<DroppedMachine>, Status> {
         let timeout = timeout(request.metadata());
+        let who = self.permit(&request, Permission::Machines, &request.get_ref().name)?;
         let name = request.into_inner().name;
-        self.change(Change::DropMachine(DropMachine { name }), timeout).await?;
+        let dropped = self.change(&who, Change::DropMachine(DropMachine { name: name.clone() }), timeout).await;
+        dropped.map_err(|refusal| self.without_other_names(refusal, &name))?;
         Ok(Response::new(DroppedMachine {}))
     }
 
     async fn rename(&self, request: Request<v1::RenameMachine>) -> Result<Response<MachineInfo>, Status> {
         let timeout = timeout(request.metadata());
+        let who = self.permit(&request, Permission::Machines, &request.get_ref().name)?;
+        self.permit(&request, Permission::Machines, &request.get_ref().to)?;
         let v1::RenameMachine { name, to, replace } = request.into_inner();
         if replace {
             replacing::check(&self.machines, &name).await?;
         }
-        let renamed = self.change(Change::RenameMachine(RenameMachine { name, to, replace }), timeout).await?;
-        Ok(Response::new(info(&renamed)))
+        let renamed =
+            self.change(&who, Change::RenameMachine(RenameMachine { name: name.clone(), to, replace }), timeout).await;
+        Ok(Response::new(info(&renamed.map_err(|refusal| self.without_other_names(refusal, &name))?)))
     }
 
     async fn limits(&self, request: Request<GetLimits>) -> Result<Response<MachineLimits>, Status> {
+        self.permit(&request, Permission::Inspect, &request.get_ref().machine)?;
         let machine = self.machines.named(&request.get_ref().machine).await?;
         let (index, limits, used) = read_blocking(|| machine.reader.limits())?;
         Ok(Response::new(answer(index, limits, used)))
     }
 
     async fn set_limits(&self, request: Request<SetMachineLimits>) -> Result<Response<MachineLimits>, Status> {
+        let who = self.permit(&request, Permission::Machines, &request.get_ref().machine)?;
         let timeout = timeout(request.metadata());
         let SetMachineLimits { machine, limits } = request.into_inner();
         let calls = Calls(self.machines.named(&machine).await?);
@@ -263,7 +293,12 @@ impl MachinesApi for MachinesService {
         let set = SetLimits { limits: Some(to_internal(&asked)) };
         let command = Command { body: Some(Body::SetLimits(set)), ..Command::default() };
         let deadline = calls.writes.deadline(timeout);
-        let (index, reply) = calls.writes.submit(command, deadline).await?;
+        let set =
+            fields(&asked).into_iter().filter(|(_, value)| *value > 0).map(|(name, value)| format!("{name}={value}"));
+        let action =
+            Action { who: &who, name: "machine.limits", machine: &machine, detail: set.collect::<Vec<_>>().join(", ") };
+        let submitted = calls.writes.submit(command, deadline);
+        let (index, reply) = action.audited((&calls.host, &self.directory), timeout, submitted).await?;
         let in_force = internal::Limits::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
         calls.wait_for(index, deadline).await;
         let (_, _, used) = read_blocking(|| calls.reader.limits())?;
@@ -271,6 +306,7 @@ impl MachinesApi for MachinesService {
     }
 
     async fn history(&self, request: Request<GetHistory>) -> Result<Response<MachineHistory>, Status> {
+        self.permit(&request, Permission::Inspect, &request.get_ref().machine)?;
         let GetHistory { machine, limit } = request.into_inner();
         let machine = self.machines.named(&machine).await?;
         let limit = if limit == 0 { usize::MAX } else { usize::try_from(limit).unwrap_or(usize::MAX) };
@@ -281,6 +317,7 @@ impl MachinesApi for MachinesService {
     type BackupStream = backup::Parts;
 
     async fn backup(&self, request: Request<BackupMachine>) -> Result<Response<Self::BackupStream>, Status> {
+        self.permit(&request, Permission::Backup, &request.get_ref().machine)?;
         let timeout = timeout(request.metadata());
         let machine = self.machines.named(&request.get_ref().machine).await?;
         Calls(machine.clone()).check_not_halted()?;
@@ -298,9 +335,10 @@ impl MachinesApi for MachinesService {
 
     async fn restore(&self, request: Request<Streaming<RestoreMachine>>) -> Result<Response<MachineInfo>, Status> {
         let timeout = timeout(request.metadata());
-        let mut stream = request.into_inner();
+        let (who, mut stream) = (Who::of(request.extensions()), request.into_inner());
         let RestoreMachine { name, replicas, data } = stream.message().await?.unwrap_or_default();
         let host = &self.machines.shared().host;
+        who.permit(host, Permission::Restore, &name)?;
         let directory = host.directory.borrow().clone();
         if directory.level < SNAPSHOTS_LEVEL {
             let message = "a machine can be restored when all hosts of the cluster run this version";
@@ -320,12 +358,14 @@ impl MachinesApi for MachinesService {
         let restored = Restored::receive(host, data, stream).await?;
         // If the client leaves now, this ends all the same: a machine may have been created, and need the files.
         let service = self.clone();
-        let created = tokio::spawn(async move { service.create_restored(restored, (name, replicas), timeout).await });
+        let created =
+            tokio::spawn(async move { service.create_restored(&who, restored, (name, replicas), timeout).await });
         let created = created.await.map_err(|e| Refusal::defect("the restoration panicked").caused_by(e))?;
         Ok(Response::new(info(&created?)))
     }
 
     async fn snapshot(&self, request: Request<TakeSnapshot>) -> Result<Response<TakenSnapshot>, Status> {
+        self.permit(&request, Permission::Machines, &request.get_ref().machine)?;
         let machine = self.machines.named(&request.get_ref().machine).await?;
         let (begun, host_id) = (Instant::now(), machine.host.id());
         let (info, existed) = snapshots::take_now(&self.machines, machine).await?;
@@ -335,6 +375,7 @@ impl MachinesApi for MachinesService {
     }
 
     async fn rebuild(&self, request: Request<RebuildMachine>) -> Result<Response<RebuiltMachine>, Status> {
+        self.permit(&request, Permission::Machines, &request.get_ref().name)?;
         // Copying takes longer than the calls that the settings limit.
         let usual = self.machines.shared().host.settings.requests.timeout;
         let deadline = Instant::now() + timeout(request.metadata()).unwrap_or(usual).min(COPY_TIME_MAX);
@@ -343,6 +384,7 @@ impl MachinesApi for MachinesService {
     }
 
     async fn select(&self, request: Request<SelectRows>) -> Result<Response<SelectedRows>, Status> {
+        self.permit(&request, Permission::Sql, &request.get_ref().machine)?;
         let timeout = timeout(request.metadata());
         let machine = self.machines.named(&request.get_ref().machine).await?;
         Ok(Response::new(select::select(&self.machines.sql_turn, machine, request.into_inner(), timeout).await?))
@@ -353,6 +395,7 @@ impl MachinesService {
     /// Creates a machine with the state of a backup.
     async fn create_restored(
         &self,
+        who: &Who,
         restored: Restored,
         (name, replicas): (String, u32),
         timeout: Option<Duration>,
@@ -374,7 +417,7 @@ impl MachinesService {
         let create = CreateMachine { name, replicas, founder: host.id(), restored: restored.name() };
         // Even if this host stops now, the machine may be created, and need the files.
         let folder = restored.keep();
-        let created = self.change(Change::CreateMachine(create), timeout).await;
+        let created = self.change(who, Change::CreateMachine(create), timeout).await;
         if created.as_ref().is_err_and(|refusal| refusal.applied == Applied::No) {
             let _ = tokio::fs::remove_dir_all(folder).await;
         }

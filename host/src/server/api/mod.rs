@@ -6,6 +6,7 @@
 //! | `client`, `telegraft`, `stream`, `native` | calls to a machine: their checks; by method name and bytes, in a stream, and through its module's own service |
 //! | `modules`, `upload`, `trial_report` | modules: upload, activation, rollback, trials |
 //! | `machines`, `replacing`, `backup`, `select`, `cluster` | machines, their limits, history, backups and data; status, hosts and leadership |
+//! | `guard`, `access`, `audit` | the permission that each method needs; tokens, roles and signers; actions in the audit log |
 //! | `health`, `reflection` | gRPC's standard services |
 //! | `web` | Connect and gRPC-Web, as gRPC calls |
 //! | `frames`, `compression`, `aside` | messages in bodies, their compression, and the threads for work on large ones |
@@ -17,13 +18,16 @@
 //! | `status` | refusals as gRPC statuses |
 //! | `waiting` | the services of a host that does not belong to a cluster yet |
 
+mod access;
 mod aside;
+mod audit;
 mod backup;
 mod client;
 mod cluster;
 mod compression;
 mod forwarded;
 mod frames;
+pub mod guard;
 mod health;
 mod machines;
 mod modules;
@@ -53,8 +57,8 @@ use std::sync::Arc;
 use telegraft_proto::{
     internal::peer_server::PeerServer,
     v1::{
-        cluster_server::ClusterServer, machines_server::MachinesServer, modules_server::ModulesServer,
-        monitor_server::MonitorServer, telegraft_server::TelegraftServer,
+        access_server::AccessServer, cluster_server::ClusterServer, machines_server::MachinesServer,
+        modules_server::ModulesServer, monitor_server::MonitorServer, telegraft_server::TelegraftServer,
     },
 };
 use telegraft_wasm::Compiler;
@@ -63,9 +67,9 @@ use tonic_health::pb::health_server::HealthServer;
 
 pub use self::relay::ForOthers;
 use self::{
-    cluster::ClusterService, machines::MachinesService, modules::ModulesService, monitor::MonitorService,
-    native::NativeService, observed::Observe, peer::PeerService, reflection::Reflection, request::taking_compressed,
-    telegraft::ClientService,
+    access::AccessService, cluster::ClusterService, guard::Guard, machines::MachinesService, modules::ModulesService,
+    monitor::MonitorService, native::NativeService, observed::Observe, peer::PeerService, reflection::Reflection,
+    request::taking_compressed, telegraft::ClientService,
 };
 use super::{
     calls::writes::Writes,
@@ -86,6 +90,8 @@ const PEER_MESSAGE_BYTES_MAX: usize = 256 << 20;
 pub struct Services {
     /// This host.
     pub host: Arc<HostState>,
+    /// Checks the calls of clients.
+    pub guard: Guard,
     /// The other hosts.
     pub roster: Roster,
     /// The machines that run on this host.
@@ -115,6 +121,7 @@ impl Services {
         };
         let cluster = ClusterService { host: self.host.clone(), machines: machines.clone(), hosts: self.hosts.clone() };
         let machines_service = MachinesService { machines: machines.clone(), directory: self.directory.clone() };
+        let access = AccessService { host: self.host.clone(), directory: self.directory.clone() };
         let own = Routes::new(
             taking_compressed!(TelegraftServer::new(ClientService { machines: machines.clone(), stopped }))
                 .max_decoding_message_size(request::message_bytes_max(&self.host.settings))
@@ -124,12 +131,14 @@ impl Services {
         .add_service(taking_compressed!(MachinesServer::new(machines_service)))
         .add_service(taking_compressed!(ClusterServer::new(cluster)))
         .add_service(taking_compressed!(MonitorServer::new(MonitorService { machines: machines.clone() })))
+        .add_service(taking_compressed!(AccessServer::new(access)).max_decoding_message_size(access::REQUEST_BYTES_MAX))
         .add_service(taking_compressed!(HealthServer::new(health)))
         .add_service(Reflection::<false>::new(machines.clone()))
         .add_service(Reflection::<true>::new(machines.clone()));
         let router = own.into_axum_router().fallback_service(NativeService { machines: machines.clone() });
         let router = router.layer(axum::middleware::map_response(request::explain_oversize));
-        let forward = axum::middleware::from_fn_with_state(machines.clone(), relay::forward);
+        let forward =
+            axum::middleware::from_fn_with_state(Arc::new((self.guard.clone(), machines.clone())), relay::forward);
         let routes = Routes::from(router.layer(forward).layer(Observe::new(machines.clone()))).prepare();
         self.for_others.open(routes.clone());
         routes

@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_directory::{ACCESS_LEVEL, MODULES_LEVEL, command};
+use telegraft_directory::{ACCESS_LEVEL, MODULES_LEVEL, Permission, command};
 use telegraft_machine::{ModuleRecord, engine_name};
 use telegraft_ports::{Cause as Rejected, Digest, cause::Limit, cut};
 use telegraft_proto::{
@@ -24,10 +24,13 @@ use telegraft_proto::{
 };
 use telegraft_raft::Index;
 use telegraft_wasm::{Compiler, Contract, Inspection};
+use tokio::task::block_in_place;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
+    access::check_signature,
+    audit::Action,
     client::Calls,
     record::module_info,
     request::{read_blocking, timeout},
@@ -35,6 +38,7 @@ use super::{
     upload,
 };
 use crate::server::{
+    access::who::Who,
     calls::writes::Writes,
     group::start::module_files,
     machines::Machines,
@@ -67,12 +71,16 @@ pub struct ModulesService {
 #[tonic::async_trait]
 impl Modules for ModulesService {
     async fn upload(&self, request: Request<Streaming<UploadModule>>) -> Result<Response<UploadedModule>, Status> {
-        let timeout = timeout(request.metadata());
+        let (who, timeout) = (Who::of(request.extensions()), timeout(request.metadata()));
         let mut stream = request.into_inner();
         let first = upload::first(&mut stream).await?;
-        let of = self.of(&first.machine).await?;
+        let of = self.of(&who, Permission::Modules, &first.machine).await?;
         of.check_not_halted()?;
+        let machine = first.machine.clone();
         let bytes = upload::module(&of, first, stream).await?;
+        // A host uploads only the module of another machine.
+        let is_host = matches!(who, Who::Host);
+        let signer = if is_host { None } else { block_in_place(|| check_signature(&of.host, &bytes))? };
         let inspection = self.inspect(bytes.clone()).await?;
         check_contract(inspection.contract, of.host.directory.borrow().level)?;
         let mut uploaded = UploadedModule {
@@ -96,6 +104,9 @@ impl Modules for ModulesService {
             }
             return Ok(Response::new(uploaded));
         }
+        let signed = signer.map(|signer| format!(", signed by {signer}")).unwrap_or_default();
+        let detail = format!("{}{signed}", label(&inspection.name, &inspection.version, &inspection.digest));
+        let action = Action { who: &who, name: "module.upload", machine: &machine, detail };
         let head = ModuleChunk {
             digest: Bytes::copy_from_slice(&inspection.digest.0),
             size: inspection.size,
@@ -104,25 +115,28 @@ impl Modules for ModulesService {
             schema: inspection.schema,
             ..ModuleChunk::default()
         };
-        uploaded.index = of.replicate_module(&self.directory, &head, || Ok(bytes), timeout).await?;
+        let replicated = of.replicate_module(&self.directory, &head, || Ok(bytes), timeout);
+        uploaded.index = action.audited((&of.host, &self.directory), timeout, replicated).await?;
         Ok(Response::new(uploaded))
     }
 
     async fn activate(&self, request: Request<ActivateModule>) -> Result<Response<ActivatedModule>, Status> {
-        let timeout = timeout(request.metadata());
+        let (who, timeout) = (Who::of(request.extensions()), timeout(request.metadata()));
         let ActivateModule { machine, digest, reuse } = request.into_inner();
-        let of = self.of(&machine).await?;
+        let of = self.of(&who, Permission::Modules, &machine).await?;
         of.check_not_halted()?;
         let digest = of.resolve(&digest, "digest")?;
-        let index = of.activate_module(digest, reuse, timeout).await?;
+        let action = Action { who: &who, name: "module.activate", machine: &machine, detail: of.label(digest)? };
+        let index =
+            action.audited((&of.host, &self.directory), timeout, of.activate_module(digest, reuse, timeout)).await?;
         let module = of.records()?.into_iter().find(|record| record.digest == digest).map(|record| of.info(&record));
         Ok(Response::new(ActivatedModule { module, index }))
     }
 
     async fn rollback(&self, request: Request<RollbackModule>) -> Result<Response<RolledBack>, Status> {
-        let timeout = timeout(request.metadata());
+        let (who, timeout) = (Who::of(request.extensions()), timeout(request.metadata()));
         let RollbackModule { machine, discard_since_activation, from_digest } = request.into_inner();
-        let of = self.of(&machine).await?;
+        let of = self.of(&who, Permission::Modules, &machine).await?;
         of.check_not_halted()?;
         // Read the active module before the one below it. If a change comes between, at least one of the two is not
         // what the machine finds, and it refuses.
@@ -140,7 +154,11 @@ impl Modules for ModulesService {
         };
         let command = Command { body: Some(Body::Rollback(rollback)), ..Command::default() };
         let deadline = of.writes.deadline(timeout);
-        let (index, reply) = of.writes.submit(command, deadline).await?;
+        let discards = if discard_since_activation { ", discarding writes if necessary" } else { "" };
+        let detail = format!("to {}{discards}", of.label(to)?);
+        let action = Action { who: &who, name: "module.rollback", machine: &machine, detail };
+        let (index, reply) =
+            action.audited((&of.host, &self.directory), timeout, of.writes.submit(command, deadline)).await?;
         let mut done = RolledBack::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
         of.wait_for(index, deadline).await;
         done.module = of.records()?.into_iter().find(|record| record.digest == to).map(|record| of.info(&record));
@@ -149,19 +167,21 @@ impl Modules for ModulesService {
     }
 
     async fn remove(&self, request: Request<RemoveModule>) -> Result<Response<RemovedModules>, Status> {
-        let timeout = timeout(request.metadata());
+        let (who, timeout) = (Who::of(request.extensions()), timeout(request.metadata()));
         let RemoveModule { machine, module } = request.into_inner();
-        let of = self.of(&machine).await?;
+        let of = self.of(&who, Permission::Modules, &machine).await?;
         of.check_not_halted()?;
         let digest = of.choose(&module)?;
         let remove = Remove { digest: Bytes::copy_from_slice(&digest.0), ..Remove::default() };
-        Ok(Response::new(of.submit_removal(remove, of.writes.deadline(timeout)).await?))
+        let action = Action { who: &who, name: "module.remove", machine: &machine, detail: of.label(digest)? };
+        let removed = of.submit_removal(remove, of.writes.deadline(timeout));
+        Ok(Response::new(action.audited((&of.host, &self.directory), timeout, removed).await?))
     }
 
     async fn prune(&self, request: Request<PruneModules>) -> Result<Response<RemovedModules>, Status> {
-        let timeout = timeout(request.metadata());
+        let (who, timeout) = (Who::of(request.extensions()), timeout(request.metadata()));
         let PruneModules { machine, keep, rollbacks, name, dry_run } = request.into_inner();
-        let of = self.of(&machine).await?;
+        let of = self.of(&who, Permission::Modules, &machine).await?;
         of.check_not_halted()?;
         // The name would be replicated: limit its length.
         if name.len() > NAME_BYTES_SHOWN_MAX {
@@ -171,26 +191,19 @@ impl Modules for ModulesService {
         if dry_run {
             return Ok(Response::new(read_blocking(|| of.reader.unneeded_modules(&remove))?));
         }
-        let deadline = of.writes.deadline(timeout);
-        let mut all = RemovedModules::default();
-        // One entry removes a limited number of bytes. Repeat until an entry finds nothing to remove.
-        loop {
-            let removed = of.submit_removal(remove.clone(), deadline).await?;
-            all.index = removed.index;
-            all.rollbacks += removed.rollbacks;
-            if removed.modules.is_empty() {
-                return Ok(Response::new(all));
-            }
-            all.modules.extend(removed.modules);
-        }
+        let rollbacks = rollbacks.map_or_else(|| "all".to_owned(), |count| count.to_string());
+        let detail = format!("uploads kept: {keep}, rollbacks kept: {rollbacks}");
+        let action = Action { who: &who, name: "module.prune", machine: &machine, detail };
+        let removed = of.remove_all(remove, of.writes.deadline(timeout));
+        Ok(Response::new(action.audited((&of.host, &self.directory), timeout, removed).await?))
     }
 
     async fn dry_run(&self, request: Request<Streaming<TryModule>>) -> Result<Response<DryRunReport>, Status> {
         // Check before the module's bytes are received: there may be many.
         self.machines.trial_room().check_free()?;
-        let mut stream = request.into_inner();
+        let (who, mut stream) = (Who::of(request.extensions()), request.into_inner());
         let first = upload::first(&mut stream).await?;
-        let of = self.of(&first.machine).await?;
+        let of = self.of(&who, Permission::Modules, &first.machine).await?;
         let asked = upload::candidate(&of, first, stream);
         let report = of.trials.dry_run(async { asked.await.map(|(candidate, _)| candidate) }).await?;
         Ok(Response::new(dry_run_report(report)))
@@ -201,9 +214,9 @@ impl Modules for ModulesService {
     async fn rehearse(&self, request: Request<Streaming<TryModule>>) -> Result<Response<Self::RehearseStream>, Status> {
         // Check before the module's bytes are received: there may be many.
         self.machines.trial_room().check_free()?;
-        let mut stream = request.into_inner();
+        let (who, mut stream) = (Who::of(request.extensions()), request.into_inner());
         let first = upload::first(&mut stream).await?;
-        let of = self.of(&first.machine).await?;
+        let of = self.of(&who, Permission::Modules, &first.machine).await?;
         let asked = async {
             let (candidate, last) = upload::candidate(&of, first, stream).await?;
             if last == 0 {
@@ -217,13 +230,13 @@ impl Modules for ModulesService {
     }
 
     async fn list(&self, request: Request<ListModules>) -> Result<Response<ModuleList>, Status> {
-        let of = self.of(&request.get_ref().machine).await?;
+        let of = self.of(&Who::of(request.extensions()), Permission::Inspect, &request.get_ref().machine).await?;
         let modules = of.records()?.iter().map(|record| of.info(record)).collect();
         Ok(Response::new(ModuleList { modules }))
     }
 
     async fn describe(&self, request: Request<DescribeModule>) -> Result<Response<ModuleDescription>, Status> {
-        let of = self.of(&request.get_ref().machine).await?;
+        let of = self.of(&Who::of(request.extensions()), Permission::Describe, &request.get_ref().machine).await?;
         let Some(active) = of.reader.active() else {
             return Err(Refusal::new(Cause::NoModule, "no module is active: upload and activate one").into());
         };
@@ -246,7 +259,9 @@ impl ModulesService {
         checked.map_err(|bad| Refusal::new(Cause::BadModule, "the module is refused").caused_by(bad))
     }
 
-    async fn of(&self, machine: &str) -> Result<Calls, Refusal> {
+    /// Finds a machine for a caller that has the permission for it.
+    async fn of(&self, who: &Who, permission: Permission, machine: &str) -> Result<Calls, Refusal> {
+        who.permit(&self.machines.shared().host, permission, machine)?;
         self.machines.named(machine).await.map(Calls)
     }
 }
@@ -419,6 +434,26 @@ impl Calls {
         Ok(RemovedModules { index, ..removed })
     }
 
+    /// Repeats a removal until an entry finds nothing to remove: one entry removes a limited number of bytes.
+    async fn remove_all(&self, remove: Remove, deadline: Instant) -> Result<RemovedModules, Refusal> {
+        let mut all = RemovedModules::default();
+        loop {
+            let removed = self.submit_removal(remove.clone(), deadline).await?;
+            all.index = removed.index;
+            all.rollbacks += removed.rollbacks;
+            if removed.modules.is_empty() {
+                return Ok(all);
+            }
+            all.modules.extend(removed.modules);
+        }
+    }
+
+    /// Names a module for people; by its digest alone if this host does not know it.
+    fn label(&self, digest: Digest) -> Result<String, Refusal> {
+        let record = self.records()?.into_iter().find(|record| record.digest == digest);
+        Ok(record.map_or_else(|| digest.to_string(), |record| label(&record.name, &record.version, &digest)))
+    }
+
     /// The module that a rollback from `from` would activate, according to what this host has applied.
     fn module_before(&self, from: Option<Digest>) -> Result<Digest, Refusal> {
         let found = read_blocking(|| self.reader.module_before())?;
@@ -439,12 +474,14 @@ impl Calls {
     }
 }
 
+/// Names a module for people.
+fn label(name: &str, version: &str, digest: &Digest) -> String {
+    format!("{name}@{version} ({})", cut(&digest.to_string(), PREFIX_DIGITS_MIN + 4))
+}
+
 /// Lists modules for a message, the newest upload first.
 fn listed<'a>(records: impl IntoIterator<Item = &'a ModuleRecord, IntoIter: DoubleEndedIterator>) -> String {
-    let label = |record: &ModuleRecord| {
-        let digest = record.digest.to_string();
-        format!("{}@{} ({})", record.name, record.version, cut(&digest, PREFIX_DIGITS_MIN + 4))
-    };
+    let label = |record: &ModuleRecord| label(&record.name, &record.version, &record.digest);
     let mut labels: Vec<String> = records.into_iter().rev().map(label).collect();
     let more = labels.len().saturating_sub(LISTED_MAX);
     labels.truncate(LISTED_MAX);

@@ -7,12 +7,14 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
+use telegraft_directory::Permission;
 use telegraft_proto::v1::{
     Diagnosis, GetActivity, GetDiagnosis, GetLogs, HostActivity, LogLines, MachineActivity, monitor_server::Monitor,
 };
 use tonic::{Request, Response, Status};
 
 use crate::server::{
+    access::who::Who,
     http::{metrics, process, ready},
     machines::{Machine, Machines},
     state::{
@@ -56,6 +58,11 @@ pub struct MonitorService {
 #[tonic::async_trait]
 impl Monitor for MonitorService {
     async fn logs(&self, request: Request<GetLogs>) -> Result<Response<LogLines>, Status> {
+        Who::of(request.extensions()).permit(
+            &self.machines.shared().host,
+            Permission::Inspect,
+            &request.get_ref().machine,
+        )?;
         let GetLogs { machine, cursor, limit } = request.into_inner();
         let limit = match usize::try_from(limit) {
             Ok(0) => LINES_DEFAULT,

@@ -11,6 +11,7 @@ use std::{
 };
 
 use bytes::{Buf, BufMut, Bytes};
+use telegraft_directory::Permission;
 use telegraft_proto::{
     MACHINE_METADATA,
     v1::{Consistency, ReadCall, WriteCall},
@@ -29,6 +30,7 @@ use super::{
     request::{message_bytes_max, taking_compressed, timeout},
 };
 use crate::server::{
+    access::who::Who,
     machines::Machines,
     state::refusal::{Cause, Refusal},
 };
@@ -100,10 +102,12 @@ impl UnaryService<Bytes> for NativeCall {
 impl NativeService {
     async fn answer(&self, method: String, request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
         let timeout = timeout(request.metadata());
-        let calls = Calls(
-            self.machines.named_for_calls(text(request.metadata(), MACHINE_METADATA)?.unwrap_or_default()).await?,
-        );
-        let reply = if is_query(&calls, &method)? {
+        let (who, host) = (Who::of(request.extensions()), &self.machines.shared().host);
+        let machine = text(request.metadata(), MACHINE_METADATA)?.unwrap_or_default();
+        let calls = Calls(self.machines.named_for_calls(machine).await?);
+        let is_query = is_query(&calls, &method)?;
+        let caller = who.calling(host, if is_query { Permission::Read } else { Permission::Write }, machine)?;
+        let reply = if is_query {
             let (consistency, min_index) = consistency(request.metadata())?;
             let call = ReadCall {
                 machine: String::new(),
@@ -112,12 +116,12 @@ impl NativeService {
                 consistency: consistency.into(),
                 min_index,
             };
-            calls.read(call, timeout).await?
+            calls.read(call, caller, timeout).await?
         } else {
             let (client_id, request_id) = session(request.metadata())?;
             let call =
                 WriteCall { machine: String::new(), method, payload: request.into_inner(), client_id, request_id };
-            calls.write(call, timeout).await?
+            calls.write(call, caller, timeout).await?
         };
         let mut response = Response::new(reply.payload);
         response.metadata_mut().insert(INDEX, reply.index.into());

@@ -149,6 +149,7 @@ mod tests {
                 "telegraft.v1.Modules",
                 "telegraft.v1.Machines",
                 "telegraft.v1.Cluster",
+                "telegraft.v1.Access",
                 "telegraft.v1.Monitor",
                 "grpc.health.v1.Health",
                 "grpc.reflection.v1.ServerReflection",

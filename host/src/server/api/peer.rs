@@ -11,7 +11,7 @@ use std::{
 use telegraft_ports::{Digest, WaitsFor, conf_state};
 use telegraft_proto::{
     internal::{
-        ConditionReply, ConditionRequest, ForwardRequest, GroupMembers, JoinReply, JoinRequest, MembersReply,
+        Call, ConditionReply, ConditionRequest, ForwardRequest, GroupMembers, JoinReply, JoinRequest, MembersReply,
         MembersRequest, NeededModulesReply, NeededModulesRequest, RaftEnd, RaftFrames, ReadReply, ReadRequest,
         SnapshotInfo, SnapshotRequest, StateForRequest, TransferReply, TransferRequest, peer_server::Peer,
     },
@@ -190,7 +190,7 @@ impl Peer for PeerService {
 
     async fn read(&self, request: Request<ReadRequest>) -> Result<Response<ReadReply>, Status> {
         identify(request.metadata(), &self.host)?;
-        let ReadRequest { group, method, payload, consistency, min_index, timeout_ms } = request.into_inner();
+        let ReadRequest { group, method, payload, consistency, min_index, timeout_ms, caller } = request.into_inner();
         let missing = || Refusal::new(Cause::Halted, "the machine does not run on this host");
         let machine = self.machines.of_group(group).ok_or_else(missing)?;
         if let Some(why) = machine.group.halted() {
@@ -199,7 +199,8 @@ impl Peer for PeerService {
         let consistency = Consistency::try_from(consistency)
             .map_err(|e| Refusal::bad_call("`consistency` cannot be read").caused_by(e))?;
         let deadline = machine.writes.deadline(Some(Duration::from_millis(timeout_ms)));
-        let (index, payload) = machine.reads.read(method, payload, consistency, min_index, deadline).await?;
+        let (index, payload) =
+            machine.reads.read(Call { method, payload }, caller, consistency, min_index, deadline).await?;
         Ok(Response::new(ReadReply { index, payload }))
     }
 

@@ -14,6 +14,7 @@ use std::{
 
 use prost::Message as _;
 use prost_reflect::prost_types::FileDescriptorSet;
+use telegraft_directory::Permission;
 use telegraft_machine::ActiveModule;
 use telegraft_ports::Digest;
 use telegraft_proto::MACHINE_METADATA;
@@ -21,7 +22,7 @@ use tonic::{Status, body::Body, server::NamedService, service::Routes};
 use tower::Service;
 
 use super::{own, request::taking_compressed};
-use crate::server::{machines::Machines, state::refusal::Refusal};
+use crate::server::{access::who::Who, machines::Machines, state::refusal::Refusal};
 
 /// The gRPC reflection service. `ALPHA` chooses version 1alpha of the protocol.
 #[derive(Clone)]
@@ -42,11 +43,19 @@ impl<const ALPHA: bool> Reflection<ALPHA> {
         Self { machines, built: Arc::default() }
     }
 
-    /// The reflection service for the module that is now active on a machine, or on any machine if none is named.
-    async fn current(&self, machine: Option<&str>) -> Result<Routes, Refusal> {
+    /// The reflection service for the module that is now active on a machine, or on any of the caller's machines if
+    /// none is named.
+    async fn current(&self, who: &Who, machine: Option<&str>) -> Result<Routes, Refusal> {
+        let host = &self.machines.shared().host;
         let modules: Vec<Arc<ActiveModule>> = match machine {
-            Some(name) => self.machines.named(name).await?.reader.active().into_iter().collect(),
-            None => self.machines.active_modules().into_iter().take(MODULES_MAX).collect(),
+            Some(name) => {
+                who.permit(host, Permission::Describe, name)?;
+                self.machines.named(name).await?.reader.active().into_iter().collect()
+            }
+            None => {
+                let is_visible = |group| who.may(host, Permission::Describe, &host.machine_name(group));
+                self.machines.active_modules(is_visible).into_iter().take(MODULES_MAX).collect()
+            }
         };
         let digests: Vec<Digest> = modules.iter().map(|active| active.record.digest).collect();
         let mut built = self.built.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
@@ -109,7 +118,7 @@ impl<const ALPHA: bool> Service<http::Request<Body>> for Reflection<ALPHA> {
         let this = self.clone();
         Box::pin(async move {
             let machine = request.headers().get(MACHINE_METADATA).and_then(|name| name.to_str().ok());
-            match this.current(machine).await {
+            match this.current(&Who::of(request.extensions()), machine).await {
                 Ok(mut routes) => routes.call(request).await,
                 Err(refusal) => Ok(Status::from(refusal).into_http()),
             }

@@ -32,7 +32,9 @@ use telegraft_proto::MACHINE_METADATA;
 use tonic::{ConnectError, Status, TimeoutExpired, metadata::MetadataMap, service::Routes};
 use tower::Service as _;
 
+use super::guard::Guard;
 use crate::server::{
+    access::who::Who,
     machines::Machines,
     peers::{
         dial::Callee,
@@ -78,9 +80,13 @@ const FIRST_BYTES_MAX: usize = HEAD_BYTES + 2 + NAME_BYTES_MAX;
 /// How long a forwarded call waits until this host knows the directory as the other one does.
 const DIRECTORY_PATIENCE: Duration = Duration::from_secs(2);
 
-/// Forwards a call if this host does not answer those of its machine. A call that another host has forwarded is forwarded at
-/// most once more, to the leader.
-pub async fn forward(State(machines): State<Arc<Machines>>, request: Request, next: Next) -> Response {
+/// Forwards a call that the guard admits, if this host does not answer those of its machine. A call that another host has
+/// forwarded is forwarded at most once more, to the leader.
+pub async fn forward(State(state): State<Arc<(Guard, Arc<Machines>)>>, mut request: Request, next: Next) -> Response {
+    let (guard, machines) = &*state;
+    if let Err(refusal) = guard.admit(&mut request).await {
+        return Status::from(refusal).into_http();
+    }
     let headers = request.headers();
     if !machines.some_are_elsewhere() && !is_introduced(headers) || headers.contains_key(AGAIN) {
         return next.run(request).await;
@@ -114,6 +120,7 @@ pub async fn send(request: Request, peer: &PeerState, host: &HostState) -> Respo
     let (mut parts, body) = request.into_parts();
     let mut metadata = MetadataMap::from_headers(std::mem::take(&mut parts.headers));
     add_identity(&mut metadata, host);
+    Who::of(&parts.extensions).forward(&mut metadata);
     parts.headers = metadata.into_headers();
     Context::current().add_to(&mut parts.headers);
     let request = http::Request::from_parts(parts, tonic::body::Body::new(body));
@@ -246,10 +253,12 @@ impl ForOthers {
     }
 
     /// Answers a call that another host has forwarded.
-    pub async fn answer(self, host: Arc<HostState>, request: Request) -> Response {
+    pub async fn answer(self, host: Arc<HostState>, mut request: Request) -> Response {
         self.0.under_way.fetch_add(1, Relaxed);
         let under_way = UnderWay(self.clone());
-        let caller = identify(&MetadataMap::from_headers(request.headers().clone()), &host);
+        let metadata = MetadataMap::from_headers(request.headers().clone());
+        let caller = identify(&metadata, &host);
+        request.extensions_mut().insert(Who::forwarded(&metadata));
         if let Ok(caller) = &caller {
             // The caller may know of a machine that was just created.
             let mut directory = host.directory.subscribe();

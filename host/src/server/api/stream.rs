@@ -20,6 +20,7 @@ use futures::{
     stream::{self, BoxStream, FuturesUnordered},
 };
 use prost::Message as _;
+use telegraft_directory::Permission;
 use telegraft_proto::v1::{
     CallFailure, CallReply, ReadCall, StreamCall, StreamReply, WriteCall, stream_call::Call, stream_reply::Outcome,
     telegraft_client::TelegraftClient,
@@ -31,8 +32,9 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status, Streaming};
 
-use super::{client::Calls, relay, request::oversize};
+use super::{client::Calls, guard::Renewal, relay, request::oversize};
 use crate::server::{
+    access::who::Who,
     listen::Stopped,
     machines::Machines,
     state::{
@@ -60,13 +62,18 @@ pub type Replies = BoxStream<'static, Result<StreamReply, Status>>;
 /// Replies that were ready together. The transport sends them in one frame.
 type Batch = Vec<Result<StreamReply, Status>>;
 
-/// Serves a stream until the client ends it or the host stops.
-pub fn serve(machines: Arc<Machines>, calls: Streaming<StreamCall>, stopped: Stopped) -> Replies {
+/// Serves a stream until the client ends it or the host stops. Without a `renewal`, the client is anonymous.
+pub fn serve(
+    machines: Arc<Machines>,
+    renewal: Option<Renewal>,
+    calls: Streaming<StreamCall>,
+    stopped: Stopped,
+) -> Replies {
     let (replies, batches) = mpsc::channel(1);
     let outbox = Outbox::new(ReceiverStream::new(batches).flat_map(stream::iter).boxed());
     let (filled, watched, mut tasks) = (outbox.clone(), outbox.clone(), JoinSet::new());
     tasks.spawn(Context::current().around(async move {
-        let answer = |call| answer(&machines, call).inspect(|_| filled.lock().answered += 1);
+        let answer = |call| answer(&machines, renewal.as_ref(), call).inspect(|_| filled.lock().answered += 1);
         run(calls, answer, replies, stopped, TURN_MAX).await;
     }));
     tasks.spawn(async move {
@@ -181,9 +188,13 @@ fn counted_bytes(call: &StreamCall) -> usize {
     call.encoded_len().max(if matches!(call.call, Some(Call::Read(_))) { READ_BYTES } else { 0 })
 }
 
-async fn answer(machines: &Machines, StreamCall { id, timeout_ms, call }: StreamCall) -> StreamReply {
+async fn answer(
+    machines: &Machines,
+    renewal: Option<&Renewal>,
+    StreamCall { id, timeout_ms, call }: StreamCall,
+) -> StreamReply {
     let timeout = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()));
-    let outcome = match carry_out(machines, call, timeout).await {
+    let outcome = match carry_out(machines, renewal, call, timeout).await {
         Ok(reply) => Outcome::Reply(reply),
         Err(status) => Outcome::Failure(CallFailure {
             code: status.code().into(),
@@ -194,18 +205,26 @@ async fn answer(machines: &Machines, StreamCall { id, timeout_ms, call }: Stream
     StreamReply { id, outcome: Some(outcome) }
 }
 
-async fn carry_out(machines: &Machines, call: Option<Call>, timeout: Option<Duration>) -> Result<CallReply, Status> {
+async fn carry_out(
+    machines: &Machines,
+    renewal: Option<&Renewal>,
+    call: Option<Call>,
+    timeout: Option<Duration>,
+) -> Result<CallReply, Status> {
     let call = call.ok_or_else(|| Refusal::bad_call("a call of a stream needs `write` or `read`"))?;
     let (Call::Write(WriteCall { machine, .. }) | Call::Read(ReadCall { machine, .. })) = &call;
+    let who = renewal.map_or(Ok(Who::ANONYMOUS), Renewal::who)?;
+    let permission = if matches!(call, Call::Write(_)) { Permission::Write } else { Permission::Read };
+    let caller = who.calling(&machines.shared().host, permission, machine)?;
     if machines.some_are_elsewhere()
         && let Some(peer) = machines.elsewhere(machine, false)
     {
-        return forward(machines.shared().host.clone(), peer, call, timeout).boxed().await;
+        return forward(machines.shared().host.clone(), peer, who, call, timeout).boxed().await;
     }
     let calls = Calls(machines.named_for_calls(machine).await?);
     Ok(match call {
-        Call::Write(write) => calls.write(write, timeout).await?,
-        Call::Read(read) => calls.read(read, timeout).await?,
+        Call::Write(write) => calls.write(write, caller, timeout).await?,
+        Call::Read(read) => calls.read(read, caller, timeout).await?,
     })
 }
 
@@ -214,10 +233,12 @@ async fn carry_out(machines: &Machines, call: Option<Call>, timeout: Option<Dura
 async fn forward(
     host: Arc<HostState>,
     peer: Arc<PeerState>,
+    who: Who,
     call: Call,
     timeout: Option<Duration>,
 ) -> Result<CallReply, Status> {
     let mut request = Request::new(());
+    request.extensions_mut().insert(who);
     request.set_timeout(timeout.unwrap_or(host.settings.requests.timeout).min(host.settings.requests.timeout_max));
     let relay = tower::service_fn(move |request: http::Request<tonic::body::Body>| {
         let (host, peer) = (host.clone(), peer.clone());

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use telegraft_directory::Permission;
 use telegraft_proto::v1::{CallReply, ReadCall, StreamCall, WriteCall, telegraft_server::Telegraft};
 use tonic::{Request, Response, Status, Streaming};
 
@@ -10,7 +11,7 @@ use super::{
     request::timeout,
     stream::{self, Replies},
 };
-use crate::server::{listen::Stopped, machines::Machines};
+use crate::server::{access::who::Who, listen::Stopped, machines::Machines};
 
 /// The gRPC service `telegraft.v1.Telegraft`, for all machines.
 pub struct ClientService {
@@ -23,18 +24,23 @@ pub struct ClientService {
 #[tonic::async_trait]
 impl Telegraft for ClientService {
     async fn client_request(&self, request: Request<WriteCall>) -> Result<Response<CallReply>, Status> {
-        let (timeout, call) = (timeout(request.metadata()), request.into_inner());
-        Ok(Response::new(Calls(self.machines.named_for_calls(&call.machine).await?).write(call, timeout).await?))
+        let (who, timeout, call) = (Who::of(request.extensions()), timeout(request.metadata()), request.into_inner());
+        let caller = who.calling(&self.machines.shared().host, Permission::Write, &call.machine)?;
+        Ok(Response::new(
+            Calls(self.machines.named_for_calls(&call.machine).await?).write(call, caller, timeout).await?,
+        ))
     }
 
     async fn client_query(&self, request: Request<ReadCall>) -> Result<Response<CallReply>, Status> {
-        let (timeout, call) = (timeout(request.metadata()), request.into_inner());
-        Ok(Response::new(Calls(self.machines.named_for_calls(&call.machine).await?).read(call, timeout).await?))
+        let (who, timeout, call) = (Who::of(request.extensions()), timeout(request.metadata()), request.into_inner());
+        let caller = who.calling(&self.machines.shared().host, Permission::Read, &call.machine)?;
+        Ok(Response::new(Calls(self.machines.named_for_calls(&call.machine).await?).read(call, caller, timeout).await?))
     }
 
     type ClientStreamStream = Replies;
 
     async fn client_stream(&self, request: Request<Streaming<StreamCall>>) -> Result<Response<Replies>, Status> {
-        Ok(Response::new(stream::serve(self.machines.clone(), request.into_inner(), self.stopped.clone())))
+        let renewal = request.extensions().get().cloned();
+        Ok(Response::new(stream::serve(self.machines.clone(), renewal, request.into_inner(), self.stopped.clone())))
     }
 }

@@ -28,9 +28,10 @@ use tokio::{
 };
 use tonic::{Request, Response, Status, Streaming, body::Body, service::Routes};
 
-use super::web::Web;
+use super::{guard, web::Web};
 use crate::{
     server::{
+        access::credentials::Authenticator,
         listen::{self, Incoming},
         state::{
             connections::Ports,
@@ -103,6 +104,7 @@ impl Waiting {
         ports: &Ports,
         address: String,
         settings: &Settings,
+        authenticator: Arc<Authenticator>,
     ) -> Self {
         let why = Arc::new(watch::Sender::new(ALONE.to_owned()));
         let (create_requests, asked) = mpsc::channel(1);
@@ -112,7 +114,8 @@ impl Waiting {
         let (stop, stopped) = watch::channel(());
         let (stop_peers, peers_stopped) = watch::channel(());
         let refusing = service.clone();
-        let router = Routes::new(ClusterServer::new(service.clone())).into_axum_router().fallback_service(
+        let guard = axum::middleware::from_fn_with_state(authenticator, guard::without_cluster);
+        let router = Routes::new(ClusterServer::new(service.clone())).into_axum_router().layer(guard).fallback_service(
             tower::service_fn(move |_: axum::extract::Request| {
                 let answer = Status::from(refusing.refusal()).into_http::<Body>();
                 async move { Ok::<_, Infallible>(answer) }

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use telegraft_node::ReadOutcome;
 use telegraft_ports::{Cancellation, FaultKind, MachineFault, Queries, chain};
 use telegraft_proto::{
-    internal::ReadRequest,
+    internal::{Call, Caller, ReadRequest},
     v1::{Consistency, log_line::Source},
 };
 use telegraft_raft::Index;
@@ -195,19 +195,21 @@ impl Reads {
     /// Returns the refusal to send to the client.
     pub async fn read(
         &self,
-        method: String,
-        payload: Bytes,
+        Call { method, payload }: Call,
+        caller: Option<Caller>,
         consistency: Consistency,
         min_index: Index,
         deadline: Instant,
     ) -> Result<(Index, Bytes), Refusal> {
         if self.group.waits_for().is_some() {
             let consistency = consistency.into();
-            let asked = ReadRequest { group: self.group.id, method, payload, consistency, min_index, timeout_ms: 0 };
+            let asked =
+                ReadRequest { group: self.group.id, method, payload, consistency, min_index, timeout_ms: 0, caller };
             return Box::pin(elsewhere::read(&self.host, &self.group, asked, deadline)).await;
         }
         let (machine, name) = (self.machine.clone(), method.clone());
-        let query = Box::new(move |cancellation: &_| machine.query_until(&method, &payload, None, cancellation));
+        let query =
+            Box::new(move |cancellation: &_| machine.query_until(&method, &payload, caller.as_ref(), cancellation));
         let (index, outcome) = self.run(name, query, consistency, min_index, deadline).await?;
         outcome.map(|reply| (index, reply)).map_err(Refusal::rejected)
     }

@@ -371,9 +371,10 @@ impl Machines {
     }
 
     /// The active modules of all machines that run on this host, each once, with that of `main` first.
-    pub fn active_modules(&self) -> Vec<Arc<ActiveModule>> {
+    pub fn active_modules(&self, of_group: impl Fn(u64) -> bool) -> Vec<Arc<ActiveModule>> {
         let mut digests = BTreeSet::new();
-        let active = self.all().into_iter().filter_map(|machine| machine.reader.active());
+        let machines = self.all().into_iter().filter(|machine| of_group(machine.group.id));
+        let active = machines.filter_map(|machine| machine.reader.active());
         active.filter(|active| digests.insert(active.record.digest)).collect()
     }
 
@@ -434,7 +435,7 @@ impl Machines {
     pub async fn named_for_calls(&self, name: &str) -> Result<Arc<Machine>, Refusal> {
         let state = self.shared.host.directory.borrow().clone();
         let Some(record) = state.machine(name) else {
-            return Err(Refusal::new(Cause::NoSuchTarget, state.unknown_machine(name)));
+            return Err(self.shared.host.unknown_machine(name));
         };
         if !has_replica(record, self.shared.host.id()) && self.replica(record.group).is_none() {
             return Err(self.refuse_elsewhere(record));
@@ -447,7 +448,7 @@ impl Machines {
             };
             return Err(Refusal::new(Cause::Stopping, message));
         };
-        running.machine.ok_or_else(|| Refusal::new(Cause::NoSuchTarget, state.unknown_machine(name)))
+        running.machine.ok_or_else(|| self.shared.host.unknown_machine(name))
     }
 
     /// The replica of a group. After a start of the host, waits until it runs.

@@ -7,10 +7,10 @@ use std::{
 };
 
 use prost::Message as _;
-use telegraft_directory::{ACCESS_LEVEL, BALANCE_LEVEL, State, command, is_everywhere};
+use telegraft_directory::{ACCESS_LEVEL, BALANCE_LEVEL, State, command, command_by, is_everywhere};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{
-    AdmitHost, BalanceReplicas, BalancedReplicas, HostRecord, HostState as Standing, JoinReply, JoinRequest,
+    Actor, AdmitHost, BalanceReplicas, BalancedReplicas, HostRecord, HostState as Standing, JoinReply, JoinRequest,
     SetHostState, directory_command::Body,
 };
 use telegraft_raft::NodeId;
@@ -51,12 +51,19 @@ pub enum Change {
 pub struct Hosts {
     host: Arc<HostState>,
     directory: Writes,
+    /// Who requests the changes, for the audit log.
+    actor: Option<Actor>,
 }
 
 impl Hosts {
     /// Creates the operations of `host`. `directory` submits writes to the directory.
     pub fn new(host: Arc<HostState>, directory: Writes) -> Self {
-        Self { host, directory }
+        Self { host, directory, actor: None }
+    }
+
+    /// The same operations, recorded in the audit log as those of `actor`.
+    pub fn by(&self, actor: Option<Actor>) -> Self {
+        Self { actor, ..self.clone() }
     }
 
     /// Admits a host to the cluster. The directory's leader may be any host. `certificate_name` is the one that the caller's
@@ -233,7 +240,7 @@ impl Hosts {
         if moving > 0 {
             return Ok(u32::try_from(moving).unwrap_or(u32::MAX));
         }
-        let balance = command(Body::BalanceReplicas(BalanceReplicas {}));
+        let balance = command_by(self.actor.clone(), Body::BalanceReplicas(BalanceReplicas {}));
         let (_, reply) = self.directory.submit(balance, deadline).await?;
         let reply = BalancedReplicas::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e))?;
         Ok(reply.moved)
@@ -256,7 +263,7 @@ impl Hosts {
     /// Sets a host's state, also if this host's copy of the directory has it already: that copy may be outdated.
     async fn set(&self, id: NodeId, to: Standing, deadline: Instant) -> Result<(), Refusal> {
         let set = Body::SetHostState(SetHostState { host_id: id, state: to.into() });
-        self.directory.submit(command(set), deadline).await.map(drop)
+        self.directory.submit(command_by(self.actor.clone(), set), deadline).await.map(drop)
     }
 
     fn is_up(&self, id: NodeId) -> bool {

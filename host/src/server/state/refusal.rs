@@ -102,6 +102,12 @@ pub enum Cause {
     NoSuchTarget,
     /// The host that should lead has no vote.
     NoVote,
+    /// The caller's credentials are missing or invalid.
+    Unauthenticated,
+    /// The caller lacks a permission.
+    Denied,
+    /// The module lacks a signature that the cluster accepts.
+    Unsigned,
     /// The module was refused.
     BadModule,
     /// The module is larger than this host accepts.
@@ -150,7 +156,7 @@ pub enum Cause {
 }
 
 /// The gRPC code and the reason of every cause that has fixed ones.
-const ON_THE_WIRE: [(Cause, Code, &str); 31] = [
+const ON_THE_WIRE: [(Cause, Code, &str); 34] = [
     (Cause::NoLeader, Code::Unavailable, "NO_LEADER"),
     (Cause::LeaderChanged, Code::Unavailable, "LEADER_CHANGED"),
     (Cause::Deadline, Code::DeadlineExceeded, "DEADLINE"),
@@ -165,6 +171,9 @@ const ON_THE_WIRE: [(Cause, Code, &str); 31] = [
     (Cause::BadCall, Code::InvalidArgument, "BAD_CALL"),
     (Cause::NoSuchTarget, Code::NotFound, "BAD_CALL"),
     (Cause::NoVote, Code::FailedPrecondition, "BAD_CALL"),
+    (Cause::Unauthenticated, Code::Unauthenticated, "UNAUTHENTICATED"),
+    (Cause::Denied, Code::PermissionDenied, "DENIED"),
+    (Cause::Unsigned, Code::PermissionDenied, "BAD_MODULE"),
     (Cause::BadModule, Code::FailedPrecondition, "BAD_MODULE"),
     (Cause::ModuleTooLarge, Code::InvalidArgument, "BAD_MODULE"),
     (Cause::NoModule, Code::FailedPrecondition, "NO_MODULE"),

@@ -14,17 +14,9 @@ pub fn alarms(host: &HostState) -> Vec<String> {
         .into_iter()
         .flatten()
         .chain(damage)
-        .chain(of_tls(host))
+        .chain(host.ports.all().into_iter().filter_map(|port| port.tls()).flat_map(|tls| tls.alarms()))
+        .chain(host.settings.exposures())
         .collect()
-}
-
-fn of_tls(host: &HostState) -> Vec<String> {
-    let ports = &host.ports;
-    let is_exposed = ports.peer.tls().is_none() && !host.settings.peer_listen.ip().is_loopback();
-    let exposed = (is_exposed && ports.client.tls().is_some()).then(|| {
-        "the client port has TLS, but the peer port has none: whoever reaches it can join the cluster and read all data".to_owned()
-    });
-    ports.all().into_iter().filter_map(|port| port.tls()).flat_map(|tls| tls.alarms()).chain(exposed).collect()
 }
 
 /// Lists the problems of this host and of one group. Empty if there are none.

@@ -1,0 +1,262 @@
+//! The records of access control: tokens, the grants of client certificates, custom roles, and the keys that may sign
+//! modules. Owns their rules, and the answer to whether grants give a permission.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use imbl::OrdMap;
+use telegraft_ports::{Code, Rejection, cut};
+use telegraft_proto::internal::{AccessKind, AccessRecord};
+
+use crate::roles::{BUILT_IN_ROLES, Grant, Permission, built_in, is_role_name};
+
+/// Maximum number of grants of one caller. Each call examines them, and its log entry carries their roles.
+pub const GRANTS_MAX: usize = 32;
+/// Maximum number of records of all kinds. Each host has them in memory.
+const RECORDS_MAX: usize = 10_000;
+/// Maximum length of a record's name, in bytes.
+const NAME_BYTES_MAX: usize = 128;
+/// Length of a token's hash and of a signer's key, in bytes.
+const KEY_BYTES: usize = 32;
+
+/// The records of access control. Clones share their memory.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Access {
+    /// All records, by [`id`].
+    pub(crate) records: OrdMap<String, Arc<AccessRecord>>,
+    /// The tokens, by their hashes.
+    tokens: OrdMap<Bytes, Arc<AccessRecord>>,
+}
+
+/// The word for a kind of record.
+#[must_use]
+pub fn kind_name(kind: AccessKind) -> &'static str {
+    match kind {
+        AccessKind::Unspecified => "entry",
+        AccessKind::Token => "token",
+        AccessKind::Certificate => "certificate",
+        AccessKind::Role => "role",
+        AccessKind::Signer => "signer",
+    }
+}
+
+/// The key of a record, also in the directory's file.
+fn id(kind: AccessKind, name: &str) -> String {
+    format!("{}/{name}", kind as i32)
+}
+
+fn invalid<T>(message: impl Into<String>) -> Result<T, Rejection> {
+    Err(Rejection::module(Code::InvalidArgument, message))
+}
+
+impl Access {
+    /// Finds a record by its kind and name.
+    #[must_use]
+    pub fn get(&self, kind: AccessKind, name: &str) -> Option<&AccessRecord> {
+        self.records.get(&id(kind, name)).map(Arc::as_ref)
+    }
+
+    /// Finds the token whose text has this SHA-256, even if it has expired.
+    #[must_use]
+    pub fn token(&self, hash: &[u8]) -> Option<&AccessRecord> {
+        self.tokens.get(hash).map(Arc::as_ref)
+    }
+
+    /// The records of one kind, by name.
+    pub fn list(&self, kind: AccessKind) -> impl Iterator<Item = &AccessRecord> {
+        let from = self.records.range(id(kind, "")..).map(|(_, record)| &**record);
+        from.take_while(move |record| record.kind() == kind)
+    }
+
+    /// Whether a grant gives a permission on the machines that it covers. A role that does not exist gives none.
+    #[must_use]
+    pub fn gives(&self, grant: Grant<'_>, permission: Permission) -> bool {
+        if permission.is_of_cluster() && grant.machines.is_some() {
+            return false;
+        }
+        let describes = permission == Permission::Describe;
+        match built_in(grant.role) {
+            Some(permissions) => describes || permissions.contains(&permission),
+            None => self
+                .get(AccessKind::Role, grant.role)
+                .is_some_and(|role| describes || role.permissions.iter().any(|name| name == permission.name())),
+        }
+    }
+
+    /// Adds a record, or replaces the one with its kind and name. A token is not replaced: its holder would be locked out.
+    pub(crate) fn put(&mut self, record: AccessRecord) -> Result<(), Rejection> {
+        self.check(&record)?;
+        let exists = self.get(record.kind(), &record.name).is_some();
+        if record.kind() == AccessKind::Token && (exists || self.token(&record.key).is_some()) {
+            let message = format!("the token {} already exists: choose another name, or revoke it first", record.name);
+            return Err(Rejection::module(Code::AlreadyExists, message));
+        }
+        if !exists && self.records.len() >= RECORDS_MAX {
+            let message = format!(
+                "a cluster has at most {RECORDS_MAX} tokens, certificates, roles and signers: remove expired ones, or use \
+                 JWTs for many users"
+            );
+            return Err(Rejection::module(Code::ResourceExhausted, message));
+        }
+        self.insert(record);
+        Ok(())
+    }
+
+    /// Removes a record. A role is kept while a token or a certificate has it.
+    pub(crate) fn remove(&mut self, kind: AccessKind, name: &str) -> Result<(), Rejection> {
+        if kind == AccessKind::Role && built_in(name).is_some() {
+            return invalid(format!("the role {name} is built in, and cannot be removed"));
+        }
+        let has_role = |record: &&Arc<AccessRecord>| record.grants.iter().any(|grant| Grant::of(grant).role == name);
+        if kind == AccessKind::Role
+            && let Some(holder) = self.records.values().find(has_role)
+        {
+            let (kind, holder) = (kind_name(holder.kind()), &holder.name);
+            let message = format!("the {kind} {holder} has the role {name}: remove it first");
+            return Err(Rejection::module(Code::FailedPrecondition, message));
+        }
+        let Some(record) = self.records.remove(&id(kind, name)) else {
+            let message = format!("there is no {} {:?}", kind_name(kind), cut(name, NAME_BYTES_MAX));
+            return Err(Rejection::module(Code::NotFound, message));
+        };
+        if kind == AccessKind::Token {
+            self.tokens.remove(&record.key);
+        }
+        Ok(())
+    }
+
+    fn insert(&mut self, record: AccessRecord) {
+        // A decoded key shares its memory with the whole batch of entries.
+        let record = Arc::new(AccessRecord { key: Bytes::copy_from_slice(&record.key), ..record });
+        if record.kind() == AccessKind::Token {
+            self.tokens.insert(record.key.clone(), record.clone());
+        }
+        self.records.insert(id(record.kind(), &record.name), record);
+    }
+
+    fn check(&self, record: &AccessRecord) -> Result<(), Rejection> {
+        let (kind, name) = (record.kind(), &record.name);
+        // What a record of the kind has: grants, permissions, a key.
+        let (grants, permissions, key) = match kind {
+            AccessKind::Unspecified => return invalid("`kind` is missing or unknown"),
+            AccessKind::Token => (true, false, true),
+            AccessKind::Certificate => (true, false, false),
+            AccessKind::Role => (false, true, false),
+            AccessKind::Signer => (false, false, true),
+        };
+        check_name(kind, name)?;
+        if (!grants && !record.grants.is_empty()) || (!permissions && !record.permissions.is_empty()) {
+            return invalid("only tokens and certificates have grants, and only roles have permissions");
+        }
+        if record.key.len() != if key { KEY_BYTES } else { 0 } {
+            return invalid(format!("only a signer has a public key, of {KEY_BYTES} bytes"));
+        }
+        if grants {
+            self.check_grants(&record.grants)?;
+        }
+        let listed = Permission::LISTED.map(Permission::name);
+        if let Some(unknown) = record.permissions.iter().find(|name| !listed.contains(&name.as_str())) {
+            let unknown = cut(unknown, NAME_BYTES_MAX);
+            return invalid(format!("there is no permission {unknown:?} (there are {})", listed.join(", ")));
+        }
+        if record.permissions.len() > listed.len() {
+            return invalid("a role lists each permission once");
+        }
+        Ok(())
+    }
+
+    fn check_grants(&self, grants: &[String]) -> Result<(), Rejection> {
+        if !(1..=GRANTS_MAX).contains(&grants.len()) {
+            return invalid(format!("a token or a certificate has 1 to {GRANTS_MAX} grants, not {}", grants.len()));
+        }
+        for text in grants {
+            let Grant { role, .. } = Grant::parse(text).or_else(invalid)?;
+            if built_in(role).is_none() && self.get(AccessKind::Role, role).is_none() {
+                let known = BUILT_IN_ROLES.map(|(name, _)| name).join(", ");
+                let message =
+                    format!("there is no role {role}: use one of {known}, or define it with `telegraft role set`");
+                return Err(Rejection::module(Code::NotFound, message));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn check_name(kind: AccessKind, name: &str) -> Result<(), Rejection> {
+    let fits = (1..=NAME_BYTES_MAX).contains(&name.len());
+    let plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.@/".contains(letter);
+    match kind {
+        AccessKind::Role if built_in(name).is_some() => {
+            invalid(format!("the role {name} is built in, and cannot be changed"))
+        }
+        AccessKind::Role if !is_role_name(name) => {
+            invalid("a role's name has 1 to 64 lowercase letters, digits, '-', '_' or '.'")
+        }
+        // Others choose the names in certificates.
+        AccessKind::Certificate if !fits || name.chars().any(char::is_control) => {
+            invalid(format!("a certificate's common name has 1 to {NAME_BYTES_MAX} bytes, without control characters"))
+        }
+        AccessKind::Token | AccessKind::Signer if !fits || !name.chars().all(plain) => invalid(format!(
+            "a {}'s name has 1 to {NAME_BYTES_MAX} letters, digits, '-', '_', '.', '@' or '/'",
+            kind_name(kind)
+        )),
+        _ => Ok(()),
+    }
+}
+
+impl FromIterator<AccessRecord> for Access {
+    fn from_iter<I: IntoIterator<Item = AccessRecord>>(records: I) -> Self {
+        let mut access = Self::default();
+        records.into_iter().for_each(|record| access.insert(record));
+        access
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn token(name: &str, grant: &str, key: u8) -> AccessRecord {
+        let (name, grants, key) = (name.into(), vec![grant.into()], vec![key; KEY_BYTES].into());
+        AccessRecord { kind: AccessKind::Token.into(), name, grants, key, ..AccessRecord::default() }
+    }
+
+    fn role(name: &str, permission: &str) -> AccessRecord {
+        let (name, permissions) = (name.into(), vec![permission.into()]);
+        AccessRecord { kind: AccessKind::Role.into(), name, permissions, ..AccessRecord::default() }
+    }
+
+    #[test]
+    fn a_token_is_found_by_its_hash_until_it_is_revoked() {
+        let mut access = Access::default();
+        access.put(token("ada", "read", 1)).unwrap();
+        assert_eq!(access.put(token("ada", "admin", 2)).unwrap_err().code(), Code::AlreadyExists);
+        assert_eq!(access.token(&[1; KEY_BYTES]).unwrap().grants, ["read"]);
+        assert!(access.token(&[2; KEY_BYTES]).is_none());
+        access.remove(AccessKind::Token, "ada").unwrap();
+        assert_eq!(access, Access::default());
+    }
+
+    #[test]
+    fn a_role_exists_before_it_is_granted_and_as_long_as_it_is() {
+        let mut access = Access::default();
+        assert_eq!(access.put(token("ada", "analyst@a", 1)).unwrap_err().code(), Code::NotFound);
+        assert!(access.put(role("analyst", "everything")).is_err() && access.put(role("read", "access")).is_err());
+        access.put(role("analyst", "sql")).unwrap();
+        access.put(token("ada", "analyst@a", 1)).unwrap();
+        assert_eq!(access.remove(AccessKind::Role, "analyst").unwrap_err().code(), Code::FailedPrecondition);
+        assert_eq!(access.list(AccessKind::Role).count(), 1);
+        let gives = |grant, permission| access.gives(Grant::of(grant), permission);
+        assert!(gives("analyst@a", Permission::Sql) && gives("analyst@a", Permission::Describe));
+        assert!(!gives("analyst@a", Permission::Read) && !gives("unknown", Permission::Describe));
+    }
+
+    #[test]
+    fn an_admin_of_some_machines_has_no_permissions_of_the_cluster() {
+        let gives = |grant, permission| Access::default().gives(Grant::of(grant), permission);
+        for permission in Permission::LISTED {
+            assert!(gives("admin", permission));
+            assert_eq!(gives("admin@*", permission), !["hosts", "audit", "access"].contains(&permission.name()));
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! What the audit log records of the directory's commands. A change of the directory and its record are one entry, so
+//! neither exists without the other.
+
+use bytes::Bytes;
+use prost::Message as _;
+use telegraft_proto::internal::{
+    AccessKind, AccessRecord, AuditRecord, BeginAction, DirectoryCommand, HostRecord, HostState,
+    directory_command::Body,
+};
+
+use crate::{access::kind_name, audit::DONE, state::State};
+
+/// Records a command that has changed the state from `before` to `state`, and was answered with `reply`. The reply to
+/// [`BeginAction`] becomes the number of its record.
+pub(crate) fn record(before: &State, state: &mut State, command: DirectoryCommand, time_us: u64, reply: &mut Bytes) {
+    let blank = AuditRecord { time_us, actor: command.actor, ..AuditRecord::default() };
+    match command.body {
+        Some(Body::BeginAction(BeginAction { action, target, detail })) => {
+            let number = state.audit.append(AuditRecord { action, target, detail, ..blank });
+            *reply = AuditRecord { number, ..AuditRecord::default() }.encode_to_vec().into();
+        }
+        Some(Body::EndAction(end)) => state.audit.end(end.number, &end.outcome),
+        Some(body) => {
+            if let Some((action, target, detail)) = describe(before, state, body, reply) {
+                state.audit.append(AuditRecord { action, target, detail, outcome: DONE.to_owned(), ..blank });
+            }
+        }
+        None => {}
+    }
+}
+
+/// The action, its target, and the details. `None` if the command has changed nothing, or is the hosts' own maintenance.
+fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<(String, String, String)> {
+    let (action, target, detail) = match body {
+        Body::FoundCluster(found) => ("cluster.create", found.name, String::new()),
+        Body::AdmitHost(_) => {
+            let host = HostRecord::decode(reply.clone()).ok()?;
+            let was_member = before.hosts.get(&host.id).is_some_and(|known| known.state() != HostState::Invited);
+            (!was_member).then(|| ("host.join", host.id.to_string(), host.peer_address))?
+        }
+        Body::SetHostState(set) => {
+            let action = match set.state() {
+                HostState::Draining => "host.drain",
+                HostState::Removed => "host.remove",
+                _ => "host.resume",
+            };
+            (before.hosts != after.hosts).then(|| (action, set.host_id.to_string(), String::new()))?
+        }
+        // The reply is empty if no replica moves.
+        Body::BalanceReplicas(_) => {
+            (!reply.is_empty()).then(|| ("cluster.balance", after.name.clone(), String::new()))?
+        }
+        Body::CreateMachine(create) if create.founder == 0 => ("machine.create", create.name, String::new()),
+        Body::CreateMachine(create) => ("machine.restore", create.name, String::new()),
+        Body::DropMachine(dropped) => ("machine.drop", dropped.name, String::new()),
+        Body::RenameMachine(rename) => {
+            let replaced = if before.machine(&rename.to).is_some() { ", which was dropped" } else { "" };
+            ("machine.rename", rename.name, format!("to {}{replaced}", rename.to))
+        }
+        Body::PutAccess(record) => {
+            let verb = if record.kind() == AccessKind::Token { "create" } else { "set" };
+            return Some((format!("{}.{verb}", kind_name(record.kind())), record.name.clone(), access_detail(&record)));
+        }
+        Body::RemoveAccess(remove) => {
+            let verb = if remove.kind() == AccessKind::Token { "revoke" } else { "remove" };
+            return Some((format!("{}.{verb}", kind_name(remove.kind())), remove.name, String::new()));
+        }
+        Body::StoreModule(_) | Body::RemoveModule(_) | Body::BeginAction(_) | Body::EndAction(_) => return None,
+    };
+    Some((action.to_owned(), target, detail))
+}
+
+fn access_detail(record: &AccessRecord) -> String {
+    match record.kind() {
+        AccessKind::Role => record.permissions.join(", "),
+        AccessKind::Signer => record.key.iter().map(|byte| format!("{byte:02x}")).collect(),
+        _ => record.grants.join(", "),
+    }
+}

@@ -1,0 +1,305 @@
+//! `telegraft token`, `grant`, `role` and `whoami`: who may do what (docs/access.md).
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use clap::{Args, Subcommand};
+use comfy_table::Cell;
+use serde_json::{Value, json};
+use telegraft_proto::v1::{
+    AccessEntry, GetIdentity, ListAccessEntries, NewToken, RemoveAccessEntry, access_entry::Kind,
+};
+
+use super::{
+    connect::{Connection, Target},
+    failure::Failure,
+    output::Output,
+    streams::stderr_line,
+};
+
+/// The last second of the year 9999, the latest time that RFC 3339 can express, in microseconds since the Unix epoch.
+const TIME_US_MAX: u64 = 253_402_300_799_000_000;
+
+/// `telegraft token`
+#[derive(Subcommand, Debug)]
+pub enum TokenCommand {
+    /// Create a token, and print it; the cluster keeps only its hash
+    #[command(after_help = "\
+Examples:
+  telegraft token create shop --role write --machine orders --expires 90d
+  telegraft token create acme --role 'write@acme/*' --role read@catalog
+  export TELEGRAFT_TOKEN=$(telegraft token create ada --role admin)")]
+    Create {
+        /// The name that modules and the audit log see
+        name: String,
+        #[command(flatten)]
+        roles: Roles,
+        /// Time after which the token is refused, such as 12h or 90d [default: never]
+        #[arg(long, value_name = "TIME", value_parser = lifetime)]
+        expires: Option<Duration>,
+    },
+    /// List the tokens, with their grants
+    List,
+    /// Revoke a token
+    Revoke {
+        /// The token's name
+        name: String,
+    },
+}
+
+/// `telegraft grant`
+#[derive(Subcommand, Debug)]
+pub enum GrantCommand {
+    /// Set the roles of the client certificates with a common name; replaces earlier ones
+    #[command(after_help = "Example:\n  telegraft grant set billing --role write --machine invoices")]
+    Set {
+        /// The common name (CN) of the certificate's subject
+        name: String,
+        #[command(flatten)]
+        roles: Roles,
+    },
+    /// List the common names that have roles
+    List,
+    /// Take all roles from the client certificates with a common name
+    Remove {
+        /// The common name
+        name: String,
+    },
+}
+
+/// `telegraft role`
+#[derive(Subcommand, Debug)]
+pub enum RoleCommand {
+    /// Define a custom role, or change one
+    #[command(after_help = "\
+Examples:
+  telegraft role set analyst --permissions read,sql
+  telegraft role set moderator                          no permissions: only for a module's `require_role`")]
+    Set {
+        /// The role's name
+        name: String,
+        /// Of read, write, sql, inspect, modules, machines, backup, restore, hosts, audit, access
+        #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+        permissions: Vec<String>,
+    },
+    /// List the roles, with their permissions
+    List,
+    /// Remove a custom role that no token or certificate has
+    Remove {
+        /// The role's name
+        name: String,
+    },
+}
+
+/// The roles of a token or a certificate.
+#[derive(Args, Debug)]
+pub struct Roles {
+    /// read, write, author, operator, backup, admin, or a custom role; may be given several times. It is for the whole
+    /// cluster, unless --machine is given or it ends with @MACHINE or @PREFIX*
+    #[arg(long = "role", value_name = "ROLE", required = true)]
+    roles: Vec<String>,
+}
+
+impl Roles {
+    fn grants(&self, machine: &str) -> Vec<String> {
+        let grant = |role: &String| {
+            if machine.is_empty() || role.contains('@') { role.clone() } else { format!("{role}@{machine}") }
+        };
+        self.roles.iter().map(grant).collect()
+    }
+}
+
+fn lifetime(text: &str) -> Result<Duration, String> {
+    let time = humantime::parse_duration(text).ok().filter(|time| time.as_secs() > 0);
+    time.ok_or_else(|| "write a time of at least one second, such as 30m, 12h or 90d".to_owned())
+}
+
+/// Runs a `token` command.
+pub async fn token(target: &Target, command: &TokenCommand, output: Output) -> Result<(), Failure> {
+    let connection = target.connect().await?;
+    let (name, roles, expires) = match command {
+        TokenCommand::List => return print_list(&connection, Kind::Token, output).await,
+        TokenCommand::Revoke { name } => {
+            remove(&connection, Kind::Token, name).await?;
+            return done(output, name, &format!("the token {name} is revoked"));
+        }
+        TokenCommand::Create { name, roles, expires } => (name.clone(), roles, expires),
+    };
+    let new =
+        NewToken { name, grants: roles.grants(&target.machine), valid_s: expires.map_or(0, |time| time.as_secs()) };
+    let created = connection.access().create_token(connection.request(new)).await;
+    let created = created.map_err(|status| Failure::of_status("the token was not created", &status))?.into_inner();
+    let entry = created.entry.unwrap_or_default();
+    if output.json {
+        let mut described = entry_json(&entry);
+        described["token"] = created.token.into();
+        return output.json(&described);
+    }
+    // Only the token goes to standard output, so that a script can keep it.
+    let (name, grants, expires) = (&entry.name, entry.grants.join(", "), expiry(entry.expires_us));
+    stderr_line(format_args!("created the token {name} ({grants}; expires: {expires}). It cannot be shown again:"));
+    output.line(&created.token);
+    Ok(())
+}
+
+/// Runs a `grant` command.
+pub async fn grant(target: &Target, command: &GrantCommand, output: Output) -> Result<(), Failure> {
+    let (connection, kind) = (target.connect().await?, Kind::Certificate);
+    match command {
+        GrantCommand::List => print_list(&connection, kind, output).await,
+        GrantCommand::Set { name, roles } => {
+            let grants = roles.grants(&target.machine);
+            let told = format!("client certificates of {name} have: {}", grants.join(", "));
+            set(&connection, AccessEntry { kind: kind.into(), name: name.clone(), grants, ..Default::default() })
+                .await?;
+            done(output, name, &told)
+        }
+        GrantCommand::Remove { name } => {
+            remove(&connection, kind, name).await?;
+            done(output, name, &format!("the grants of client certificates of {name} are removed"))
+        }
+    }
+}
+
+/// Runs a `role` command.
+pub async fn role(target: &Target, command: &RoleCommand, output: Output) -> Result<(), Failure> {
+    let (connection, kind) = (target.connect().await?, Kind::Role);
+    match command {
+        RoleCommand::List => print_list(&connection, kind, output).await,
+        RoleCommand::Set { name, permissions } => {
+            let told = format!("the role {name} has the permissions: {}", listed(permissions));
+            let (kind, permissions) = (kind.into(), permissions.clone());
+            set(&connection, AccessEntry { kind, name: name.clone(), permissions, ..Default::default() }).await?;
+            done(output, name, &told)
+        }
+        RoleCommand::Remove { name } => {
+            remove(&connection, kind, name).await?;
+            done(output, name, &format!("the role {name} is removed"))
+        }
+    }
+}
+
+/// Runs `whoami`.
+pub async fn whoami(target: &Target, output: Output) -> Result<(), Failure> {
+    let connection = target.connect().await?;
+    let me = connection.access().who_am_i(connection.request(GetIdentity {})).await;
+    let me = me.map_err(|status| Failure::of_status("the host does not say who you are", &status))?.into_inner();
+    if output.json {
+        let expires = (me.expires_us != 0).then(|| time_text(me.expires_us));
+        return output.json(
+            &json!({ "principal": me.principal, "proof": me.proof, "grants": me.grants, "expires": expires, "open": me.open }),
+        );
+    }
+    if me.proof.is_empty() {
+        output.line("anonymous");
+    } else {
+        output.line(&format!("{} ({}; expires: {})", me.principal, me.proof, expiry(me.expires_us)));
+    }
+    output.line(&format!("grants: {}", listed(&me.grants)));
+    if me.open {
+        output.line("this host is open: it permits everything to everyone (access.required is not set)");
+    }
+    Ok(())
+}
+
+/// Adds an entry, or replaces it.
+pub async fn set(connection: &Connection, entry: AccessEntry) -> Result<(), Failure> {
+    let set = connection.access().set(connection.request(entry)).await;
+    set.map(drop).map_err(|status| Failure::of_status("the change was refused", &status))
+}
+
+/// Removes an entry.
+pub async fn remove(connection: &Connection, kind: Kind, name: &str) -> Result<(), Failure> {
+    let request = connection.request(RemoveAccessEntry { kind: kind.into(), name: name.to_owned() });
+    let removed = connection.access().remove(request).await;
+    removed.map(drop).map_err(|status| Failure::of_status("the removal was refused", &status))
+}
+
+/// Fetches the entries of one kind.
+pub async fn list(connection: &Connection, kind: Kind) -> Result<Vec<AccessEntry>, Failure> {
+    let listed = connection.access().list(connection.request(ListAccessEntries { kind: kind.into() })).await;
+    Ok(listed.map_err(|status| Failure::of_status("the list was refused", &status))?.into_inner().entries)
+}
+
+/// Reports a change of the entry `name`; `told` is for people.
+pub fn done(output: Output, name: &str, told: &str) -> Result<(), Failure> {
+    if output.json {
+        return output.json(&json!({ "name": name }));
+    }
+    output.line(told);
+    Ok(())
+}
+
+/// Prints the entries of one kind.
+pub async fn print_list(connection: &Connection, kind: Kind, output: Output) -> Result<(), Failure> {
+    let entries = list(connection, kind).await?;
+    let (plural, headings): (_, &[&str]) = match kind {
+        Kind::Token => ("tokens", &["token", "grants", "expires"]),
+        Kind::Role => ("roles", &["role", "permissions", "kind"]),
+        Kind::Signer => ("signers", &["signer", "public key"]),
+        Kind::Certificate | Kind::Unspecified => ("grants", &["common name", "grants"]),
+    };
+    if output.json {
+        return output.json(&json!({ plural: entries.iter().map(entry_json).collect::<Vec<_>>() }));
+    }
+    if entries.is_empty() {
+        output.line(&format!("there are no {plural}"));
+        return Ok(());
+    }
+    let mut table = output.table(headings);
+    for entry in &entries {
+        let mut row = vec![Cell::new(&entry.name)];
+        match kind {
+            Kind::Token => {
+                let has_expired = entry.expires_us != 0 && time_of(entry.expires_us) <= SystemTime::now();
+                let expires = expiry(entry.expires_us);
+                let expires = if has_expired { output.bad(format!("{expires} (expired)")) } else { Cell::new(expires) };
+                row.extend([Cell::new(listed(&entry.grants)), expires]);
+            }
+            Kind::Role => {
+                row.extend(
+                    [listed(&entry.permissions).as_str(), if entry.built_in { "built in" } else { "custom" }]
+                        .map(Cell::new),
+                );
+            }
+            Kind::Signer => row.push(Cell::new(hexadecimal(&entry.public_key))),
+            Kind::Certificate | Kind::Unspecified => row.push(Cell::new(listed(&entry.grants))),
+        }
+        table.add_row(row);
+    }
+    output.print_table(&table);
+    Ok(())
+}
+
+fn entry_json(entry: &AccessEntry) -> Value {
+    let AccessEntry { name, grants, permissions, built_in, .. } = entry;
+    match entry.kind() {
+        Kind::Token => {
+            let expires = (entry.expires_us != 0).then(|| time_text(entry.expires_us));
+            json!({ "name": name, "grants": grants, "expires": expires })
+        }
+        Kind::Role => json!({ "name": name, "permissions": permissions, "built_in": built_in }),
+        Kind::Signer => json!({ "name": name, "public_key": hexadecimal(&entry.public_key) }),
+        Kind::Certificate | Kind::Unspecified => json!({ "name": name, "grants": grants }),
+    }
+}
+
+fn hexadecimal(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn listed(names: &[String]) -> String {
+    if names.is_empty() { "none".to_owned() } else { names.join(", ") }
+}
+
+fn expiry(expires_us: u64) -> String {
+    if expires_us == 0 { "never".to_owned() } else { time_text(expires_us) }
+}
+
+fn time_of(time_us: u64) -> SystemTime {
+    UNIX_EPOCH + Duration::from_micros(time_us.min(TIME_US_MAX))
+}
+
+/// A time in UTC, by RFC 3339.
+pub fn time_text(time_us: u64) -> String {
+    humantime::format_rfc3339_seconds(time_of(time_us)).to_string()
+}

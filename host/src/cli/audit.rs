@@ -1,0 +1,89 @@
+//! `telegraft audit`: prints the audit log.
+
+use clap::Args;
+use comfy_table::Cell;
+use serde_json::{Value, json};
+use telegraft_directory::DONE;
+use telegraft_proto::v1::{AuditEntry, GetAuditLog};
+
+use super::{
+    access::time_text,
+    connect::Target,
+    failure::Failure,
+    output::{Output, number},
+    streams::stderr_line,
+};
+
+/// Number of records that one call fetches.
+const PAGE: u32 = 1_000;
+
+/// `telegraft audit`
+#[derive(Args, Debug)]
+pub struct AuditArgs {
+    /// Show this many of the newest records
+    #[arg(long, value_name = "N", default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=i64::from(PAGE)))]
+    last: u32,
+    /// Show all records after the one with this number instead; 0 for all that are kept
+    #[arg(long, value_name = "NUMBER", conflicts_with = "last")]
+    after: Option<u64>,
+}
+
+/// Runs `audit`. With `--json`, prints one record per line, so that an export can be appended to a file.
+pub async fn run(target: &Target, args: &AuditArgs, output: Output) -> Result<(), Failure> {
+    let connection = target.connect().await?;
+    let (mut after, mut entries) = (args.after, Vec::<AuditEntry>::new());
+    loop {
+        let request = connection.request(GetAuditLog { after, limit: if after.is_some() { PAGE } else { args.last } });
+        let page = connection.access().audit(request).await;
+        let page =
+            page.map_err(|status| Failure::of_status("the audit log was not read", &status))?.into_inner().entries;
+        if let Some((after, first)) = after.zip(page.first())
+            && first.number - 1 > after
+        {
+            stderr_line(format_args!("warning: the records {} to {} are no longer kept", after + 1, first.number - 1));
+        }
+        after = page.last().map(|last| last.number).filter(|_| after.is_some() && page.len() == PAGE as usize);
+        entries.extend(page);
+        if after.is_none() {
+            break;
+        }
+    }
+    if output.json {
+        entries.iter().for_each(|entry| output.line(&entry_json(entry).to_string()));
+    } else if entries.is_empty() {
+        output.line("there are no records");
+    } else {
+        print_table(&entries, output);
+    }
+    Ok(())
+}
+
+fn entry_json(entry: &AuditEntry) -> Value {
+    let AuditEntry { number, time_us, principal, proof, address, action, target, detail, outcome } = entry;
+    json!({
+        "number": number, "time": time_text(*time_us), "principal": principal, "proof": proof, "address": address,
+        "action": action, "target": target, "detail": detail, "outcome": outcome,
+    })
+}
+
+fn print_table(entries: &[AuditEntry], output: Output) {
+    // Callers choose some of the texts, which must not forge lines or steer the terminal.
+    let text = |text: &str| Cell::new(text.replace(char::is_control, "\u{fffd}"));
+    let mut table = output.table(&["number", "time", "who", "from", "action", "target", "outcome", "detail"]);
+    for entry in entries {
+        let who = match (entry.proof.as_str(), entry.address.as_str()) {
+            ("", "") => "a host".to_owned(),
+            ("", _) => "anonymous".to_owned(),
+            (proof, _) => format!("{} ({proof})", entry.principal),
+        };
+        let outcome = if entry.outcome == DONE { output.good(&entry.outcome) } else { output.bad(&entry.outcome) };
+        let begin = [number(entry.number), Cell::new(time_text(entry.time_us)), text(&who), text(&entry.address)];
+        table.add_row(begin.into_iter().chain([
+            text(&entry.action),
+            text(&entry.target),
+            outcome,
+            text(&entry.detail),
+        ]));
+    }
+    output.print_table(&table);
+}

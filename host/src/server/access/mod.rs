@@ -1,0 +1,15 @@
+//! Access control (docs/access.md): who a caller is, and what it may do.
+//!
+//! The host that a client is connected to authenticates it. The host that carries a call out authorizes it, by its own
+//! settings and its own copy of the directory.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `credentials` | from a token or a certificate to an identity |
+//! | `jwt`, `algorithms` | the keys and claims of JWTs, and their signatures |
+//! | `who` | the permissions of an identity, and what a module learns of it |
+
+mod algorithms;
+pub mod credentials;
+mod jwt;
+pub mod who;
