@@ -1,7 +1,7 @@
 //! The `telegraft` program: gRPC services, peer streams, settings, command line, load generator. No other room uses
 //! sockets or tokio; ARCHITECTURE.md describes all rooms.
 
-#![forbid(unsafe_code)]
+#![deny(unsafe_code)]
 
 pub mod bench;
 pub mod cli;

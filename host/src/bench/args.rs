@@ -39,6 +39,8 @@ pub enum Scenario {
     Many,
     /// Writes while the leader is killed
     Failover,
+    /// Writes at two and four times the rate that the cluster can take
+    Overload,
 }
 
 /// The systems with which Telegraft can be compared.
@@ -87,7 +89,7 @@ pub struct BenchArgs {
     /// Messages (of 1,000 users in 200 chats) or keys to write first [default: 100,000 for a scenario on an own cluster]
     #[arg(long, value_name = "N")]
     preload: Option<u32>,
-    /// Numbers of clients, each with one call in flight [default: 64; ramp: 100; stream: 1024]
+    /// Numbers of clients, each with one call in flight [default: 64; ramp: 100; overload: 256; stream: 1024]
     #[arg(long, visible_alias = "users", value_name = "N,…", value_delimiter = ',',
           value_parser = value_parser!(u32).range(1..=100_000))]
     clients: Vec<u32>,
@@ -198,6 +200,10 @@ impl BenchArgs {
             (matches!(scenario, Many | Ramp) && self.reads.is_some(), "the scenarios many and ramp take no --reads"),
             (!matches!(scenario, Ramp | Throttle) && !self.rate.is_empty(), "--rate is only for ramp and throttle"),
             (scenario == Throttle && self.rate.contains(&0), "the scenario throttle needs a --rate above 0"),
+            (
+                scenario == Scenario::Overload && (loses || self.restart),
+                "the scenario overload takes no --kill-leader, --stop-leader or --restart",
+            ),
             (loses && self.to == To::Leader, "clients need another host when the leader is lost: leave --to out"),
             (
                 self.cluster_size.contains(&1) && (loses || self.to == To::Follower),
@@ -218,6 +224,7 @@ impl BenchArgs {
             Scenario::Reads => Plan { reads_percent: 100, ..Plan::STRESS },
             Scenario::Mixed => Plan { reads_percent: 50, ..Plan::STRESS },
             Scenario::Stream => Plan::STREAM,
+            Scenario::Overload => Plan { clients: 256, ..Plan::STRESS },
             Scenario::Many => cold(4),
         };
         let plan = Plan {

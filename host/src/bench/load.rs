@@ -14,6 +14,7 @@ use tokio::{
     task::JoinSet,
     time::{sleep, sleep_until},
 };
+use tonic_types::StatusExt as _;
 
 use super::{
     link::{Call, Link, PAUSE_AFTER_FAILURE, is_transient},
@@ -34,6 +35,8 @@ struct Shared {
     workload: Arc<Workload>,
     /// The connections. Neighbors go to different hosts.
     links: Vec<Link>,
+    /// For each connection, the time until which a refusal has asked it to pause.
+    pauses: Vec<Mutex<Instant>>,
     tally: Mutex<Tally>,
     /// Number of a ramp's clients that have begun.
     users: AtomicUsize,
@@ -47,6 +50,11 @@ struct Shared {
 impl Shared {
     fn tally(&self) -> MutexGuard<'_, Tally> {
         self.tally.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The end of the pause of a client's connection.
+    fn pause(&self, link: usize) -> MutexGuard<'_, Instant> {
+        self.pauses[link % self.pauses.len()].lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits until the ramp's rate allows another call. Returns `false` if the ramp ends before that.
@@ -79,12 +87,13 @@ impl Load {
         let begin = Instant::now();
         let (tally, users, next_call) = (Mutex::new(Tally::new(begin)), AtomicUsize::new(0), Mutex::new(begin));
         let end = begin + plan.warmup + plan.measured;
-        let shared = Arc::new(Shared { plan, workload, links, tally, users, next_call, begin, end });
+        let pauses = links.iter().map(|_| Mutex::new(begin)).collect();
+        let shared = Arc::new(Shared { plan, workload, links, pauses, tally, users, next_call, begin, end });
         let clients = (0..plan.clients).map(|number| Client::new(&shared, number));
         let tasks = match plan.pace {
             Pace::Closed => clients.map(Client::closed_loop).collect(),
             Pace::Ramp(_) => clients.map(Client::ramp).collect(),
-            Pace::Open(rate) => JoinSet::from_iter([open_loop(shared.clone(), rate)]),
+            Pace::Open(rate) | Pace::Overload { rate, .. } => JoinSet::from_iter([open_loop(shared.clone(), rate)]),
         };
         Ok(Self { shared, tasks })
     }
@@ -118,18 +127,24 @@ impl Load {
 async fn open_loop(shared: Arc<Shared>, rate: u32) {
     let (due, mut dues) = mpsc::channel(UNANSWERED_MAX);
     let Shared { begin, end, .. } = *shared;
+    // An overload needs no exact times, and a wake-up for each call would take the cores from the hosts.
+    let sleep_min = Duration::from_millis(matches!(shared.plan.pace, Pace::Overload { .. }).into());
     // The runtime's timers have whole milliseconds, which would be added to the latencies.
     tokio::task::spawn_blocking(move || {
         let times = (0..).map(|number| begin + Duration::from_secs(number) / rate);
         times.take_while(|at| *at < end).enumerate().try_for_each(|(number, at)| {
-            std::thread::sleep(at - Instant::now());
+            if let Some(early) = at.checked_duration_since(Instant::now()) {
+                std::thread::sleep(early.max(sleep_min));
+            }
             due.blocking_send((number, at))
         })
     });
     let mut calls = JoinSet::new();
     while let Some((number, at)) = dues.recv().await {
         while calls.try_join_next().is_some() {}
-        if calls.len() < UNANSWERED_MAX {
+        if at < *shared.pause(number % shared.plan.clients) {
+            shared.tally().failed("HELD_BACK");
+        } else if calls.len() < UNANSWERED_MAX {
             let mut client = Client::new(&shared, number % shared.plan.clients);
             calls.spawn(async move { client.read_or_write(at).await });
         } else {
@@ -211,6 +226,12 @@ impl Client {
                 Err(status) => status,
             };
             shared.tally().failed(status_name(&status));
+            if let Pace::Overload { pauses, .. } = shared.plan.pace {
+                if let Some(pause) = pauses.then(|| status.get_details_retry_info()?.retry_delay).flatten() {
+                    *shared.pause(self.link) = Instant::now() + pause.min(shared.plan.timeout);
+                }
+                return;
+            }
             sleep(PAUSE_AFTER_FAILURE).await;
             if shared.plan.loss.is_none() || !is_transient(&status) || Instant::now() >= shared.end {
                 return;

@@ -8,6 +8,7 @@
 //! | `measure`, `tally` | one measurement |
 //! | `report`, `page.html`, `page.js` | the results: JSON, table, plots |
 //! | `many` | the scenario with many machines |
+//! | `overload` | the scenario with more calls than the cluster can take |
 //! | `compare`, `etcd` | the comparison with etcd |
 
 mod args;
@@ -19,6 +20,7 @@ mod link;
 mod load;
 mod many;
 mod measure;
+mod overload;
 mod plan;
 mod processes;
 mod report;
@@ -138,6 +140,16 @@ impl Bench<'_> {
             stderr_line("the load begins: kill or stop the leader yourself while it runs");
         }
         for plan in &self.plans {
+            if args.scenario() == Scenario::Overload {
+                let mut runs = Vec::new();
+                let done = |run: Run| {
+                    self.print(run.figures.clone());
+                    runs.push(run);
+                };
+                overload::run(cluster, &workload, *plan, done).await?;
+                self.runs.append(&mut runs);
+                continue;
+            }
             let mut run = measure::load(cluster, &workload, *plan).await?;
             if args.restart {
                 run.figures["restart_ms"] = json!(measure::restart(cluster, &workload).await?);

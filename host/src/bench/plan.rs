@@ -13,6 +13,9 @@ pub enum Pace {
     Closed,
     /// So many calls a second, whether the earlier ones are answered or not.
     Open(u32),
+    /// Like `Open`, with more calls than the cluster can take. If clients make `pauses`, a connection sends none for as long as a
+    /// refusal's `RetryInfo` says.
+    Overload { rate: u32, pauses: bool },
     /// Clients begin one after the other, and read and write in turns; together at most so many calls a second.
     Ramp(Option<u32>),
 }
@@ -95,7 +98,7 @@ impl Plan {
     pub fn rate(&self) -> Option<u32> {
         match self.pace {
             Pace::Closed => None,
-            Pace::Open(rate) => Some(rate),
+            Pace::Open(rate) | Pace::Overload { rate, .. } => Some(rate),
             Pace::Ramp(rate) => rate,
         }
     }

@@ -22,8 +22,9 @@ use crate::cli::{Output, counted, grouped, number};
 const PERCENTILES: [(&str, f64); 5] =
     [("p50_ms", 50.0), ("p90_ms", 90.0), ("p99_ms", 99.0), ("p99_9_ms", 99.9), ("max_ms", 100.0)];
 /// The table's columns: heading and key. A column without figures is left out.
-const COLUMNS: [(&str, &str); 10] = [
+const COLUMNS: [(&str, &str); 11] = [
     ("calls/s", "operations_per_second"),
+    ("goodput %", "goodput_percent"),
     ("p50 ms", "p50_ms"),
     ("p99 ms", "p99_ms"),
     ("p99.9 ms", "p99_9_ms"),
@@ -86,7 +87,7 @@ pub fn shown(figure: Option<f64>) -> String {
 pub fn conditions(plan: &Plan, workload: &Workload, hosts: &[String], size: usize) -> Value {
     let (clients, consistency) = (counted(plan.clients as u64, "client"), name_of(&plan.consistency));
     let mut name = vec![counted(size as u64, "host")];
-    name.extend((!matches!(plan.pace, Pace::Open(_))).then_some(clients));
+    name.extend((!matches!(plan.pace, Pace::Open(_) | Pace::Overload { .. })).then_some(clients));
     name.extend(plan.rate().map(|rate| format!("{}/s", grouped(rate.into()))));
     name.extend((plan.reads_percent > 0).then(|| format!("{consistency} reads")));
     if let Api::Machines(count) = workload.api {

@@ -85,15 +85,18 @@ use self::{
         faults::{Fault, Faults, spawn_task},
         host::HostState,
         identity::{Identity, Recovery},
-        stop::Stop,
+        stop::{Stop, exit_at_once},
         systemd,
         telemetry::{guests, slow, traces},
+        urgent,
     },
 };
 use crate::settings::{LogKind, Settings};
 
 /// How long calls under way may take to end when the host is told to stop, after leadership was transferred.
 const STOP_GRACE: Duration = Duration::from_secs(1);
+/// How long the machines may take to apply their queued entries when the host stops. The log keeps the rest.
+const APPLY_GRACE: Duration = Duration::from_secs(5);
 /// Maximum number of I/O threads.
 const IO_THREADS_MAX: usize = 8;
 /// Interval at which a host that starts or stops checks its progress.
@@ -106,9 +109,15 @@ const INTERVAL: Duration = Duration::from_millis(5);
 /// Fails if the host cannot start, or if a fault (of the disk, of the machine) stops it.
 pub fn serve(settings: Settings) -> anyhow::Result<()> {
     telegraft_machine::stop_counting_memory();
+    if settings.overload.urgent_threads {
+        urgent::allow();
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(io_threads())
         .thread_name("tg-io")
+        // The threads for blocking work start like the I/O threads, but never park.
+        .on_thread_start(urgent::become_usual)
+        .on_thread_park(urgent::become_urgent)
         .enable_all()
         .build()
         .context("cannot start the I/O threads")?;
@@ -203,7 +212,7 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
         }
         () = stop.wait() => {
             waiting.stop().await;
-            return host.stop().await;
+            return host.stop(false).await;
         }
     }
     waiting.stop().await;
@@ -357,22 +366,29 @@ impl Host {
         };
         let _ = tokio::time::timeout(STOP_GRACE, ended).await;
         peer_server.abort();
-        self.stop().await?;
+        self.stop(fault.is_some() || !faults.is_empty()).await?;
         // A fault may have occurred while the host was stopping.
         fault.or_else(|| faults.try_recv().ok().map(anyhow::Error::from)).map_or(Ok(()), Err)
     }
 
-    /// Ends all threads, and waits for them.
-    async fn stop(self) -> anyhow::Result<()> {
+    /// Ends all threads, and waits for them. If that takes too long, ends the process; its status says whether it `has_failed`.
+    async fn stop(self, has_failed: bool) -> anyhow::Result<()> {
         let Self { services, log_thread, .. } = self;
-        tokio::task::spawn_blocking(move || {
-            services.machines.replicas().iter().for_each(|replica| replica.stop());
+        let stopped = tokio::task::spawn_blocking(move || {
+            let replicas = services.machines.replicas();
+            replicas.iter().for_each(|replica| replica.end_turns());
+            replicas.iter().for_each(|replica| replica.stop());
             services.machines.shared().log.stop();
             // A panic has been reported as a fault already.
             let _ = log_thread.join();
-        })
-        .await?;
-        Ok(())
+        });
+        let Ok(stopped) = tokio::time::timeout(APPLY_GRACE, stopped).await else {
+            tracing::warn!(
+                "this host ends before its machines have applied all entries: they continue at the next start"
+            );
+            exit_at_once(i32::from(has_failed));
+        };
+        Ok(stopped?)
     }
 }
 

@@ -47,6 +47,9 @@ pub(super) fn check(settings: &Settings) -> Vec<Finding> {
     times(settings, &mut findings);
     bounds(settings, &mut findings);
     settings.access.broken_rules().into_iter().for_each(|(key, why)| findings.push(&[key], why));
+    for (keys, message) in settings.overload.mistakes(settings.requests.payload_bytes_max) {
+        findings.push(&keys, message);
+    }
     disk(&settings.disk, &mut findings);
     clock(settings.clock.max_offset, &mut findings);
     settings.web.mistakes().into_iter().for_each(|(key, message)| findings.push(&[key], message));

@@ -106,6 +106,14 @@ keys! {
     "requests.payload_bytes_max", requests.payload_bytes_max, size, "SIZE", "Bytes of one request's payload";
     "requests.connections_max", requests.connections_max, count, "N", "Clients that may be connected; 0: as many as the limit of open files allows";
     "requests.pending_max", requests.pending_max, small, "N", "Writes that may wait on this host, and as many linearizable reads";
+    "overload.memory_max", overload.memory_max, size, "SIZE", "Bytes of all requests and replies that may wait on this host";
+    "overload.connection_memory_max", overload.connection_memory_max, size, "SIZE", "Bytes of requests and replies that may wait for one client's connection";
+    "overload.streams_max", overload.streams_max, count, "N", "Calls that one client's connection may have under way (HTTP/2 streams)";
+    "overload.metadata_bytes_max", overload.metadata_bytes_max, size, "SIZE", "Bytes of one call's metadata";
+    "overload.uploads_max", overload.uploads_max, small, "N", "Modules and backups that this host receives at a time";
+    "overload.transfer_time", overload.transfer_time, duration, "TIME", "Time for a client to send a request or to read a reply, plus 1s for each 64KiB";
+    "overload.queue_time_max", overload.queue_time_max, duration, "TIME", "Expected time in a machine's queue above which calls of busy connections are refused";
+    "overload.urgent_threads", overload.urgent_threads, boolean, "BOOL", "The threads of consensus ask for a short time slice, and for normal priority if the host's is lower";
     "machine.fuel", machine.fuel, count, "N", "Initial limit of a new machine (change it with telegraft machine limits): Wasm fuel of one call";
     "machine.memory_bytes", machine.memory_bytes, size, "SIZE", "Initial limit of a new machine: linear memory of one instance";
     "machine.sql_steps", machine.sql_steps, count, "N", "Initial limit of a new machine: SQLite virtual machine steps of one call";

@@ -9,6 +9,7 @@ mod access;
 mod check;
 mod keys;
 mod load;
+mod overload;
 mod telemetry;
 mod tls;
 mod units;
@@ -23,6 +24,7 @@ use telegraft_wasm::CompilerProcess;
 pub use access::AccessSettings;
 pub use keys::{KEYS, Key};
 pub use load::{Loaded, Mistake, Mistakes, Origin, Sources, load};
+pub use overload::OverloadSettings;
 pub use telemetry::{LogFormat, TelemetrySettings};
 pub use tls::{Plaintext, PortTlsSettings, TlsSettings, host_files};
 pub use units::{format_duration, format_roughly, format_size, parse_duration, parse_size};
@@ -61,6 +63,8 @@ pub struct Settings {
     pub raft: RaftSettings,
     /// Limits of client requests.
     pub requests: RequestSettings,
+    /// Bounds of what clients can make this host hold.
+    pub overload: OverloadSettings,
     /// Initial limits of a new machine, and this host's own limits.
     pub machine: MachineSettings,
     /// Snapshots of the machines.
@@ -369,9 +373,10 @@ pub struct ClockSettings {
     pub max_offset: Duration,
 }
 
+const MIB: u64 = 1024 * 1024;
+
 impl Default for Settings {
     fn default() -> Self {
-        const MIB: u64 = 1024 * 1024;
         let loopback = |port| SocketAddr::from(([127, 0, 0, 1], port));
         Self {
             cluster: "telegraft".into(),
@@ -408,6 +413,7 @@ impl Default for Settings {
                 connections_max: 0,
                 pending_max: 16_384,
             },
+            overload: OverloadSettings::default(),
             machine: MachineSettings {
                 fuel: Limits::DEFAULT.fuel,
                 memory_bytes: Limits::DEFAULT.memory_bytes,

@@ -15,6 +15,7 @@ use telegraft_raft::Index;
 use crate::server::{
     machines::Machine,
     state::{
+        memory::Weight,
         refusal::Refusal,
         telemetry::calls::{Kind, Recording},
     },
@@ -47,6 +48,7 @@ impl Calls {
         call: WriteCall,
         caller: Option<Caller>,
         timeout: Option<Duration>,
+        weight: Weight,
     ) -> Result<CallReply, Refusal> {
         let deadline = self.writes.deadline(timeout);
         self.check(&call.method, call.payload.len())?;
@@ -61,6 +63,7 @@ impl Calls {
                 "a session needs a `client_id` and a `request_id` that is greater than 0 and new for each write: set both, or neither",
             ));
         }
+        let admitted = self.group.write_queue.admit(&self.host.ports.bounds, weight, deadline)?;
         let recording = Recording::begin(&self.host, self.group.id, Kind::Write, &call.method);
         let command = Command {
             client_id: call.client_id,
@@ -70,6 +73,7 @@ impl Calls {
             ..Command::default()
         };
         let answer = recording.span.around(self.writes.submit(command, deadline)).await;
+        admitted.end(&answer);
         let (index, payload) = recording.end(answer)?;
         Ok(CallReply { payload, index })
     }
@@ -84,14 +88,22 @@ impl Calls {
         call: ReadCall,
         caller: Option<Caller>,
         timeout: Option<Duration>,
+        weight: Weight,
     ) -> Result<CallReply, Refusal> {
         let deadline = self.writes.deadline(timeout);
         self.check(&call.method, call.payload.len())?;
         let consistency = Consistency::try_from(call.consistency)
             .map_err(|e| Refusal::bad_call("`consistency` cannot be read").caused_by(e))?;
+        // The client decides how long a read waits for an index, so that time says nothing about the queue.
+        let is_queued = consistency != Consistency::AtLeast || call.min_index <= self.group.applied_index();
+        let admit = || self.group.read_queue.admit(&self.host.ports.bounds, weight, deadline);
+        let admitted = is_queued.then(admit).transpose()?;
         let recording = Recording::begin(&self.host, self.group.id, Kind::Read, &call.method);
         let asked = Call { method: call.method, payload: call.payload };
         let answer = self.reads.read(asked, caller, consistency, call.min_index, deadline).await;
+        if let Some(admitted) = admitted {
+            admitted.end(&answer);
+        }
         let (index, payload) = recording.end(answer)?;
         Ok(CallReply { payload, index })
     }

@@ -334,6 +334,7 @@ impl MachinesApi for MachinesService {
     }
 
     async fn restore(&self, request: Request<Streaming<RestoreMachine>>) -> Result<Response<MachineInfo>, Status> {
+        let _upload = self.machines.shared().host.ports.bounds.begin_upload()?;
         let timeout = timeout(request.metadata());
         let (who, mut stream) = (Who::of(request.extensions()), request.into_inner());
         let RestoreMachine { name, replicas, data } = stream.message().await?.unwrap_or_default();

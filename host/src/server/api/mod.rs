@@ -3,6 +3,7 @@
 //!
 //! | file | owns |
 //! |---|---|
+//! | `admission` | the bounds that a call meets first: metadata, memory, transfer times |
 //! | `client`, `telegraft`, `stream`, `native` | calls to a machine: their checks; by method name and bytes, in a stream, and through its module's own service |
 //! | `modules`, `upload`, `trial_report` | modules: upload, activation, rollback, trials |
 //! | `machines`, `replacing`, `backup`, `select`, `cluster` | machines, their limits, history, backups and data; status, hosts and leadership |
@@ -19,6 +20,7 @@
 //! | `waiting` | the services of a host that does not belong to a cluster yet |
 
 mod access;
+mod admission;
 mod aside;
 mod audit;
 mod backup;
@@ -83,8 +85,13 @@ use super::{
     },
 };
 
-/// Maximum size of a message between hosts, in bytes: room for the largest append and its protobuf overhead.
-const PEER_MESSAGE_BYTES_MAX: usize = 256 << 20;
+/// The methods between hosts whose messages may be larger than gRPC's usual 4 MiB, with their maximum sizes in bytes: room
+/// for the largest appends, and for the largest payload that any host's settings allow.
+const LARGE_PEER_MESSAGES: [(&str, usize); 3] = [
+    ("/telegraft.internal.v1.Peer/Raft", 256 << 20),
+    ("/telegraft.internal.v1.Peer/Forward", 65 << 20),
+    ("/telegraft.internal.v1.Peer/Read", 65 << 20),
+];
 
 /// The parts of the host that the services use.
 pub struct Services {
@@ -139,7 +146,9 @@ impl Services {
         let router = router.layer(axum::middleware::map_response(request::explain_oversize));
         let forward =
             axum::middleware::from_fn_with_state(Arc::new((self.guard.clone(), machines.clone())), relay::forward);
-        let routes = Routes::from(router.layer(forward).layer(Observe::new(machines.clone()))).prepare();
+        let inflated = request::message_bytes_max(&self.host.settings) as u64;
+        let admit = axum::middleware::from_fn_with_state(inflated, admission::admit);
+        let routes = Routes::from(router.layer(forward).layer(admit).layer(Observe::new(machines.clone()))).prepare();
         self.for_others.open(routes.clone());
         routes
     }
@@ -154,11 +163,13 @@ impl Services {
             compiler: self.compiler.clone(),
             fetches: self.fetches.clone(),
         };
-        let server = PeerServer::new(service)
-            .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(usize::MAX);
+        let server = PeerServer::new(service).max_encoding_message_size(usize::MAX);
+        let mut router = Routes::new(server.clone()).into_axum_router();
+        for (path, bytes) in LARGE_PEER_MESSAGES {
+            router = router.route_service(path, server.clone().max_decoding_message_size(bytes));
+        }
         let (for_others, host) = (self.for_others.clone(), self.host.clone());
         let forwarded = move |request| for_others.clone().answer(host.clone(), request);
-        Routes::from(peer_certificate::checked(Routes::new(server).into_axum_router().fallback(forwarded), &self.host))
+        Routes::from(peer_certificate::checked(router.fallback(forwarded), &self.host))
     }
 }

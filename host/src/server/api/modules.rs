@@ -71,6 +71,7 @@ pub struct ModulesService {
 #[tonic::async_trait]
 impl Modules for ModulesService {
     async fn upload(&self, request: Request<Streaming<UploadModule>>) -> Result<Response<UploadedModule>, Status> {
+        let _upload = self.machines.shared().host.ports.bounds.begin_upload()?;
         let (who, timeout) = (Who::of(request.extensions()), timeout(request.metadata()));
         let mut stream = request.into_inner();
         let first = upload::first(&mut stream).await?;

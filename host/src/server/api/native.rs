@@ -25,6 +25,7 @@ use tonic::{
 };
 
 use super::{
+    admission::arrived,
     client::Calls,
     compression::{Compression, compress_replies},
     request::{message_bytes_max, taking_compressed, timeout},
@@ -100,7 +101,8 @@ impl UnaryService<Bytes> for NativeCall {
 }
 
 impl NativeService {
-    async fn answer(&self, method: String, request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
+    async fn answer(&self, method: String, mut request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
+        let weight = arrived(&mut request, |payload| payload)?;
         let timeout = timeout(request.metadata());
         let (who, host) = (Who::of(request.extensions()), &self.machines.shared().host);
         let machine = text(request.metadata(), MACHINE_METADATA)?.unwrap_or_default();
@@ -116,12 +118,12 @@ impl NativeService {
                 consistency: consistency.into(),
                 min_index,
             };
-            calls.read(call, caller, timeout).await?
+            calls.read(call, caller, timeout, weight).await?
         } else {
             let (client_id, request_id) = session(request.metadata())?;
             let call =
                 WriteCall { machine: String::new(), method, payload: request.into_inner(), client_id, request_id };
-            calls.write(call, caller, timeout).await?
+            calls.write(call, caller, timeout, weight).await?
         };
         let mut response = Response::new(reply.payload);
         response.metadata_mut().insert(INDEX, reply.index.into());

@@ -20,7 +20,7 @@ use telegraft_proto::{
 use telegraft_wasm::Compiler;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{forwarded, peer_certificate, snapshot};
+use super::{admission::account_of, forwarded, peer_certificate, snapshot};
 use crate::server::{
     machines::{Machines, engines, replica::Replica, unneeded},
     operations::hosts::Hosts,
@@ -97,8 +97,9 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<ForwardRequest>>,
     ) -> Result<Response<Self::ForwardStream>, Status> {
-        identify(request.metadata(), &self.host)?;
-        Ok(Response::new(forwarded::serve(self.machines.clone(), request.into_inner())))
+        let from = identify(request.metadata(), &self.host)?.address.id;
+        let account = account_of(request.extensions())?.clone();
+        Ok(Response::new(forwarded::serve(self.machines.clone(), from, account, request.into_inner())))
     }
 
     async fn condition(&self, request: Request<ConditionRequest>) -> Result<Response<ConditionReply>, Status> {

@@ -1,37 +1,52 @@
 //! Converts refusals to gRPC statuses; no other file creates one. A status has the refusal's code and message, and a
-//! `google.rpc.ErrorInfo` with the reason, the leader, and whether a write was applied. Every status is short enough
-//! for all clients.
+//! `google.rpc.ErrorInfo` with the reason, the leader, and whether a write was applied. That of an overload also
+//! says when to try again. Every status is short enough for all clients.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, time::Duration};
 
 use http::HeaderMap;
 use telegraft_ports::cut;
 use tonic::Status;
 use tonic_types::{ErrorDetails, StatusExt as _};
 
-use crate::server::state::refusal::{APPLIED_KEY, DOMAIN, LEADER_KEY, Refusal};
+use crate::server::state::refusal::{APPLIED_KEY, Applied, Cause, DOMAIN, LEADER_KEY, Refusal};
 
 /// Maximum size of a status' headers, in bytes. Many clients accept 8 KiB of headers in all, and report
 /// RESOURCE_EXHAUSTED instead of a longer status; the rest is for the transport's own headers.
 const HEADER_BYTES_MAX: usize = 7 << 10;
 
 /// Number of bytes that HTTP/2 counts for a header in addition to its name and value (RFC 9113, section 6.5.2).
-const HEADER_BYTES_EACH: usize = 32;
+pub const HEADER_BYTES_EACH: usize = 32;
+
+/// Shortest pause that a client is asked to make after an overload, in milliseconds.
+const RETRY_MS_MIN: u32 = 100;
+
+/// Metadata with that pause, for the retries that are built into gRPC's libraries (gRFC A6, "Pushback").
+const PUSHBACK_KEY: &str = "grpc-retry-pushback-ms";
 
 impl From<Refusal> for Status {
     fn from(refusal: Refusal) -> Self {
         let message = refusal.told();
-        let Refusal { cause, applied, leader, metadata, source, .. } = refusal;
+        let Refusal { cause, applied, retry_ms, leader, metadata, source, .. } = refusal;
+        let retry_ms = (cause == Cause::Overloaded).then_some(retry_ms.max(RETRY_MS_MIN));
         let details = cause.reason().map(|reason| {
             let mut metadata: HashMap<_, _> = metadata.into_iter().collect();
             metadata.insert(APPLIED_KEY.to_owned(), applied.name().to_owned());
             metadata.insert(LEADER_KEY.to_owned(), leader);
-            ErrorDetails::with_error_info(reason, DOMAIN, metadata)
+            let mut details = ErrorDetails::with_error_info(reason, DOMAIN, metadata);
+            if let Some(ms) = retry_ms {
+                details.set_retry_info(Some(Duration::from_millis(ms.into())));
+            }
+            details
         });
         let mut status = fitting(&message, |message| match &details {
             Some(details) => Self::with_error_details(cause.code(), message, details.clone()),
             None => Self::new(cause.code(), message),
         });
+        // Those libraries do not know whether a write may be repeated.
+        if let Some(ms) = retry_ms.filter(|_| applied == Applied::No) {
+            status.metadata_mut().insert(PUSHBACK_KEY, ms.into());
+        }
         if let Some(source) = source {
             status.set_source(source);
         }
@@ -80,10 +95,7 @@ mod tests {
     use tonic::Code;
 
     use super::*;
-    use crate::server::{
-        peers::refusals,
-        state::refusal::{Applied, Cause},
-    };
+    use crate::server::peers::refusals;
 
     #[test]
     fn a_status_says_why_who_leads_and_whether_it_was_applied() {

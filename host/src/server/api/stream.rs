@@ -32,14 +32,15 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status, Streaming};
 
-use super::{client::Calls, guard::Renewal, relay, request::oversize};
+use super::{admission::Held, client::Calls, guard::Renewal, relay, request::oversize};
 use crate::server::{
     access::who::Who,
     listen::Stopped,
     machines::Machines,
     state::{
         host::{HostState, PeerState},
-        refusal::{Cause, Refusal},
+        memory::{CALL_BYTES, Charge},
+        refusal::{Applied, Cause, Refusal},
         telemetry::context::Context,
     },
 };
@@ -66,14 +67,16 @@ type Batch = Vec<Result<StreamReply, Status>>;
 pub fn serve(
     machines: Arc<Machines>,
     renewal: Option<Renewal>,
+    held: Held,
     calls: Streaming<StreamCall>,
     stopped: Stopped,
 ) -> Replies {
     let (replies, batches) = mpsc::channel(1);
-    let outbox = Outbox::new(ReceiverStream::new(batches).flat_map(stream::iter).boxed());
+    let outbox =
+        Outbox::new(ReceiverStream::new(batches).flat_map(stream::iter).boxed(), held.account().empty_charge());
     let (filled, watched, mut tasks) = (outbox.clone(), outbox.clone(), JoinSet::new());
     tasks.spawn(Context::current().around(async move {
-        let answer = |call| answer(&machines, renewal.as_ref(), call).inspect(|_| filled.lock().answered += 1);
+        let answer = |call| answer(&machines, renewal.as_ref(), &held, call).map(|reply| filled.add(reply));
         run(calls, answer, replies, stopped, TURN_MAX).await;
     }));
     tasks.spawn(async move {
@@ -91,6 +94,8 @@ struct Outbox(Arc<Mutex<Waiting>>);
 
 struct Waiting {
     replies: Replies,
+    /// The memory of the replies.
+    charge: Charge,
     answered: u64,
     taken: u64,
     /// Whether replies waited at the last check, and none was taken since.
@@ -98,12 +103,26 @@ struct Waiting {
 }
 
 impl Outbox {
-    fn new(replies: Replies) -> Self {
-        Self(Arc::new(Mutex::new(Waiting { replies, answered: 0, taken: 0, is_stalled: false })))
+    fn new(replies: Replies, charge: Charge) -> Self {
+        Self(Arc::new(Mutex::new(Waiting { replies, charge, answered: 0, taken: 0, is_stalled: false })))
     }
 
     fn lock(&self) -> MutexGuard<'_, Waiting> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Counts a reply that is to be sent. Returns it, or a refusal in its place if the connection has no room for it.
+    fn add(&self, mut reply: StreamReply) -> StreamReply {
+        let (mut waiting, bytes) = (self.lock(), reply.encoded_len() as u64);
+        waiting.answered += 1;
+        if bytes <= CALL_BYTES {
+            waiting.charge.force(bytes);
+        } else if let Err(refusal) = waiting.charge.grow(bytes) {
+            let message = format!("the call was carried out, but its reply was dropped: {}", refusal.message);
+            reply.outcome = Some(failure(&Refusal { message, ..refusal }.with_applied(Applied::Unknown).into()));
+            waiting.charge.force(reply.encoded_len() as u64);
+        }
+        reply
     }
 
     /// Replaces the replies by an error if some have waited since the last call, and none was taken.
@@ -113,6 +132,7 @@ impl Outbox {
             let seconds = UNREAD_INTERVAL.as_secs();
             let message = format!("no reply was read for {seconds} s: the calls without one may have been applied");
             waiting.replies = stream::iter([Err(Refusal::new(Cause::Deadline, message).into())]).boxed();
+            waiting.charge.shrink(u64::MAX);
         }
         waiting.is_stalled = waiting.answered > waiting.taken;
     }
@@ -122,6 +142,9 @@ impl Outbox {
         Box::pin(stream::poll_fn(move |context| {
             let (_owned, mut waiting) = (&tasks, self.lock());
             let reply = std::task::ready!(waiting.replies.poll_next_unpin(context));
+            if let Some(Ok(reply)) = &reply {
+                waiting.charge.shrink(reply.encoded_len() as u64);
+            }
             waiting.taken += 1;
             waiting.is_stalled = false;
             Poll::Ready(reply)
@@ -191,27 +214,34 @@ fn counted_bytes(call: &StreamCall) -> usize {
 async fn answer(
     machines: &Machines,
     renewal: Option<&Renewal>,
+    held: &Held,
     StreamCall { id, timeout_ms, call }: StreamCall,
 ) -> StreamReply {
     let timeout = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()));
-    let outcome = match carry_out(machines, renewal, call, timeout).await {
+    let outcome = match carry_out(machines, renewal, held, call, timeout).await {
         Ok(reply) => Outcome::Reply(reply),
-        Err(status) => Outcome::Failure(CallFailure {
-            code: status.code().into(),
-            message: status.message().to_owned(),
-            details: Bytes::copy_from_slice(status.details()),
-        }),
+        Err(status) => failure(&status),
     };
     StreamReply { id, outcome: Some(outcome) }
+}
+
+fn failure(status: &Status) -> Outcome {
+    let details = Bytes::copy_from_slice(status.details());
+    Outcome::Failure(CallFailure { code: status.code().into(), message: status.message().to_owned(), details })
 }
 
 async fn carry_out(
     machines: &Machines,
     renewal: Option<&Renewal>,
+    held: &Held,
     call: Option<Call>,
     timeout: Option<Duration>,
 ) -> Result<CallReply, Status> {
-    let call = call.ok_or_else(|| Refusal::bad_call("a call of a stream needs `write` or `read`"))?;
+    let mut call = call.ok_or_else(|| Refusal::bad_call("a call of a stream needs `write` or `read`"))?;
+    let _charge = held.account().charge(CALL_BYTES + call.encoded_len() as u64)?;
+    let (Call::Write(WriteCall { payload, .. }) | Call::Read(ReadCall { payload, .. })) = &mut call;
+    held.detach(payload);
+    let weight = held.account().weight();
     let (Call::Write(WriteCall { machine, .. }) | Call::Read(ReadCall { machine, .. })) = &call;
     let who = renewal.map_or(Ok(Who::ANONYMOUS), Renewal::who)?;
     let permission = if matches!(call, Call::Write(_)) { Permission::Write } else { Permission::Read };
@@ -223,8 +253,8 @@ async fn carry_out(
     }
     let calls = Calls(machines.named_for_calls(machine).await?);
     Ok(match call {
-        Call::Write(write) => calls.write(write, caller, timeout).await?,
-        Call::Read(read) => calls.read(read, caller, timeout).await?,
+        Call::Write(write) => calls.write(write, caller, timeout, weight).await?,
+        Call::Read(read) => calls.read(read, caller, timeout, weight).await?,
     })
 }
 
@@ -259,6 +289,7 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
+    use crate::server::state::connections::Port;
 
     /// Offers endless copies of a call, and reads no replies. Returns how many calls begin while none finishes, and how many
     /// have begun when all finish.
@@ -304,7 +335,8 @@ mod tests {
 
     #[test]
     fn a_stream_ends_only_if_waiting_replies_stay_unread() {
-        let outbox = Outbox::new(stream::repeat(Ok(StreamReply::default())).boxed());
+        let charge = Port::new("client", 1).account().empty_charge();
+        let outbox = Outbox::new(stream::repeat(Ok(StreamReply::default())).boxed(), charge);
         let mut replies = outbox.clone().into_replies(JoinSet::new());
         for (answered, checks, continues) in [(0, 3, true), (9, 1, true), (9, 1, true), (9, 2, false)] {
             outbox.lock().answered = answered;

@@ -7,6 +7,7 @@ use telegraft_proto::v1::{CallReply, ReadCall, StreamCall, WriteCall, telegraft_
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
+    admission::{Held, arrived},
     client::Calls,
     request::timeout,
     stream::{self, Replies},
@@ -23,24 +24,34 @@ pub struct ClientService {
 
 #[tonic::async_trait]
 impl Telegraft for ClientService {
-    async fn client_request(&self, request: Request<WriteCall>) -> Result<Response<CallReply>, Status> {
+    async fn client_request(&self, mut request: Request<WriteCall>) -> Result<Response<CallReply>, Status> {
+        let weight = arrived(&mut request, |call| &mut call.payload)?;
         let (who, timeout, call) = (Who::of(request.extensions()), timeout(request.metadata()), request.into_inner());
         let caller = who.calling(&self.machines.shared().host, Permission::Write, &call.machine)?;
         Ok(Response::new(
-            Calls(self.machines.named_for_calls(&call.machine).await?).write(call, caller, timeout).await?,
+            Calls(self.machines.named_for_calls(&call.machine).await?).write(call, caller, timeout, weight).await?,
         ))
     }
 
-    async fn client_query(&self, request: Request<ReadCall>) -> Result<Response<CallReply>, Status> {
+    async fn client_query(&self, mut request: Request<ReadCall>) -> Result<Response<CallReply>, Status> {
+        let weight = arrived(&mut request, |call| &mut call.payload)?;
         let (who, timeout, call) = (Who::of(request.extensions()), timeout(request.metadata()), request.into_inner());
         let caller = who.calling(&self.machines.shared().host, Permission::Read, &call.machine)?;
-        Ok(Response::new(Calls(self.machines.named_for_calls(&call.machine).await?).read(call, caller, timeout).await?))
+        Ok(Response::new(
+            Calls(self.machines.named_for_calls(&call.machine).await?).read(call, caller, timeout, weight).await?,
+        ))
     }
 
     type ClientStreamStream = Replies;
 
     async fn client_stream(&self, request: Request<Streaming<StreamCall>>) -> Result<Response<Replies>, Status> {
-        let renewal = request.extensions().get().cloned();
-        Ok(Response::new(stream::serve(self.machines.clone(), renewal, request.into_inner(), self.stopped.clone())))
+        let (renewal, held) = (request.extensions().get().cloned(), Held::of(&request)?);
+        Ok(Response::new(stream::serve(
+            self.machines.clone(),
+            renewal,
+            held,
+            request.into_inner(),
+            self.stopped.clone(),
+        )))
     }
 }

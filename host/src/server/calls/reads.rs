@@ -28,6 +28,7 @@ use crate::{
     server::{
         group::inbox::{Answer, NodeHandle, Refused},
         state::{
+            bounds::Bound,
             faults::{self, Faults},
             group::{GroupState, Leadership},
             host::HostState,
@@ -275,7 +276,7 @@ impl Reads {
         let request = Arc::new(Request { asked: Mutex::new(Some((name, query))), waiting });
         let _waiting = CancelOnDrop(cancellation.clone(), request.clone());
         if before >= QUEUE_MAX {
-            return Err(overloaded());
+            return Err(overloaded(&self.host));
         }
         let (group, begun_at) = (self.group.clone(), begun.clone());
         let job = Job { group, request, deadline, cancellation, begun: begun_at, answer };
@@ -341,12 +342,12 @@ pub async fn until_linearizable(
         }
         let answer = match node.read(deadline) {
             Ok(receiver) => tokio::time::timeout_at(deadline.into(), receiver).await,
-            Err(Refused::Full) => return Err(overloaded()),
+            Err(Refused::Full) => return Err(overloaded(host)),
             Err(Refused::Stopped) => return Err(stopping()),
         };
         match answer {
             Ok(Ok(Answer::Outcome(ReadOutcome::At { index }))) => return until_visible(group, index, deadline).await,
-            Ok(Ok(Answer::Outcome(ReadOutcome::Overloaded))) => return Err(overloaded()),
+            Ok(Ok(Answer::Outcome(ReadOutcome::Overloaded))) => return Err(overloaded(host)),
             Ok(Ok(Answer::Outcome(ReadOutcome::NoLeader))) => {
                 let pause = deadline.min(Instant::now() + PAUSE);
                 let _ = tokio::time::timeout_at(pause.into(), leadership.changed()).await;
@@ -400,8 +401,9 @@ fn out_of_time(begun: bool, overran: bool, settings: &Settings) -> Refusal {
     Refusal::new(Cause::Deadline, message)
 }
 
-fn overloaded() -> Refusal {
-    Refusal::new(Cause::Overloaded, "too many reads are waiting on this host: try again later")
+fn overloaded(host: &HostState) -> Refusal {
+    let message = "too many reads are waiting on this host: try again later".to_owned();
+    host.ports.bounds.refuse(Bound::QueueLength, Cause::Overloaded, message)
 }
 
 fn stopping() -> Refusal {

@@ -17,7 +17,6 @@ use telegraft_proto::internal::{
     Activate, Command, DirectoryCommand, Rollback, SetEngine, command::Body, directory_command::Body as Change,
 };
 use telegraft_raft::{Index, NodeId, Role};
-use tokio::sync::Semaphore;
 
 use super::{
     deadline::deadline,
@@ -26,6 +25,7 @@ use super::{
 use crate::server::{
     group::inbox::{Answer, NodeHandle, Refused},
     state::{
+        bounds::Bound,
         condition,
         group::{GroupState, Leadership},
         host::HostState,
@@ -34,8 +34,6 @@ use crate::server::{
     },
 };
 
-/// Maximum size of all writes that wait in this host, in KiB. Further writes are refused as overload.
-const ROOM_KIBIBYTES: usize = 256 << 10;
 /// Maximum number of entries applied since a write began, after which this host no longer retries it: half of the
 /// sessions that the machine remembers.
 const RETRY_ENTRIES_MAX: u64 = telegraft_machine::REMEMBERED / 2;
@@ -54,7 +52,6 @@ pub struct Writes {
     group: Arc<GroupState>,
     node: NodeHandle,
     forward: Forward,
-    room: Arc<Semaphore>,
 }
 
 /// The result of one attempt to get a write applied.
@@ -121,7 +118,7 @@ impl Attempts {
 impl Writes {
     /// Creates the writes of `group`. The first part of this file explains them.
     pub fn new(host: Arc<HostState>, group: Arc<GroupState>, node: NodeHandle, forward: Forward) -> Self {
-        Self { host, group, node, forward, room: Arc::new(Semaphore::new(ROOM_KIBIBYTES)) }
+        Self { host, group, node, forward }
     }
 
     /// See [`deadline`].
@@ -142,9 +139,6 @@ impl Writes {
             halted_patience: Instant::now() + self.host.settings.raft.election_max * HALTED_PATIENCE_TIMEOUTS,
         };
         let mut leadership = self.group.leadership.subscribe();
-        let Ok(_room) = self.room.clone().try_acquire_many_owned(kibibytes(&command)) else {
-            return Err(self.overloaded());
-        };
         loop {
             if self.group.has_forked()
                 && let Some(why) = self.group.halted()
@@ -360,7 +354,8 @@ impl Writes {
 
     fn overloaded(&self) -> Refusal {
         let pending = self.group.positions.pending.load(Relaxed);
-        self.led(Refusal::new(Cause::Overloaded, format!("{pending} writes are under way here: try again later")))
+        let message = format!("{pending} writes are under way here: try again later");
+        self.led(self.host.ports.bounds.refuse(Bound::QueueLength, Cause::Overloaded, message))
     }
 
     fn stopping(&self) -> Refusal {
@@ -371,11 +366,6 @@ impl Writes {
     fn led(&self, refusal: Refusal) -> Refusal {
         refusal.with_leader(&self.host.client_address(self.group.leader()))
     }
-}
-
-fn kibibytes(command: &Command) -> u32 {
-    let most = u32::try_from(ROOM_KIBIBYTES).unwrap_or(u32::MAX);
-    u32::try_from(command.encoded_len().div_ceil(1 << 10)).unwrap_or(u32::MAX).clamp(1, most)
 }
 
 /// Whether a command adds data: a client's write, a module, an activation (which may keep the state before it) or a machine.

@@ -21,6 +21,7 @@ use crate::server::state::{
     faults::{Fault, Faults, spawn},
     group::GroupState,
     telemetry::{entries, meters::METERS},
+    urgent,
 };
 
 /// Maximum number of appends in one write of the log.
@@ -57,7 +58,10 @@ impl LogThread {
     /// Returns the operating system's error if the thread cannot be started.
     pub fn start(writer: Box<dyn LogWriter>, faults: Faults) -> io::Result<(Self, JoinHandle<()>)> {
         let (jobs, inbox) = channel();
-        let thread = spawn("log", faults, move || run(writer, &inbox))?;
+        let thread = spawn("log", faults, move || {
+            urgent::become_urgent();
+            run(writer, &inbox)
+        })?;
         Ok((Self { jobs }, thread))
     }
 

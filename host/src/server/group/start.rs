@@ -35,7 +35,7 @@ const QUIESCE_AFTER_HEARTBEATS: u32 = 3;
 ///
 /// # Errors
 ///
-/// Fails if the folder has a durable log, which this host must not ignore.
+/// Fails if the folder has or had a durable log, or has data that no such run has left. Then nothing is removed.
 pub fn forget(data_dir: &Path) -> anyhow::Result<()> {
     if data_dir.join(LOG_FOLDER).exists() {
         bail!(
@@ -44,14 +44,23 @@ pub fn forget(data_dir: &Path) -> anyhow::Result<()> {
             data_dir.display()
         );
     }
-    Identity::forget(data_dir)?;
+    match Identity::read(data_dir)? {
+        None => return refuse_unidentified_data(data_dir),
+        Some(identity) if identity.has_log => bail!(
+            "{} has the data of a host with a durable log, which a host with its log in memory would delete. Name another \
+             data folder. Nothing was changed",
+            data_dir.display()
+        ),
+        Some(_) => {}
+    }
     for folder in [DIRECTORY_FOLDER, MACHINES_FOLDER, given_up::FOLDER] {
         let path = data_dir.join(folder);
         if path.exists() {
             fs::remove_dir_all(&path).with_context(|| format!("cannot empty {}", path.display()))?;
         }
     }
-    Ok(())
+    // Last, because it shows that the rest may be removed.
+    Identity::forget(data_dir)
 }
 
 /// Refuses a data folder that has data but no file `identity`: a new member would use the data as its own.
@@ -253,6 +262,12 @@ mod tests {
         fs::create_dir(&log).unwrap();
         assert!(forget(folder.path()).is_err() && machines.exists());
         fs::remove_dir(&log).unwrap();
+        assert!(forget(folder.path()).is_err() && machines.exists(), "it is unknown whose they are");
+        let mut identity = Identity::new();
+        identity.has_log = true;
+        identity.write(folder.path()).unwrap();
+        assert!(forget(folder.path()).is_err() && machines.exists(), "they may be all that is left of a host");
+        Identity::new().write(folder.path()).unwrap();
         forget(folder.path()).unwrap();
         assert!(!machines.exists());
     }

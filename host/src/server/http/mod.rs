@@ -1,5 +1,6 @@
 //! HTTP without gRPC: `/metrics`, `/livez` and `/readyz`.
 
+mod bounds;
 mod meters;
 pub mod metrics;
 mod page;

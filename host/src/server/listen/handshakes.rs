@@ -66,7 +66,7 @@ pub struct Accepted {
 impl Accepted {
     /// A connection without TLS.
     pub fn plain(socket: TcpStream, address: SocketAddr, place: Place, port: &Port) -> Self {
-        let remote = Remote::new(address, port.is_for_peers(), None);
+        let remote = Remote::new(address, port, None);
         Self { stream: Stream::Plain(socket), place, remote, presented: None }
     }
 }
@@ -192,7 +192,7 @@ impl Handshake {
         Some(Accepted {
             stream: Stream::Tls { stream: Box::new(stream.into()), sent: 0 },
             place,
-            remote: Remote::new(self.address, self.port.is_for_peers(), name),
+            remote: Remote::new(self.address, &self.port, name),
             presented: (!presented.chain.is_empty()).then(|| Box::new(presented)),
         })
     }

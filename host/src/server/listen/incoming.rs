@@ -23,18 +23,24 @@ use super::{
     remote::Remote,
 };
 use crate::{
-    server::state::connections::{Place, Port},
+    server::state::{
+        bounds::{Bound, Bounds},
+        connections::{Place, Port},
+    },
     tls::stream::Stream as Socket,
 };
 
 /// Pause after the system failed to accept a connection, for example for lack of file descriptors. The next attempt
 /// would fail too.
 const PAUSE: Duration = Duration::from_millis(100);
+/// Length of the preface of HTTP/2 (RFC 9113, section 3.4). The transport waits for it without a time limit.
+const PREFACE_BYTES: usize = 24;
 
 /// How long a connection may be silent before it is closed and its place is free again.
 #[derive(Clone, Copy, Debug)]
 pub enum Silence {
-    /// Limits the time until the first byte. After that, HTTP/2's own probes detect a client that is gone.
+    /// Limits the time until the first [`PREFACE_BYTES`]. After that, HTTP's own probes and time limits detect a client that is
+    /// gone.
     AtFirst(Duration),
     /// Limits every silence.
     Ever(Duration),
@@ -49,6 +55,11 @@ pub struct Incoming {
 }
 
 impl Incoming {
+    /// The bounds of these connections.
+    pub fn bounds(&self) -> &Bounds {
+        &self.port.bounds
+    }
+
     /// Creates the stream of connections. Nothing is accepted until it is polled.
     pub fn new(listener: TcpListener, port: Arc<Port>, silence: Silence) -> Self {
         Self { listener, port, silence, handshakes: Handshakes::default() }
@@ -126,21 +137,40 @@ pub struct Connection {
     silence: Silence,
     /// When the connection is closed if it stays silent.
     end: Option<Pin<Box<Sleep>>>,
+    /// Number of bytes that have arrived, as long as `end` is set.
+    heard: usize,
     _place: Place,
 }
 
 impl Connection {
     fn new(Accepted { stream, place, remote, presented }: Accepted, silence: Silence) -> Self {
         let (Silence::AtFirst(most) | Silence::Ever(most)) = silence;
-        Self { stream, remote, presented, silence, end: Some(Box::pin(tokio::time::sleep(most))), _place: place }
+        Self {
+            stream,
+            remote,
+            presented,
+            silence,
+            end: Some(Box::pin(tokio::time::sleep(most))),
+            heard: 0,
+            _place: place,
+        }
     }
 
-    /// Restarts or ends the limit on silence, after a byte has arrived.
-    fn is_heard(&mut self) {
+    /// Restarts or ends the limit on silence, after some bytes have arrived.
+    fn is_heard(&mut self, bytes: usize) {
         match (self.silence, &mut self.end) {
             (Silence::Ever(most), Some(end)) => end.as_mut().reset(Instant::now() + most),
+            _ if self.heard + bytes < PREFACE_BYTES => self.heard += bytes,
             _ => self.end = None,
         }
+    }
+
+    /// Fails an operation that has to wait if the host has closed the connection.
+    fn unless_closed<T>(&self, cx: &Context<'_>, poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if poll.is_pending() && self.remote.account().poll_closed(cx) {
+            return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
+        }
+        poll
     }
 }
 
@@ -157,19 +187,27 @@ impl AsyncRead for Connection {
         if let Some(presented) = &mut self.presented {
             presented.check()?;
         }
+        let before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
         if read.is_ready() {
-            self.is_heard();
+            self.is_heard(buffer.filled().len() - before);
         } else if self.end.as_mut().is_some_and(|end| end.as_mut().poll(cx).is_ready()) {
+            if matches!(self.silence, Silence::AtFirst(_)) {
+                self.remote
+                    .account()
+                    .bounds()
+                    .count(Bound::Handshake, "a connection was closed: it has not begun HTTP in time");
+            }
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
-        read
+        self.unless_closed(cx, read)
     }
 }
 
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
+        let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        self.unless_closed(cx, written)
     }
 
     fn poll_write_vectored(
@@ -177,7 +215,8 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, parts)
+        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
+        self.unless_closed(cx, written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -185,7 +224,8 @@ impl AsyncWrite for Connection {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
+        let flushed = Pin::new(&mut self.stream).poll_flush(cx);
+        self.unless_closed(cx, flushed)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -215,8 +255,10 @@ mod tests {
         drop(first);
         assert_eq!(port.open(), 1);
 
-        speaks.write_all(b"ab").await.unwrap();
-        assert_eq!(second.read_u8().await.unwrap(), b'a');
+        speaks.write_all(&[b'b'; PREFACE_BYTES + 1]).await.unwrap();
+        second.read_exact(&mut [0; PREFACE_BYTES - 1]).await.unwrap();
+        assert!(second.end.is_some(), "it has not said enough");
+        assert_eq!(second.read_u8().await.unwrap(), b'b');
         assert!(second.end.is_none(), "from here on it may be silent");
         assert_eq!(second.read_u8().await.unwrap(), b'b');
     }

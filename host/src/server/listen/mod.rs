@@ -24,7 +24,7 @@ const CLIENT_KEEP_ALIVE: Duration = Duration::from_secs(20);
 /// Interval at which a silent peer's connection is probed, and time limit for the peer's answer.
 const PEER_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const PEER_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long a client or a peer may be connected before it sends its first byte.
+/// How long a client or a peer may be connected before it has begun HTTP.
 pub const FIRST_BYTE: Silence = Silence::AtFirst(Duration::from_secs(10));
 /// How long a monitoring connection may be silent.
 pub const BETWEEN_REQUESTS: Silence = Silence::Ever(Duration::from_secs(60));
@@ -33,6 +33,10 @@ pub const BETWEEN_REQUESTS: Silence = Silence::Ever(Duration::from_secs(60));
 /// cancels them all at once, which a busy host may see late. It is necessary because HTTP/2 does not count these calls
 /// as concurrent streams, so they could fill the host's memory.
 const CANCELED_CALLS_MAX: usize = 1024;
+/// Maximum number of concurrent streams of a peer's connection, which may carry the calls of all of its clients.
+const PEER_STREAMS_MAX: u32 = 16_384;
+/// Room for the metadata that a host adds to a call that it forwards, in bytes.
+const PEER_METADATA_BYTES: u32 = 32 << 10;
 /// Flow-control window of a stream between hosts, in bytes.
 pub const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 /// Flow-control window of a connection, in bytes.
@@ -67,6 +71,8 @@ where
         // Far more than the window of one stream. A stream that is not read for a while must neither block the other calls
         // of its connection, nor exceed the transport's limit of small unread frames, which grows with this window.
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_concurrent_streams(u32::try_from(incoming.bounds().settings.streams_max).unwrap_or(u32::MAX))
+        .http2_max_header_list_size(header_bytes_max(&incoming))
         // A client that vanished without closing its connection must not hold it forever.
         .http2_keepalive_interval(Some(CLIENT_KEEP_ALIVE))
         .http2_keepalive_timeout(Some(CLIENT_KEEP_ALIVE))
@@ -85,6 +91,8 @@ pub async fn serve_peers(incoming: Incoming, routes: Routes) -> anyhow::Result<(
     Server::builder()
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_concurrent_streams(PEER_STREAMS_MAX)
+        .http2_max_header_list_size(header_bytes_max(&incoming).saturating_add(PEER_METADATA_BYTES))
         .http2_keepalive_interval(Some(PEER_KEEP_ALIVE_INTERVAL))
         .http2_keepalive_timeout(Some(PEER_KEEP_ALIVE_TIMEOUT))
         .http2_max_pending_accept_reset_streams(Some(CANCELED_CALLS_MAX))
@@ -101,6 +109,12 @@ pub async fn serve_peers(incoming: Incoming, routes: Routes) -> anyhow::Result<(
 /// Fails if the socket fails.
 pub async fn serve_http(incoming: Incoming, router: Router, stopped: Stopped) -> anyhow::Result<()> {
     axum::serve(incoming, router).with_graceful_shutdown(until(stopped)).await.context("the HTTP server failed")
+}
+
+/// Maximum size of a request's headers for the transport, in bytes. It is larger than the limit of metadata, which is checked
+/// later and has a message that explains it.
+fn header_bytes_max(incoming: &Incoming) -> u32 {
+    u32::try_from(incoming.bounds().settings.metadata_bytes_max * 2).unwrap_or(u32::MAX)
 }
 
 async fn until(mut stopped: Stopped) {

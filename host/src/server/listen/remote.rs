@@ -2,20 +2,28 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
+use crate::server::state::{connections::Port, memory::Account};
+
 /// The other end of a connection. Every gRPC request has it as an extension.
 ///
 /// A call that another host relays for its client has the `Remote` of that host, and no certificate of a client.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Remote {
     address: SocketAddr,
     is_on_peer_port: bool,
     /// The common name of the verified certificate.
     name: Option<Arc<str>>,
+    account: Arc<Account>,
 }
 
 impl Remote {
-    pub(super) fn new(address: SocketAddr, is_on_peer_port: bool, name: Option<Arc<str>>) -> Self {
-        Self { address, is_on_peer_port, name }
+    pub(super) fn new(address: SocketAddr, port: &Port, name: Option<Arc<str>>) -> Self {
+        Self { address, is_on_peer_port: port.is_for_peers(), name, account: port.account() }
+    }
+
+    /// What the connection holds of the host's memory.
+    pub(crate) fn account(&self) -> &Arc<Account> {
+        &self.account
     }
 
     /// The address that the connection comes from.

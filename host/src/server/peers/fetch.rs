@@ -186,7 +186,10 @@ impl Fetches {
         if let Some(folder_of_all) = partials.first().and_then(|path| path.parent()) {
             fs::create_dir_all(folder_of_all).await?;
         }
-        folder.check_space(missing.sum(), Space::left_by_snapshots_of_others(&self.host.settings.disk))?;
+        folder.check_space(
+            missing.fold(0, u64::saturating_add),
+            Space::left_by_snapshots_of_others(&self.host.settings.disk),
+        )?;
         for (file, partial) in info.files.iter().zip(&partials) {
             let request = SnapshotRequest { group, index: info.index, name: file.name.clone(), offset: 0 };
             self.fetch_file(from, &request, file.bytes, partial).await?;

@@ -6,6 +6,7 @@ mod frame;
 pub mod identity;
 pub mod join;
 mod modules;
+mod plausible;
 pub mod refusals;
 pub mod roster;
 pub mod round_trips;

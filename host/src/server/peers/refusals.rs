@@ -36,5 +36,5 @@ fn read(code: Code, message: String, details: &[u8]) -> Refusal {
     let mut metadata: BTreeMap<_, _> = info.metadata.into_iter().collect();
     let applied = Applied::of_name(metadata.remove(APPLIED_KEY).as_deref());
     let leader = metadata.remove(LEADER_KEY).unwrap_or_default();
-    Refusal { cause: Cause::of_wire(code, &info.reason), applied, leader, message, metadata, source: None }
+    Refusal { applied, leader, metadata, ..Refusal::new(Cause::of_wire(code, &info.reason), message) }
 }

@@ -21,7 +21,7 @@ use super::{
     fetch::Fetches,
     frame,
     identity::{introduce, removed},
-    refusals, wire,
+    plausible, refusals, wire,
 };
 use crate::{
     server::{
@@ -268,6 +268,10 @@ async fn take_in(
                     tracing::warn!(from, "a peer sent a message of an unknown kind: is it of another version?");
                     continue;
                 };
+                let own_term = || node.as_ref().map_or(0, |node| node.group().leadership.borrow().term);
+                if !plausible::admits(host, frame.group, &message, own_term) {
+                    continue;
+                }
                 match &node {
                     Some(_) if message.kind == MessageKind::Snapshot => fetches.begin(frame.group, message),
                     // If one group has stopped, the stream continues for the others.

@@ -14,7 +14,11 @@ use std::{
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use telegraft_machine::IDLE_READERS_MAX;
 
-use super::tls::{self, PortTls};
+use super::{
+    bounds::Bounds,
+    memory::Account,
+    tls::{self, PortTls},
+};
 use crate::settings::{MachineSettings, Settings};
 
 /// Files reserved for the host itself: about 150 of the log, temporary files, copies for trials, and the connections of
@@ -32,6 +36,8 @@ const FILES_PER_READER: u64 = 8;
 const PEER_CONNECTIONS_MAX: u64 = 512;
 /// Maximum number of connections for monitoring.
 const HTTP_CONNECTIONS_MAX: u64 = 32;
+/// The name of the port for other hosts.
+const PEER: &str = "peer";
 /// Pause between two log lines about refused connections.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -59,6 +65,8 @@ pub struct Ports {
     pub http: Arc<Port>,
     /// Maximum number of machines whose databases may be open.
     pub open_machines_max: usize,
+    /// The bounds that all connections share.
+    pub bounds: Arc<Bounds>,
 }
 
 impl Ports {
@@ -68,11 +76,13 @@ impl Ports {
         let machines = OpenMachines::new(open_files, &settings.machine);
         let own = OWN_FILES + machines.files + settings.machine.query_threads as u64 * FILES_PER_READER;
         let clients = clients_max(open_files, own, settings.requests.connections_max);
+        let bounds = Bounds::new(settings.overload.clone());
         Self {
-            client: Port::new("client", clients),
-            peer: Port::new("peer", PEER_CONNECTIONS_MAX.min(open_files / 8)),
-            http: Port::new("http", HTTP_CONNECTIONS_MAX.min(open_files / 8)),
+            client: Port::within(&bounds, "client", clients),
+            peer: Port::within(&bounds, PEER, PEER_CONNECTIONS_MAX.min(open_files / 8)),
+            http: Port::within(&bounds, "http", HTTP_CONNECTIONS_MAX.min(open_files / 8)),
             open_machines_max: machines.max,
+            bounds,
         }
     }
 
@@ -131,6 +141,8 @@ pub struct Port {
     pub name: &'static str,
     /// Maximum number of connections.
     pub max: u64,
+    /// The bounds that all connections share.
+    pub bounds: Arc<Bounds>,
     open: AtomicU64,
     refused: AtomicU64,
     logged: Mutex<Option<Instant>>,
@@ -139,15 +151,20 @@ pub struct Port {
 
 impl Port {
     /// Creates a port without connections.
+    fn within(bounds: &Arc<Bounds>, name: &'static str, max: u64) -> Arc<Self> {
+        let (open, refused, logged, tls) = Default::default();
+        Arc::new(Self { name, max, bounds: bounds.clone(), open, refused, logged, tls })
+    }
+
+    /// Creates a port with the default bounds, for tests.
+    #[cfg(test)]
     pub fn new(name: &'static str, max: u64) -> Arc<Self> {
-        Arc::new(Self {
-            name,
-            max,
-            open: AtomicU64::new(0),
-            refused: AtomicU64::new(0),
-            logged: Mutex::new(None),
-            tls: OnceLock::new(),
-        })
+        Self::within(&Bounds::new(Settings::default().overload), name, max)
+    }
+
+    /// Creates the account of a new connection.
+    pub fn account(&self) -> Arc<Account> {
+        Account::new(self.bounds.clone(), self.is_for_peers())
     }
 
     /// The port's TLS, if it has any.
@@ -157,7 +174,7 @@ impl Port {
 
     /// Whether this is the port for other hosts.
     pub fn is_for_peers(&self) -> bool {
-        self.name == "peer"
+        self.name == PEER
     }
 
     /// Number of open connections.

@@ -23,6 +23,7 @@ use super::{
     files::Files,
     gate::Gate,
     host::HostState,
+    queue_time::QueueTime,
     refusal::{Cause, Refusal},
     snapshots::{Replacement, Snapshots},
     telemetry::guests::Logger,
@@ -112,6 +113,10 @@ pub struct GroupState {
     pub replacement: Replacement,
     /// Lets writes be proposed on this host.
     pub gate: Gate,
+    /// Admits the writes of this host's clients.
+    pub write_queue: QueueTime,
+    /// Admits the reads of this host's clients.
+    pub read_queue: QueueTime,
     /// Index of the checkpoint at which replicas differ while no digest has a majority; 0 if there is none.
     pub unsettled: watch::Sender<Index>,
     /// Whether this host's log has forked. If so, the host takes no part in the group's consensus, and the machine
@@ -156,6 +161,8 @@ impl GroupState {
             missing: Mutex::default(),
             replacement: Replacement::default(),
             gate: Gate::default(),
+            write_queue: QueueTime::of_writes(),
+            read_queue: QueueTime::of_reads(),
             unsettled: watch::Sender::new(0),
             forked: AtomicBool::new(false),
             unusable_data: AtomicBool::new(false),

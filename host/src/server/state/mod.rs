@@ -3,6 +3,7 @@
 
 pub mod archive;
 pub mod backups;
+pub mod bounds;
 pub mod certificate_names;
 pub mod checks;
 pub mod clock;
@@ -19,7 +20,9 @@ pub mod given_up;
 pub mod group;
 pub mod host;
 pub mod identity;
+pub mod memory;
 pub mod queue;
+pub mod queue_time;
 pub mod refusal;
 pub mod simulated;
 pub mod snapshots;
@@ -29,4 +32,5 @@ pub mod systemd;
 pub mod telemetry;
 pub mod tls;
 pub mod troubles;
+pub mod urgent;
 pub mod visible;

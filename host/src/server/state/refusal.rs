@@ -4,7 +4,7 @@
 //! `api` converts refusals to gRPC statuses, and `peers` decodes those of other hosts. No other code reads a status,
 //! and no code reads a message: callers distinguish refusals by their [`Cause`].
 
-use std::{collections::BTreeMap, error::Error, sync::Arc};
+use std::{collections::BTreeMap, error::Error, sync::Arc, time::Duration};
 
 use prost::DecodeError;
 use telegraft_ports::{Code as OutcomeCode, FaultKind, MachineFault, Rejection, chain};
@@ -237,6 +237,8 @@ pub struct Refusal {
     pub cause: Cause,
     /// Whether the write may have taken effect.
     pub applied: Applied,
+    /// For [`Cause::Overloaded`]: the pause before a retry, in milliseconds. 0 if nothing better than the usual is known.
+    pub retry_ms: u32,
     /// The leader's client address. Empty if it is unknown or irrelevant.
     pub leader: String,
     /// What failed, for people; the source says why. No code reads it.
@@ -261,7 +263,7 @@ impl Refusal {
     /// Creates the refusal of a call that was not applied.
     pub fn new(cause: Cause, message: impl Into<String>) -> Self {
         let (applied, leader, metadata) = (Applied::No, String::new(), BTreeMap::new());
-        Self { cause, applied, leader, message: message.into(), metadata, source: None }
+        Self { cause, applied, retry_ms: 0, leader, message: message.into(), metadata, source: None }
     }
 
     /// Sets whether the write may have been applied.
@@ -272,6 +274,11 @@ impl Refusal {
     /// Sets the leader's client address.
     pub fn with_leader(self, leader: &str) -> Self {
         Self { leader: leader.to_owned(), ..self }
+    }
+
+    /// Sets the pause before a retry.
+    pub fn with_retry_after(self, pause: Duration) -> Self {
+        Self { retry_ms: u32::try_from(pause.as_millis()).unwrap_or(u32::MAX), ..self }
     }
 
     /// Sets the underlying error.

@@ -37,7 +37,10 @@ use tonic_web::GrpcWebLayer;
 use tower::{Layer as _, Service, service_fn};
 
 use self::{browsers::Browsers, failure::Failure, inside::Inside, methods::Methods};
-use super::request::{message_bytes_max, timeout};
+use super::{
+    admission::{self, header_bytes},
+    request::{message_bytes_max, timeout},
+};
 use crate::{server::machines::Machines, settings::Settings};
 
 /// The content types of gRPC-Web.
@@ -47,10 +50,6 @@ const GRPC_WEB: [&str; 4] = [
     "application/grpc-web-text",
     "application/grpc-web-text+proto",
 ];
-/// Maximum size of a request's headers, in bytes: what HTTP/2 accepts, over which the call may be forwarded.
-const HEADER_BYTES_MAX: usize = 16 << 10;
-/// Number of bytes that HTTP/2 counts for a header in addition to its name and value (RFC 9113, section 6.5.2).
-const HEADER_BYTES_EACH: usize = 32;
 
 type Answer = BoxFuture<'static, Result<Response<Body>, Infallible>>;
 
@@ -66,6 +65,8 @@ struct Shared {
     methods: Arc<Methods>,
     /// Time in which a request's body must arrive.
     body_time_max: Duration,
+    /// Maximum size of a request's headers, in bytes. HTTP/1.1 itself would accept far more.
+    header_bytes_max: u64,
 }
 
 impl Web {
@@ -75,13 +76,15 @@ impl Web {
             browsers: Browsers::new(settings),
             methods: Arc::new(Methods::new(machines, message_bytes_max(settings))),
             body_time_max: settings.requests.timeout_max,
+            header_bytes_max: settings.overload.metadata_bytes_max,
         };
         Self { routes, shared: Arc::new(shared) }
     }
 
     /// Answers a request that is not gRPC.
     fn answer(&self, request: Request<Body>) -> Answer {
-        if let Err(failure) = self.shared.browsers.check(&request).and_then(|()| check_headers(&request)) {
+        let checked = self.shared.browsers.check(&request);
+        if let Err(failure) = checked.and_then(|()| check_headers(&request, self.shared.header_bytes_max)) {
             return std::future::ready(Ok(failure.into_response())).boxed();
         }
         if !request.headers().contains_key(header::ORIGIN) {
@@ -124,7 +127,11 @@ impl Service<Request<Body>> for Web {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        if is_grpc(&request) { Either::Left(self.routes.call(request)) } else { Either::Right(self.answer(request)) }
+        if is_grpc(&request) {
+            Either::Left(self.routes.call(request))
+        } else {
+            Either::Right(admission::translated(request, |request| self.answer(request)))
+        }
     }
 }
 
@@ -136,11 +143,11 @@ fn is_grpc(request: &Request<Body>) -> bool {
     request.version() == Version::HTTP_2 && matches!(rest, Some([] | [b'+' | b';', ..]))
 }
 
-fn check_headers(request: &Request<Body>) -> Result<(), Failure> {
-    let headers = request.headers().iter().map(|(name, value)| name.as_str().len() + value.len() + HEADER_BYTES_EACH);
-    let bytes = headers.sum::<usize>() + request.uri().path().len();
-    if bytes > HEADER_BYTES_MAX {
-        let message = format!("the headers have {bytes} bytes, at most {HEADER_BYTES_MAX} are allowed");
+fn check_headers(request: &Request<Body>, max: u64) -> Result<(), Failure> {
+    let bytes = header_bytes(request.headers()) + request.uri().path().len() as u64;
+    if bytes > max {
+        let message =
+            format!("the headers have {bytes} bytes, at most {max} are allowed (overload.metadata_bytes_max)");
         return Err(Failure::of_http(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, message));
     }
     Ok(())

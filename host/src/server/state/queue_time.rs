@@ -1,0 +1,160 @@
+//! Admission by queue time. A call that would wait too long is refused before any work is done for it, so the calls that are
+//! admitted are answered in time, whatever the load.
+//!
+//! A call that found `n` others ahead of it and was answered after `t` shows that each of them took `t / n`. The next call
+//! can expect that time for each call ahead of it. Each host estimates this for its own clients, wherever the leader is.
+
+use std::{
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use super::{
+    bounds::{Bound, Bounds},
+    memory::Weight,
+    refusal::{Cause, Refusal},
+};
+
+/// Number of waiting calls below which none is refused. With so few, a slow answer means a slow call or an election.
+const SHORT_QUEUE: u64 = 16;
+/// Number of waiting calls below which only a call's own deadline counts. One `ClientStream` has at most so many.
+const LONG_QUEUE: u64 = 1_024;
+/// Number of calls ahead from which a call's time says something about the queue.
+const AHEAD_MIN: u64 = 4;
+/// Time below which a call has not waited. Then it changes nothing that other threads read.
+const WAITED_MIN: Duration = Duration::from_millis(10);
+/// Minimum time for which an estimate holds. Otherwise it holds twice as long as the call took that it comes from.
+const ESTIMATE_LASTS_MIN: Duration = Duration::from_secs(1);
+
+/// The writes or the reads of one machine that this host has admitted and not answered.
+pub struct QueueTime {
+    /// Whether calls are carried out even after their deadlines, like writes. Then those that time out count as samples too:
+    /// a machine answers a batch at once, so under overload all of its calls may be late.
+    runs_late_calls: bool,
+    waiting: AtomicU64,
+    /// The time that each waiting call adds, in nanoseconds. 0 while calls do not wait.
+    each_ns: AtomicU64,
+    /// When that estimate is outdated, in nanoseconds after `created`.
+    outdated_ns: AtomicU64,
+    created: Instant,
+}
+
+impl QueueTime {
+    /// Creates the queue of a machine's writes.
+    pub fn of_writes() -> Self {
+        Self { runs_late_calls: true, ..Self::of_reads() }
+    }
+
+    /// Creates the queue of a machine's reads.
+    pub fn of_reads() -> Self {
+        let (waiting, each_ns, outdated_ns) = Default::default();
+        Self { runs_late_calls: false, waiting, each_ns, outdated_ns, created: Instant::now() }
+    }
+
+    /// Admits a call, unless it would wait for more than half of its time, or comes from a heavy connection and would wait
+    /// for more than `overload.queue_time_max`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the client.
+    pub fn admit(&self, bounds: &Bounds, weight: Weight, deadline: Instant) -> Result<Admitted<'_>, Refusal> {
+        let (ahead, now) = (self.waiting.fetch_add(1, Relaxed), Instant::now());
+        let admitted = Admitted { queue: self, ahead, since: now };
+        if ahead < SHORT_QUEUE {
+            return Ok(admitted);
+        }
+        let expected = Duration::from_nanos(self.each_ns(now).saturating_mul(ahead));
+        let limit = if expected > deadline.saturating_duration_since(now) / 2 {
+            "half of its time limit"
+        } else if weight == Weight::Heavy && ahead >= LONG_QUEUE && expected > bounds.settings.queue_time_max {
+            "overload.queue_time_max"
+        } else {
+            return Ok(admitted);
+        };
+        let message = format!(
+            "the call would wait about {} ms behind {ahead} others, more than {limit}: try again later",
+            expected.as_millis()
+        );
+        // Soon enough that the queue is not empty by then.
+        Err(bounds.refuse(Bound::QueueTime, Cause::Overloaded, message).with_retry_after(expected / 4))
+    }
+
+    fn each_ns(&self, now: Instant) -> u64 {
+        if nanoseconds(now - self.created) < self.outdated_ns.load(Relaxed) { self.each_ns.load(Relaxed) } else { 0 }
+    }
+}
+
+fn nanoseconds(time: Duration) -> u64 {
+    u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
+}
+
+/// A call that waits, until this is dropped.
+pub struct Admitted<'a> {
+    queue: &'a QueueTime,
+    ahead: u64,
+    since: Instant,
+}
+
+impl Admitted<'_> {
+    /// Ends the call, and learns from its time. Most refusals say nothing about the machine's speed.
+    pub fn end<T>(self, answer: &Result<T, Refusal>) {
+        match answer.as_ref().err().map(|refusal| &refusal.cause) {
+            None | Some(Cause::Rejected(_)) => self.learn(self.since.elapsed(), false),
+            Some(Cause::Deadline) if self.queue.runs_late_calls => self.learn(self.since.elapsed(), true),
+            Some(_) => {}
+        }
+    }
+
+    fn learn(&self, time: Duration, is_late: bool) {
+        let (queue, now) = (self.queue, self.since + time);
+        let each_ns = if time < WAITED_MIN { 0 } else { nanoseconds(time) / (self.ahead + 1) };
+        let before = queue.each_ns(now);
+        // A late call would have taken longer. One with few others ahead has mostly waited for disks and the network.
+        let counts = if each_ns > before { self.ahead >= AHEAD_MIN } else { each_ns < before && !is_late };
+        if counts {
+            queue.each_ns.store(each_ns, Relaxed);
+        }
+        if counts || (is_late && each_ns > before / 2 && before > 0) {
+            queue.outdated_ns.store(nanoseconds(now - queue.created + ESTIMATE_LASTS_MIN.max(time * 2)), Relaxed);
+        }
+    }
+}
+
+impl Drop for Admitted<'_> {
+    fn drop(&mut self) {
+        self.queue.waiting.fetch_sub(1, Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::settings::OverloadSettings;
+
+    /// The number of calls with this time limit that are admitted after these samples: calls ahead, time, whether it was late.
+    fn admitted(samples: &[(u64, u64, bool)], weight: Weight, seconds: u64) -> usize {
+        let (queue, bounds) = (QueueTime::of_writes(), Bounds::new(OverloadSettings::default()));
+        let admit = || queue.admit(&bounds, weight, Instant::now() + Duration::from_secs(seconds)).ok();
+        for (ahead, seconds, is_late) in samples {
+            let mut call = admit().unwrap();
+            call.ahead = *ahead;
+            call.learn(Duration::from_secs(*seconds), *is_late);
+        }
+        std::iter::from_fn(admit).take(5_000).collect::<Vec<_>>().len()
+    }
+
+    #[test]
+    fn a_queue_is_as_long_as_its_calls_can_wait() {
+        assert_eq!(admitted(&[(9, 70, false)], Weight::Light, 1_000), 72);
+        assert_eq!(admitted(&[(9, 70, false)], Weight::Light, 5), 16);
+        assert_eq!(admitted(&[(99, 30, false)], Weight::Heavy, 1_000), 1_024);
+        assert_eq!(admitted(&[(99, 30, false)], Weight::Light, 1_000), 1_667);
+    }
+
+    #[test]
+    fn late_calls_only_raise_the_estimate_and_single_ones_only_lower_it() {
+        assert_eq!(admitted(&[(9, 70, true), (99, 30, true)], Weight::Light, 1_000), 72);
+        assert_eq!(admitted(&[(0, 70, false)], Weight::Heavy, 5), 5_000);
+        assert_eq!(admitted(&[(9, 70, true), (0, 0, false)], Weight::Heavy, 5), 5_000);
+    }
+}

@@ -1,0 +1,83 @@
+//! Precedence for the threads that consensus depends on: the I/O threads, which run the turns and carry the peers' messages,
+//! and the log thread. If a busy computer lets them wait for an election timeout, the group elects another leader.
+//!
+//! They ask Linux for a short time slice, with which they run sooner after a wake-up (sched_setattr(2), since Linux 6.12).
+//! In a process with a lowered priority they also return to the normal one, as far as the system permits.
+
+use std::{cell::Cell, sync::OnceLock};
+
+/// The time slice of urgent threads, in nanoseconds. The kernel's own is at least 700 µs.
+const SLICE_NS: u64 = 500_000;
+
+/// The nice value of the process. Not set if threads are to be left as they are.
+static USUAL_NICE: OnceLock<i32> = OnceLock::new();
+
+thread_local! {
+    static IS_URGENT: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Lets threads become urgent, unless the operator has chosen a scheduling policy for the process.
+pub fn allow() {
+    if let Some(nice) = system::nice_of_normal_thread() {
+        let _ = USUAL_NICE.set(nice);
+    }
+}
+
+/// Makes this thread urgent. Further calls do nothing.
+pub fn become_urgent() {
+    if let Some(&usual) = USUAL_NICE.get()
+        && !IS_URGENT.replace(true)
+    {
+        let nice = (usual.min(0)..=usual).find(|nice| system::schedule(*nice, SLICE_NS));
+        tracing::debug!(?nice, "a thread has asked for precedence");
+    }
+}
+
+/// Gives up what a new thread has inherited from an urgent one.
+pub fn become_usual() {
+    if let Some(&usual) = USUAL_NICE.get() {
+        system::schedule(usual, 0);
+    }
+}
+
+#[cfg(target_os = "linux")]
+#[allow(unsafe_code, reason = "the libraries in use have no safe form of the scheduler's interface")]
+mod system {
+    const SIZE: u32 = size_of::<libc::sched_attr>() as u32;
+    const NORMAL: libc::sched_attr = libc::sched_attr {
+        size: SIZE,
+        sched_policy: libc::SCHED_OTHER as u32,
+        sched_flags: 0,
+        sched_nice: 0,
+        sched_priority: 0,
+        sched_runtime: 0,
+        sched_deadline: 0,
+        sched_period: 0,
+    };
+
+    /// This thread's nice value, if it has the normal policy.
+    pub fn nice_of_normal_thread() -> Option<i32> {
+        let mut now = NORMAL;
+        // SAFETY: the call writes at most `SIZE` bytes to a structure of that size on this stack; 0 is the calling thread.
+        let result = unsafe { libc::syscall(libc::SYS_sched_getattr, 0, &raw mut now, SIZE, 0) };
+        (result == 0 && now.sched_policy == NORMAL.sched_policy).then_some(now.sched_nice)
+    }
+
+    /// Sets this thread's nice value and time slice; 0 is the kernel's own slice. Returns whether that was permitted.
+    pub fn schedule(nice: i32, slice_ns: u64) -> bool {
+        let mut wanted = libc::sched_attr { sched_nice: nice, sched_runtime: slice_ns, ..NORMAL };
+        // SAFETY: the call uses one structure, which is complete and lives on this stack; 0 is the calling thread.
+        unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw mut wanted, 0) == 0 }
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+mod system {
+    pub fn nice_of_normal_thread() -> Option<i32> {
+        None
+    }
+
+    pub fn schedule(_nice: i32, _slice_ns: u64) -> bool {
+        false
+    }
+}

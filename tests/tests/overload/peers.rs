@@ -1,0 +1,141 @@
+//! A process that claims to be a host of the cluster, and sends what no host sends.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use prost::Message;
+use telegraft_proto::internal::{
+    Call, Checkpoint, Command, ConfState, DigestReport, ForwardRequest, ModuleChunk, RaftEntry, RaftFrame, RaftFrames,
+    RaftMessage, RaftSnapshot, SetEngine, SnapshotInfo, command::Body, forward_reply::Outcome, peer_client::PeerClient,
+};
+use telegraft_tests::{
+    client::HostClient,
+    cluster::Cluster,
+    polling::{PATIENCE, until},
+    probe::{self, PROBE, RUN},
+};
+use tonic::{Code, Request, transport::Channel};
+
+use crate::{cluster_with, until_refused};
+
+/// Kinds of Raft messages, and groups, by their numbers.
+const PROPOSE: u32 = 1;
+const VOTE: u32 = 4;
+const SNAPSHOT: u32 = 8;
+const HEARTBEAT: u32 = 9;
+const DIRECTORY: u64 = 0;
+const MAIN: u64 = 1;
+
+/// A connection to the peer port of host `to`, and a request with the identity of host `from`.
+async fn impostor<T>(cluster: &Cluster, from: u64, to: u64, message: T) -> Result<(PeerClient<Channel>, Request<T>)> {
+    let identity = std::fs::read_to_string(cluster.host(from)?.data_dir().join("identity"))?;
+    let identity: serde_json::Value = serde_json::from_str(&identity)?;
+    let (addresses, mut request) = (cluster.host(from)?.addresses(), Request::new(message));
+    for (key, value) in [
+        ("telegraft-cluster", cluster.client(to)?.status(false).await?.cluster_id),
+        ("telegraft-from", from.to_string()),
+        ("telegraft-folder", identity["folder_id"].as_str().context("no folder_id")?.to_owned()),
+        ("telegraft-client-address", addresses.client.to_string()),
+        ("telegraft-peer-address", addresses.peer.to_string()),
+        ("telegraft-directory", "0".to_owned()),
+        ("telegraft-timing", "raft.read=read-index".to_owned()),
+    ] {
+        request.metadata_mut().insert(key, value.parse()?);
+    }
+    Ok((PeerClient::new(HostClient::new(cluster.host(to)?.addresses().peer).channel()), request))
+}
+
+/// Sends a Raft message in the name of host 3.
+async fn forge(cluster: &Cluster, to: u64, group: u64, message: RaftMessage) -> Result<()> {
+    let frame = RaftFrame { group, messages: vec![RaftMessage { from: 3, to, ..message }] };
+    let frames = tokio_stream::iter([RaftFrames { frames: vec![frame], ..RaftFrames::default() }]);
+    let (mut peer, request) = impostor(cluster, 3, to, frames).await?;
+    peer.raft(request).await?;
+    Ok(())
+}
+
+/// Checks that all hosts run, take writes, and have the same state.
+async fn still_serves(cluster: &mut Cluster) -> Result<()> {
+    ensure!(cluster.live().len() == 3, "a host has ended");
+    for host in cluster.clients() {
+        until("a write", PATIENCE, async || Ok(probe::write(host, RUN, "INSERT INTO t(v) VALUES ('')").await?)).await?;
+    }
+    cluster.wait_for_agreement().await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn elections_continue_after_any_forged_term_also_with_a_host_that_was_away() -> Result<()> {
+    let mut cluster = cluster_with(3, "", &PROBE.build()?).await?;
+    cluster.kill(3)?;
+    // The highest term that the core accepts. With this context, a host votes although it hears from a leader.
+    let vote = RaftMessage { kind: VOTE, term: u64::MAX / 4, context: "transfer".into(), ..Default::default() };
+    for to in [1, 2] {
+        forge(&cluster, to, MAIN, vote.clone()).await?;
+        forge(&cluster, to, MAIN, RaftMessage { kind: HEARTBEAT, ..vote.clone() }).await?;
+        until_refused(&cluster, to, "peer_term", 2).await?;
+    }
+    ensure!(cluster.wait_for_leader().await?.term < 1_000_000);
+
+    // About the highest term that a host accepts.
+    let term = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_micros())?;
+    forge(&cluster, 1, MAIN, RaftMessage { kind: HEARTBEAT, term, ..Default::default() }).await?;
+    until("a later election", PATIENCE, async || {
+        ensure!(cluster.wait_for_leader().await?.term > term);
+        Ok(())
+    })
+    .await?;
+    cluster.start_host(3).await?;
+    still_serves(&mut cluster).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forged_snapshots_and_commands_are_refused_and_stop_no_host() -> Result<()> {
+    let mut cluster = cluster_with(3, "", &PROBE.build()?).await?;
+    let of_old_files =
+        [&b"TGFILES1"[..], &SnapshotInfo { index: 1, term: 1, ..Default::default() }.encode_to_vec()].concat();
+    let snapshots =
+        [(MAIN, vec![0xff; 100]), (MAIN, of_old_files), (DIRECTORY, vec![0xff; 100]), (DIRECTORY, Vec::new())];
+    for (group, data) in snapshots {
+        let conf_state = Some(ConfState { voters: vec![1, 2, 3], ..ConfState::default() });
+        let snapshot = Some(RaftSnapshot { index: 1_000_000, term: 9_000, conf_state, data: data.into() });
+        forge(&cluster, 1, group, RaftMessage { kind: SNAPSHOT, term: 9_000, snapshot, ..Default::default() }).await?;
+    }
+    until_refused(&cluster, 1, "peer_snapshot", 4).await?;
+
+    let encoded = |body| Bytes::from(Command { body, ..Command::default() }.encode_to_vec());
+    let engine = encoded(Some(Body::SetEngine(SetEngine { engine: "of no host".into() })));
+    let entries = vec![RaftEntry { data: engine.clone(), ..RaftEntry::default() }];
+    for to in [1, 2] {
+        forge(&cluster, to, MAIN, RaftMessage { kind: PROPOSE, entries: entries.clone(), ..Default::default() })
+            .await?;
+    }
+    let call = |payload: Vec<u8>| encoded(Some(Body::Call(Call { payload: payload.into(), ..Call::default() })));
+    let commands = [
+        (MAIN, engine.clone()),
+        (MAIN, encoded(None)),
+        (MAIN, encoded(Some(Body::Checkpoint(Checkpoint { voters: 1 })))),
+        (MAIN, encoded(Some(Body::DigestReport(DigestReport { host_id: 77, ..DigestReport::default() })))),
+        (MAIN, call(vec![0; 2 << 20])),
+        (MAIN, encoded(Some(Body::ModuleChunk(ModuleChunk { data: vec![0; 2 << 20].into(), ..Default::default() })))),
+        (DIRECTORY, engine),
+        // Field 1000, which no version has.
+        (DIRECTORY, call(vec![0xc2, 0x3e, 0])),
+    ];
+    let requests =
+        commands.map(|(group, command)| ForwardRequest { group, command, timeout_ms: 30_000, ..Default::default() });
+    for to in cluster.ids() {
+        let (mut peer, request) = impostor(&cluster, to % 3 + 1, to, tokio_stream::iter(requests.clone())).await?;
+        let mut replies = peer.forward(request).await?.into_inner();
+        for _ in &requests {
+            let outcome = replies.message().await?.context("a reply is missing")?.outcome;
+            let is_refused =
+                matches!(&outcome, Some(Outcome::Failure(why)) if why.code == Code::InvalidArgument as i32);
+            ensure!(is_refused, "host {to}: {outcome:?}");
+        }
+    }
+    until_refused(&cluster, 1, "peer_command", requests.len() as u64 + 1).await?;
+    still_serves(&mut cluster).await?;
+    cluster.passed()
+}
