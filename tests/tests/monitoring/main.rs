@@ -23,7 +23,11 @@ use tonic::Request;
 
 /// Starts three hosts with these settings and this module.
 async fn start(tables: &str, module: &[u8]) -> Result<Cluster> {
-    let mut cluster = Cluster::start_with(Plan { tables: tables.to_owned(), ..Plan::default() }).await?;
+    let mut cluster = Cluster::prepare(Plan { tables: tables.to_owned(), ..Plan::default() }).await?;
+    // Conditions can be simulated later only if the host starts with their file.
+    cluster.host(1)?.simulate("")?;
+    cluster.start_all().await?;
+    cluster.wait_for_leader().await?;
     cluster.install(module).await?;
     Ok(cluster)
 }

@@ -1,6 +1,9 @@
 //! Traces, as a collector receives them by OTLP.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{
+    Arc, Mutex, PoisonError,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
 
 use opentelemetry_proto::tonic::{
     collector::trace::v1::{
@@ -16,9 +19,9 @@ use tonic::{Response, Status, transport::Server};
 
 use super::*;
 
-/// Keeps all spans, each with the id of its host.
+/// Keeps all spans, each with the id of its host. Refuses them once the flag is set.
 #[derive(Clone, Default)]
-struct Collector(Arc<Mutex<Vec<(u64, Span)>>>);
+struct Collector(Arc<Mutex<Vec<(u64, Span)>>>, Arc<AtomicBool>);
 
 #[tonic::async_trait]
 impl TraceService for Collector {
@@ -26,6 +29,9 @@ impl TraceService for Collector {
         &self,
         request: Request<ExportTraceServiceRequest>,
     ) -> Result<Response<ExportTraceServiceResponse>, Status> {
+        if self.1.load(Relaxed) {
+            return Err(Status::internal("broken"));
+        }
         for of_host in request.into_inner().resource_spans {
             let mut attributes = of_host.resource.unwrap_or_default().attributes.into_iter();
             let id = attributes.find(|one| one.key == "service.instance.id").and_then(|one| one.value?.value);
@@ -93,7 +99,7 @@ async fn a_trace_follows_a_write_from_the_client_to_every_replica() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_host_begins_traces_itself_also_for_the_calls_of_a_stream() -> Result<()> {
+async fn a_host_begins_traces_itself_also_in_streams_and_drops_those_that_are_refused() -> Result<()> {
     let (cluster, collector) = start_traced(1).await?;
     let mut stream = telegraft_tests::stream::CallStream::open(cluster.client(2)?).await?;
     let request = PutRequest { key: "a".to_owned(), ..PutRequest::default() };
@@ -103,6 +109,14 @@ async fn a_host_begins_traces_itself_also_for_the_calls_of_a_stream() -> Result<
         let roots = collector.below(&[]);
         ensure!(roots.contains("telegraft.v1.Cluster/Status@1()") && roots.contains(" write@2("), "{roots}");
         ensure!(value(&get(&cluster, 2, "/metrics").await?.body, "telegraft_spans_exported_total")? > 0.0);
+        Ok(())
+    })
+    .await?;
+    collector.1.store(true, Relaxed);
+    until("spans to be dropped", PATIENCE, async || {
+        put(&cluster, "b", 1).await?;
+        ensure!(value(&get(&cluster, 2, "/metrics").await?.body, "telegraft_spans_dropped_total")? > 0.0);
+        ensure!(cluster.host(2)?.output()?.contains("check telemetry.trace_endpoint"));
         Ok(())
     })
     .await?;
