@@ -23,6 +23,7 @@ use crate::server::{
     machines::Machines,
     state::telemetry::{
         context::{Context, RequestId, Trace},
+        histogram::millis,
         methods::{CODES, METHODS, Method, Streams},
         traces::{self, Span},
     },
@@ -183,7 +184,7 @@ impl Drop for Call {
             trace_id = self.context.trace_id().map(display),
             method = self.method.name,
             code,
-            milliseconds = time.as_secs_f64() * 1e3,
+            milliseconds = millis(time),
             "call"
         );
     }

@@ -8,6 +8,7 @@ use telegraft_raft::Index;
 
 use super::{
     context::{Context, Short},
+    histogram::millis,
     meters::{Ending, METERS},
     slow::{self, Rate},
     traces::Span,
@@ -99,7 +100,7 @@ impl Drop for Recording<'_> {
                 method = self.method.as_str(),
                 index = self.index,
                 outcome = self.ending.name(),
-                milliseconds = time.as_secs_f64() * 1e3,
+                milliseconds = millis(time),
                 "slow call"
             );
         }

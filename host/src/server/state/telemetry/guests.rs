@@ -16,7 +16,7 @@ use telegraft_wasm::{Line, Seen, SlowCall};
 use tokio::sync::watch;
 
 use super::{
-    histogram::micros,
+    histogram::{micros, millis},
     meters::METERS,
     slow::{self, Rate},
 };
@@ -84,7 +84,7 @@ fn report(group: u64, source: Source, SlowCall { index, module, method, time, fu
         return None;
     }
     let name = |directory: &watch::Receiver<Arc<State>>| Some(directory.borrow().machines.get(&group)?.name.clone());
-    let (machine, milliseconds) = (DIRECTORY.get().and_then(name), time.as_secs_f64() * 1e3);
+    let (machine, milliseconds) = (DIRECTORY.get().and_then(name), millis(*time));
     let what = if source == Source::Read { "slow read" } else { "slow command" };
     tracing::warn!(target: slow::TARGET, machine, module = &**module, method, index, fuel, milliseconds, "{what}");
     Some(LogLine {

@@ -24,6 +24,11 @@ pub fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
+/// A duration in milliseconds, with three decimals, for the log.
+pub fn millis(time: Duration) -> f64 {
+    micros(time) as f64 / 1e3
+}
+
 impl Histogram {
     /// Counts a duration.
     pub fn record(&self, time: Duration) {
