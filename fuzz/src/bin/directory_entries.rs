@@ -11,7 +11,7 @@ use arbitrary::{Arbitrary, Result, Unstructured};
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use prost::Message as _;
-use telegraft_directory::{Directory, State, command};
+use telegraft_directory::{Directory, FEATURE_LEVEL, State, command};
 use telegraft_fuzz::folder;
 use telegraft_ports::{Digest, Machine as _};
 use telegraft_proto::internal::{
@@ -77,7 +77,7 @@ fn host(u: &mut Unstructured<'_>) -> Result<HostRecord> {
         peer_address: format!("a:{}", u.int_in_range(4..=9)?),
         state: u.int_in_range(0..=5)?,
         version: String::new(),
-        level: u.int_in_range(0..=6)?,
+        level: u.int_in_range(0..=FEATURE_LEVEL)?,
         zone: u.choose(&["", "x", "y"])?.to_string(),
         certificate_name: u.choose(&["", "m", "n"])?.to_string(),
     })

@@ -1,8 +1,9 @@
-//! The audit log: the newest records of who has changed what, numbered without gaps.
+//! The audit log: numbered records of who has changed what. When it is full, the actor with the most records loses its oldest
+//! one, so that no actor can push out the records of another one that has fewer.
 
-use std::{ops::Bound, sync::Arc};
+use std::{cmp::Reverse, ops::Bound, sync::Arc};
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 use telegraft_ports::cut;
 use telegraft_proto::internal::{Actor, AuditRecord};
 
@@ -13,10 +14,12 @@ pub const DONE: &str = "done";
 /// Maximum length of each text of a record, in bytes. Longer ones are cut.
 const TEXT_BYTES_MAX: usize = 256;
 
-/// The newest records of the audit log. Clones share their memory.
+/// The records of the audit log that are kept. Clones share their memory.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AuditLog {
     pub(crate) records: OrdMap<u64, Arc<AuditRecord>>,
+    /// The numbers of the records, by the proof and the principal of their actor.
+    by_actor: OrdMap<(String, String), OrdSet<u64>>,
 }
 
 impl AuditLog {
@@ -31,7 +34,7 @@ impl AuditLog {
         self.records.range((Bound::Excluded(number), Bound::Unbounded)).map(|(_, record)| &**record)
     }
 
-    /// Adds a record with the next number, which it returns. Removes the oldest one if there are too many.
+    /// Adds a record with the next number, which it returns. Removes another one if there are too many.
     pub(crate) fn append(&mut self, mut record: AuditRecord) -> u64 {
         let number = self.last().saturating_add(1);
         let AuditRecord { actor, action, target, detail, .. } = &mut record;
@@ -39,13 +42,33 @@ impl AuditLog {
         for text in of_actor.chain([action, target, detail]) {
             *text = cut(text, TEXT_BYTES_MAX).to_owned();
         }
-        self.records.insert(number, Arc::new(AuditRecord { number, ..record }));
-        if self.records.len() > AUDIT_RECORDS_MAX
-            && let Some((oldest, _)) = self.records.get_min().cloned()
-        {
+        // Before the new one is added, which must stay: the next number follows from it.
+        if self.records.len() >= AUDIT_RECORDS_MAX {
+            self.remove_one();
+        }
+        self.insert(AuditRecord { number, ..record });
+        number
+    }
+
+    fn insert(&mut self, record: AuditRecord) {
+        let Actor { proof, principal, .. } = record.actor.clone().unwrap_or_default();
+        self.by_actor.entry((proof, principal)).or_default().insert(record.number);
+        self.records.insert(record.number, Arc::new(record));
+    }
+
+    /// Removes the oldest record of the actors with the most.
+    fn remove_one(&mut self) {
+        let largest = self.by_actor.iter().min_by_key(|(_, numbers)| (Reverse(numbers.len()), numbers.get_min()));
+        let Some((actor, numbers)) = largest else { return };
+        let (actor, (oldest, rest)) = (actor.clone(), numbers.without_min());
+        if rest.is_empty() {
+            self.by_actor.remove(&actor);
+        } else {
+            self.by_actor.insert(actor, rest);
+        }
+        if let Some(oldest) = oldest {
             self.records.remove(&oldest);
         }
-        number
     }
 
     /// Sets the outcome of a record that has none.
@@ -58,13 +81,30 @@ impl AuditLog {
 
 impl FromIterator<AuditRecord> for AuditLog {
     fn from_iter<I: IntoIterator<Item = AuditRecord>>(records: I) -> Self {
-        Self { records: records.into_iter().map(|record| (record.number, Arc::new(record))).collect() }
+        let mut log = Self::default();
+        records.into_iter().for_each(|record| log.insert(record));
+        log
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_flood_of_one_actor_does_not_remove_the_records_of_others() {
+        let by = |principal: &str| AuditRecord {
+            actor: Some(Actor { principal: principal.into(), ..Actor::default() }),
+            ..AuditRecord::default()
+        };
+        let mut log = AuditLog::default();
+        log.append(by("ada"));
+        for _ in 0..AUDIT_RECORDS_MAX + 5 {
+            log.append(by("mallory"));
+        }
+        assert_eq!(log.after(0).take(2).map(|record| record.number).collect::<Vec<_>>(), [1, 8]);
+        assert_eq!(log.after(0).cloned().collect::<AuditLog>(), log);
+    }
 
     #[test]
     fn the_newest_records_are_kept_and_an_outcome_is_set_once() {

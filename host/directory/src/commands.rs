@@ -158,9 +158,7 @@ fn admit(state: &mut State, host: HostRecord) -> Outcome {
     if now != before {
         place_all(state);
     }
-    // An invited host may still come with an older version. Then it is refused.
-    let lowest = state.present().filter(|host| host.state() != HostState::Invited).map(|host| host.level).min();
-    let level = state.level.max(lowest.unwrap_or(0));
+    let level = state.level.max(state.lowest_level());
     let moves_replicas = state.level < PLACEMENT_LEVEL && level >= PLACEMENT_LEVEL;
     state.level = level;
     if moves_replicas {

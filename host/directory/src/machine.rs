@@ -16,7 +16,7 @@ use telegraft_raft::{Entry, EntryKind, Index, Snapshot, SnapshotMeta, Storage};
 
 use crate::{
     actions,
-    commands::{self, ACCESS_LEVEL},
+    commands::{self, ACCESS_LEVEL, FEATURE_LEVEL},
     modules::ModuleFiles,
     state::{State, StoredModule},
 };
@@ -33,6 +33,7 @@ const SCHEMA: &str = "
         digest BLOB PRIMARY KEY, size INTEGER NOT NULL, stored INTEGER NOT NULL, first INTEGER NOT NULL
     ) STRICT, WITHOUT ROWID;
     CREATE TABLE IF NOT EXISTS retired (digest BLOB PRIMARY KEY, at INTEGER NOT NULL) STRICT, WITHOUT ROWID;
+    CREATE TABLE IF NOT EXISTS writer (id INTEGER PRIMARY KEY CHECK (id = 0), applied INTEGER NOT NULL) STRICT;
     CREATE TABLE IF NOT EXISTS access (id TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
     CREATE TABLE IF NOT EXISTS audit (id INTEGER PRIMARY KEY, record BLOB NOT NULL) STRICT;
 ";
@@ -79,6 +80,18 @@ impl Directory {
         let fault = |error: rusqlite::Error| fault(&format!("cannot open {}", path.display()), error);
         let file = Connection::open(&path).map_err(fault)?;
         let (applied, state, restored_from) = load(&file).map_err(fault)?;
+        // Versions below `ACCESS_LEVEL` leave this row alone, and would have skipped changes such as a token's revocation.
+        let written: Option<i64> =
+            file.query_row("SELECT applied FROM writer", [], |row| row.get(0)).optional().map_err(fault)?;
+        if state.level >= ACCESS_LEVEL && written != Some(applied.cast_signed()) {
+            return Err(MachineFault::new(format!(
+                "a version that is too old for this cluster has changed {}, so its tokens and roles may be outdated. If a \
+                 majority of the other hosts is up, move this host's data folder away and keep it, start the host with an \
+                 empty one, and run `telegraft cluster replace` with its id",
+                path.display()
+            )));
+        }
+        check_level(&state)?;
         let modules = ModuleFiles::of(folder);
         modules.keep_only(&state.modules);
         on_change(&state);
@@ -126,6 +139,9 @@ impl Directory {
                 head.encode_to_vec(),
                 restored_from.as_ref().map(encode_meta)
             ])?;
+            transaction
+                .prepare_cached("INSERT OR REPLACE INTO writer VALUES (0, ?1)")?
+                .execute([applied.cast_signed()])?;
             transaction.commit()
         });
         saved.map_err(|error| fault("cannot write its file", error))?;
@@ -203,8 +219,10 @@ impl Machine for Directory {
             let what = format!("the snapshot at index {} does not hold a directory", snapshot.meta.index);
             MachineFault::new(what).caused_by(error)
         })?;
+        let state = State::from(state);
+        check_level(&state)?;
         self.halted = None;
-        self.save(state.into(), snapshot.meta.index, Some(snapshot.meta.clone()))
+        self.save(state, snapshot.meta.index, Some(snapshot.meta.clone()))
     }
 
     fn restored_from(&self) -> Option<SnapshotMeta> {
@@ -214,6 +232,16 @@ impl Machine for Directory {
     fn halted(&self) -> Option<String> {
         self.halted.clone()
     }
+}
+
+/// Refuses a state of which this version would keep only the parts that it knows.
+fn check_level(state: &State) -> Result<(), MachineFault> {
+    if state.level <= FEATURE_LEVEL {
+        return Ok(());
+    }
+    Err(MachineFault::new(
+        "this cluster uses features that only a newer version of Telegraft has: run that version on this host",
+    ))
 }
 
 /// Applies one entry. Returns the outcome, and the chunk of a module that is to be written. Returns `None` if only a newer
@@ -385,182 +413,4 @@ fn fault(doing: &str, error: rusqlite::Error) -> MachineFault {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::Mutex;
-
-    use telegraft_proto::internal::{AccessKind, AccessRecord, AdmitHost, CreateMachine, FoundCluster, RemoveModule};
-    use telegraft_raft::{ConfState, MemStorage};
-
-    use super::*;
-    use crate::FEATURE_LEVEL;
-
-    fn entry(index: Index, body: Body) -> Entry {
-        let data = command(body).encode_to_vec().into();
-        Entry { term: 1, index, kind: EntryKind::Normal, data }
-    }
-
-    fn host(id: u64) -> HostRecord {
-        HostRecord {
-            id,
-            folder_id: format!("f{id}"),
-            client_address: format!("h:{id}0"),
-            peer_address: format!("h:{id}1"),
-            level: FEATURE_LEVEL,
-            ..HostRecord::default()
-        }
-    }
-
-    fn entries() -> Vec<Entry> {
-        let found = FoundCluster { cluster_id: "c".into(), name: "test".into(), hosts: vec![host(1)], founder: 1 };
-        vec![
-            Entry { term: 1, index: 1, kind: EntryKind::Normal, data: Bytes::new() },
-            entry(2, Body::FoundCluster(found)),
-            entry(3, Body::AdmitHost(AdmitHost { host: Some(host(0)) })),
-            entry(4, Body::CreateMachine(CreateMachine { name: "orders".into(), ..Default::default() })),
-            entry(5, Body::CreateMachine(CreateMachine { name: "orders".into(), ..Default::default() })),
-        ]
-    }
-
-    fn open(folder: &Path) -> (Directory, Arc<Mutex<State>>) {
-        let seen = Arc::<Mutex<State>>::default();
-        let told = seen.clone();
-        (Directory::open(folder, move |state| *told.lock().unwrap() = state.clone()).unwrap(), seen)
-    }
-
-    #[test]
-    fn the_state_is_there_after_a_restart_and_entries_count_once() {
-        let folder = tempfile::tempdir().unwrap();
-        let (mut directory, seen) = open(folder.path());
-        let outcomes = directory.apply(&entries()).unwrap();
-        assert_eq!(outcomes.iter().map(Result::is_ok).collect::<Vec<_>>(), [true, true, true, true, false]);
-        let state = seen.lock().unwrap().clone();
-        assert_eq!((state.hosts.len(), state.machine("orders").unwrap().group), (2, 2));
-        drop(directory);
-
-        let (mut directory, seen) = open(folder.path());
-        assert_eq!((directory.applied_index(), &*seen.lock().unwrap()), (5, &state));
-        directory.apply(&entries()).unwrap();
-        assert_eq!(*seen.lock().unwrap(), state);
-    }
-
-    const MODULE: &[u8] = b"the bytes of a module";
-
-    fn chunk(index: Index, from: usize, to: usize) -> Entry {
-        let (digest, data) = (Digest::of(MODULE).0.to_vec().into(), Bytes::copy_from_slice(&MODULE[from..to]));
-        entry(index, Body::StoreModule(StoreModule { digest, size: MODULE.len() as u64, offset: from as u64, data }))
-    }
-
-    fn remove(index: Index, retired: Index) -> Entry {
-        entry(index, Body::RemoveModule(RemoveModule { digest: Digest::of(MODULE).0.to_vec().into(), retired }))
-    }
-
-    #[test]
-    fn a_module_is_stored_in_chunks() {
-        let folder = tempfile::tempdir().unwrap();
-        let (mut directory, seen) = open(folder.path());
-        // Two hosts store it at the same time; one leaves a gap.
-        let end = MODULE.len();
-        let chunks = [chunk(6, 0, 9), chunk(7, 0, 9), chunk(8, 12, end), chunk(9, 9, end), chunk(10, 9, end)];
-        let all = [entries(), chunks.to_vec()].concat();
-        let outcomes = directory.apply(&all[..7]).unwrap();
-        assert!(outcomes[5..].iter().all(Result::is_ok));
-        let files = ModuleFiles::of(folder.path());
-        assert!(!seen.lock().unwrap().has_module(&Digest::of(MODULE)), "it is not complete");
-        let outcomes = directory.apply(&all[7..]).unwrap();
-        assert_eq!(outcomes.iter().map(Result::is_ok).collect::<Vec<_>>(), [false, true, true]);
-        drop(directory);
-
-        // The files of modules that earlier versions left in the log are written at the start.
-        std::fs::remove_file(files.path(&Digest::of(MODULE))).unwrap();
-        let (directory, seen) = open(folder.path());
-        assert!(seen.lock().unwrap().offers_module(&Digest::of(MODULE)));
-        directory.take_modules_from(&MemStorage::new()).unwrap();
-        assert!(files.bytes(&Digest::of(MODULE)).is_err());
-        let mut log = MemStorage::new();
-        log.append(&all).unwrap();
-        directory.take_modules_from(&log).unwrap();
-        assert_eq!(files.bytes(&Digest::of(MODULE)).unwrap(), MODULE);
-        // A damaged file is replaced when the module is stored again, and a chunk alone is no module.
-        std::fs::write(files.path(&Digest::of(MODULE)), "something else, and longer").unwrap();
-        assert!(files.bytes(&Digest::of(MODULE)).unwrap_err().to_string().contains("damaged"));
-        drop(directory);
-        let (mut directory, _) = open(folder.path());
-        directory.apply(&[chunk(11, 9, MODULE.len()), chunk(12, 0, 9)]).unwrap();
-        assert!(files.bytes(&Digest::of(MODULE)).is_err());
-        directory.apply(&[chunk(13, 9, MODULE.len())]).unwrap();
-        assert_eq!(files.bytes(&Digest::of(MODULE)).unwrap(), MODULE);
-    }
-
-    #[test]
-    fn a_module_is_removed_unless_it_was_stored_again() {
-        let folder = tempfile::tempdir().unwrap();
-        let (mut directory, seen) = open(folder.path());
-        let digest = Digest::of(MODULE);
-        directory.apply(&[entries(), vec![chunk(6, 0, MODULE.len()), remove(7, 0), remove(8, 0)]].concat()).unwrap();
-        let known = |seen: &Mutex<State>| seen.lock().unwrap().modules.get(&digest).map(|module| module.retired);
-        assert_eq!(known(&seen), Some(7));
-        assert!(seen.lock().unwrap().has_module(&digest) && !seen.lock().unwrap().offers_module(&digest));
-        // A host that needs it now stores it again.
-        let outcomes = directory.apply(&[chunk(9, 0, 9), remove(10, 7)]).unwrap();
-        assert!(outcomes[0].is_ok() && outcomes[1].is_err() && seen.lock().unwrap().offers_module(&digest));
-        directory.apply(&[remove(11, 0)]).unwrap();
-        drop(directory);
-
-        let (mut directory, seen) = open(folder.path());
-        assert_eq!(known(&seen), Some(11));
-        let files = ModuleFiles::of(folder.path());
-        assert!(files.bytes(&digest).is_ok());
-        assert!(directory.apply(&[remove(12, 11), remove(13, 11)]).unwrap().iter().all(Result::is_ok));
-        assert!(known(&seen).is_none() && !files.path(&digest).exists());
-        drop(directory);
-        assert_eq!(known(&open(folder.path()).1), None);
-    }
-
-    #[test]
-    fn a_snapshot_is_the_same_state_elsewhere() {
-        let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let (mut directory, state) = open(from.path());
-        directory.apply(&[entries(), vec![chunk(6, 0, 9)]].concat()).unwrap();
-        let conf_state = ConfState { voters: vec![1, 2], ..ConfState::default() };
-        let meta = SnapshotMeta { conf_state, index: 6, term: 1 };
-        let snapshot = Snapshot { meta: meta.clone(), data: directory.snapshot().unwrap() };
-        let (mut other, restored) = open(to.path());
-        other.restore(&snapshot).unwrap();
-        assert_eq!(*restored.lock().unwrap(), *state.lock().unwrap());
-        drop(other);
-        let (other, restored) = open(to.path());
-        assert_eq!((other.applied_index(), other.restored_from()), (6, Some(meta)));
-        assert_eq!(*restored.lock().unwrap(), *state.lock().unwrap());
-    }
-
-    #[test]
-    fn changes_are_in_the_audit_log_and_refused_ones_are_not() {
-        let folder = tempfile::tempdir().unwrap();
-        let (mut directory, seen) = open(folder.path());
-        let role = AccessRecord { kind: AccessKind::Role.into(), name: "guest".into(), ..AccessRecord::default() };
-        let again = Body::AdmitHost(AdmitHost { host: Some(host(0)) });
-        directory.apply(&[entries(), vec![entry(6, again), entry(7, Body::PutAccess(role))]].concat()).unwrap();
-        let state = seen.lock().unwrap().clone();
-        let actions: Vec<_> =
-            state.audit.after(0).map(|record| format!("{} {}", record.action, record.target)).collect();
-        assert_eq!(actions, ["cluster.create test", "host.join 2", "machine.create orders", "role.set guest"]);
-        drop(directory);
-        assert_eq!(*open(folder.path()).1.lock().unwrap(), state);
-        assert_eq!(State { index: 7, ..DirectoryState::from(&state).into() }, state);
-    }
-
-    #[test]
-    fn what_only_a_newer_version_knows_halts_it() {
-        let folder = tempfile::tempdir().unwrap();
-        let (mut directory, _) = open(folder.path());
-        directory.apply(&entries()).unwrap();
-        // Field 99 of a command, which this version does not know.
-        let payload = Bytes::from_static(&[0x9a, 0x06, 0x01, b'x']);
-        let call = command::Body::Call(Call { method: METHOD.to_owned(), payload });
-        let data = Command { body: Some(call), ..Command::default() }.encode_to_vec().into();
-        let newer = Entry { term: 1, index: 6, kind: EntryKind::Normal, data };
-        assert_eq!(directory.apply(&[newer]).unwrap(), []);
-        assert!(directory.halted().unwrap().contains("newer version"));
-        assert_eq!(directory.applied_index(), 5);
-    }
-}
+mod tests;

@@ -104,6 +104,12 @@ impl State {
         self.hosts.values().filter(|host| host.state() != HostState::Removed)
     }
 
+    /// The lowest feature level of a member. An invited host may still come with an older version; then it is refused.
+    #[must_use]
+    pub fn lowest_level(&self) -> u32 {
+        self.present().filter(|host| host.state() != HostState::Invited).map(|host| host.level).min().unwrap_or(0)
+    }
+
     /// Hosts to which replicas may be assigned.
     pub fn active(&self) -> impl Iterator<Item = &Arc<HostRecord>> {
         self.hosts.values().filter(|host| host.state() == HostState::Active)

@@ -37,16 +37,16 @@ pub async fn run(target: &Target, args: &AuditArgs, output: Output) -> Result<()
         let page = connection.access().audit(request).await;
         let page =
             page.map_err(|status| Failure::of_status("the audit log was not read", &status))?.into_inner().entries;
-        if let Some((after, first)) = after.zip(page.first())
-            && first.number - 1 > after
-        {
-            stderr_line(format_args!("warning: the records {} to {} are no longer kept", after + 1, first.number - 1));
-        }
         after = page.last().map(|last| last.number).filter(|_| after.is_some() && page.len() == PAGE as usize);
         entries.extend(page);
         if after.is_none() {
             break;
         }
+    }
+    if let Some((after, last)) = args.after.zip(entries.last())
+        && let missing @ 1.. = last.number.saturating_sub(after).saturating_sub(entries.len() as u64)
+    {
+        stderr_line(format_args!("warning: {missing} of the records after {after} are no longer kept"));
     }
     if output.json {
         entries.iter().for_each(|entry| output.line(&entry_json(entry).to_string()));

@@ -21,6 +21,7 @@ use telegraft_tests::{
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::{Code, client::Grpc, metadata::MetadataValue};
+use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 use tonic_prost::ProstCodec;
 
 use self::closed::{ADMIN, Closed, refused, with_token};
@@ -49,7 +50,9 @@ async fn no_method_serves_a_stranger_or_the_admin_of_another_machine() -> Result
     });
     // These name no machine, and show only the caller's.
     let filtered = ["Cluster/Status", "Cluster/Hosts", "Machines/List", "Telegraft/ClientStream", "Access/WhoAmI"];
-    for path in own.chain(["/kv.v1.Kv/Put", "/kv.v1.Kv/Get", "/no.Such/Method"].map(str::to_owned)) {
+    for path in own
+        .chain(["/kv.v1.Kv/Put", "/kv.v1.Kv/Get", "/no.Such/Method", "/grpc.reflection.v1.No/Such"].map(str::to_owned))
+    {
         let stranger = if path.ends_with("WhoAmI") { Code::Ok } else { Code::Unauthenticated };
         ensure!(code_of(&closed, "", &path).await? == stranger, "{path} for a stranger");
         ensure!(code_of(&closed, "a-wrong-token", &path).await? == Code::Unauthenticated, "{path} with a wrong token");
@@ -61,11 +64,15 @@ async fn no_method_serves_a_stranger_or_the_admin_of_another_machine() -> Result
     ensure!(code_of(&closed, "", reflection).await? == Code::Unauthenticated);
     ensure!(code_of(&closed, "", "/grpc.health.v1.Health/Check").await? == Code::Ok);
 
+    let long = HealthCheckRequest { service: "a".repeat(2_000) };
+    let checked = HealthClient::new(closed.cluster.client(1)?.channel()).check(long).await;
+    ensure!(checked.as_ref().is_err_and(|status| status.code() == Code::InvalidArgument), "{checked:?}");
+
     for shown in ["machine list", "status --machine other"] {
         let shown = closed.json(1, &other, shown).await?.to_string();
         ensure!(shown.contains("\"other\"") && !shown.contains("\"main\""), "{shown}");
     }
-    for unknown in ["module list --machine others", "machine drop others --yes"] {
+    for unknown in ["module list --machine others", "machine drop others --yes", "machine rebuild others"] {
         let ran = closed.run(1, &other, unknown).await?;
         ensure!(ran.stderr.contains("no machine others") && !ran.stderr.contains("did you mean"), "{ran:?}");
     }

@@ -130,6 +130,11 @@ impl Who {
         !settings.required || self.has((settings, &host.directory.borrow().access), permission, Scope::Machine(machine))
     }
 
+    /// Whether the caller has a permission for the whole cluster.
+    pub fn may_everywhere(&self, host: &HostState, permission: Permission) -> bool {
+        self.has((&host.settings.access, &host.directory.borrow().access), permission, Scope::Cluster)
+    }
+
     /// Refuses a caller that lacks a permission for a machine. Call this before the machine is looked up, so that the
     /// refusal does not tell whether it exists.
     ///

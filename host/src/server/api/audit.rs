@@ -6,7 +6,7 @@ use std::time::Duration;
 use prost::Message as _;
 use telegraft_directory::{ACCESS_LEVEL, DONE, MAIN_NAME, command, command_by};
 use telegraft_ports::{chain, cut};
-use telegraft_proto::internal::{AuditRecord, BeginAction, EndAction, directory_command::Body};
+use telegraft_proto::internal::{Actor, AuditRecord, BeginAction, EndAction, directory_command::Body};
 
 use crate::server::{
     access::who::Who,
@@ -50,6 +50,9 @@ impl Action<'_> {
         if actor.is_none() {
             return work.await;
         }
+        // The audit log is bounded, and this line outlasts a caller that floods it.
+        let Actor { principal, address, .. } = actor.clone().unwrap_or_default();
+        tracing::info!(principal, address, action = self.name, machine = self.machine, detail = self.detail, "audit");
         let target = if self.machine.is_empty() { MAIN_NAME } else { self.machine }.to_owned();
         let detail = cut(&self.detail, DETAIL_BYTES_MAX).to_owned();
         let begin = command_by(actor, Body::BeginAction(BeginAction { action: self.name.to_owned(), target, detail }));

@@ -68,7 +68,8 @@ impl Cluster for ClusterService {
             machines,
             waiting: String::new(),
             disk_free_bytes: host.space.free_bytes(),
-            alarms: alarms(host),
+            // They may name any machine.
+            alarms: if who.may_everywhere(host, Permission::Inspect) { alarms(host) } else { Vec::new() },
         }))
     }
 

@@ -18,6 +18,7 @@ use telegraft_proto::MACHINE_METADATA;
 use tokio::sync::watch;
 use tonic::Status;
 
+use super::own;
 use crate::server::{
     access::{
         credentials::{Authenticator, Credentials},
@@ -83,10 +84,8 @@ fn need(path: &str) -> Need {
         // A method that was forgotten above is only for admins.
         Some(method) => need_of_own(method).unwrap_or(Need::OfCluster(Access)),
         // Load balancers and orchestrators send no credentials.
-        None if matches!(path, "/grpc.health.v1.Health/Check" | "/grpc.health.v1.Health/Watch") => Need::Public,
-        None if path.starts_with("/grpc.reflection.v1.") || path.starts_with("/grpc.reflection.v1alpha.") => {
-            Need::Call(Describe)
-        }
+        None if own::is_health(path) => Need::Public,
+        None if own::is_reflection(path) => Need::Call(Describe),
         None => Need::OfModule,
     }
 }

@@ -139,7 +139,9 @@ impl Services {
         .add_service(taking_compressed!(ClusterServer::new(cluster)))
         .add_service(taking_compressed!(MonitorServer::new(MonitorService { machines: machines.clone() })))
         .add_service(taking_compressed!(AccessServer::new(access)).max_decoding_message_size(access::REQUEST_BYTES_MAX))
-        .add_service(taking_compressed!(HealthServer::new(health)))
+        .add_service(
+            taking_compressed!(HealthServer::new(health)).max_decoding_message_size(own::HEALTH_MESSAGE_BYTES_MAX),
+        )
         .add_service(Reflection::<false>::new(machines.clone()))
         .add_service(Reflection::<true>::new(machines.clone()));
         let router = own.into_axum_router().fallback_service(NativeService { machines: machines.clone() });

@@ -25,6 +25,23 @@ const SETS: [&[u8]; 5] = [
 pub static POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::from_file_descriptor_set(FileDescriptorSet { file: files() }).unwrap_or_default());
 
+/// Maximum size of a request to the health service, in bytes. It has only a name, and anyone may send it.
+pub const HEALTH_MESSAGE_BYTES_MAX: usize = 1 << 10;
+
+/// Whether a method, with or without a leading slash, belongs to the health service.
+pub fn is_health(method: &str) -> bool {
+    matches!(method.strip_prefix('/').unwrap_or(method), "grpc.health.v1.Health/Check" | "grpc.health.v1.Health/Watch")
+}
+
+/// Whether a request's path is that of reflection.
+pub fn is_reflection(path: &str) -> bool {
+    matches!(
+        path,
+        "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"
+            | "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
+    )
+}
+
 /// Prefix for a file of the host whose name a module's file already has.
 const RENAMED: &str = "telegraft-host/";
 

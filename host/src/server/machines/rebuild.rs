@@ -123,7 +123,7 @@ pub async fn rebuild_now(machines: &Arc<Machines>, name: &str, deadline: Instant
     let host = &machines.shared.host;
     let directory = host.directory.borrow().clone();
     let Some(record) = directory.machine(name) else {
-        return Err(Refusal::new(Cause::NoSuchTarget, directory.unknown_machine(name)));
+        return Err(host.unknown_machine(name));
     };
     let group = record.group;
     if !has_replica(record, host.id()) {

@@ -121,7 +121,11 @@ impl Hosts {
                 (Some(creation), None) if state.cluster_id.is_empty() => {
                     self.directory.submit(command(creation.clone()), deadline).await.map(drop)
                 }
-                (_, Some(known)) if HostRecord { state: known.state, ..own.clone() } != **known => {
+                // Only this command raises the feature level, also after the last older host was removed.
+                (_, Some(known))
+                    if HostRecord { state: known.state, ..own.clone() } != **known
+                        || (state.lowest_level() > state.level && state.host(own.id).is_some()) =>
+                {
                     self.announce(own.clone(), deadline).await.map(drop)
                 }
                 _ => Ok(()),

@@ -18,6 +18,7 @@ use http::{HeaderMap, header::CONTENT_TYPE};
 use tonic::Status;
 
 use self::{reply::Leaving, request::Arriving};
+use super::own;
 use super::status::HEADER_BYTES_EACH;
 use crate::server::{
     listen::Remote,
@@ -30,8 +31,6 @@ use crate::server::{
 
 /// The method that carries many calls.
 const CLIENT_STREAM: &str = "/telegraft.v1.Telegraft/ClientStream";
-/// The service whose clients, like those of [`CLIENT_STREAM`], may send requests for as long as they like.
-const REFLECTION: &str = "/grpc.reflection.";
 /// The beginning of the content types of Connect's streams, whose messages have heads like those of gRPC.
 const CONNECT_STREAM: &[u8] = b"application/connect+";
 
@@ -105,7 +104,8 @@ pub async fn admit(State(message_bytes_max): State<u64>, mut request: Request, n
     };
     let path = request.uri().path();
     let carries_calls = path == CLIENT_STREAM;
-    let may_last = carries_calls || path.starts_with(REFLECTION);
+    let may_last = carries_calls || own::is_reflection(path);
+    let message_bytes_max = if own::is_health(path) { own::HEALTH_MESSAGE_BYTES_MAX as u64 } else { message_bytes_max };
     request.extensions_mut().insert(held.clone());
     let request =
         request.map(|body| Body::new(Arriving::new(body, held.charge.clone(), Some(message_bytes_max), may_last)));

@@ -63,6 +63,9 @@ impl Methods {
 
     /// Maximum size of a request's message, in bytes, as it is sent and after decompression.
     pub fn bytes_max(&self, method: &str) -> usize {
+        if own::is_health(method) {
+            return own::HEALTH_MESSAGE_BYTES_MAX;
+        }
         let is_own =
             method.split_once('/').is_some_and(|(service, _)| own::POOL.get_service_by_name(service).is_some());
         if is_own { self.message_bytes_max.max(OWN_MESSAGE_BYTES_MAX) } else { self.message_bytes_max }
