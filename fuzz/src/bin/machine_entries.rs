@@ -12,8 +12,8 @@ use telegraft_fuzz::{NEWER, machine, probe::PROBE};
 use telegraft_machine::engine_name;
 use telegraft_ports::{Digest, Machine as _, Outcome};
 use telegraft_proto::internal::{
-    Activate, Call, Checkpoint, Command, DigestReport, EndReuse, Limits, ModuleChunk, Remove, Rollback, SetEngine,
-    SetLimits, command::Body,
+    Activate, Call, Caller, Checkpoint, Command, DigestReport, EndReuse, Limits, ModuleChunk, Remove, Rollback,
+    SetEngine, SetLimits, command::Body,
 };
 use telegraft_raft::{Entry, EntryKind, Index};
 
@@ -36,10 +36,16 @@ impl<'a> Arbitrary<'a> for Data {
             entropy_low: 7,
             client_id,
             request_id: u.int_in_range(0..=3)?,
+            caller: if u.ratio(1, 4)? { Some(caller(u)?) } else { None },
             body: Some(body(u)?),
         };
         Ok(Data(command.encode_to_vec().into()))
     }
+}
+
+fn caller(u: &mut Unstructured<'_>) -> Result<Caller> {
+    let (principal, roles) = (text(u, &["", "ada"])?, vec![text(u, &["admin"])?]);
+    Ok(Caller { principal, kind: u.int_in_range(0..=3)?, roles, claims: Vec::new() })
 }
 
 fn body(u: &mut Unstructured<'_>) -> Result<Body> {
