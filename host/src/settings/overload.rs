@@ -39,7 +39,8 @@ impl Default for OverloadSettings {
     fn default() -> Self {
         Self {
             memory_max: 512 * MIB,
-            connection_memory_max: 128 * MIB,
+            // Room for the largest payload that a host can be set to take.
+            connection_memory_max: 130 * MIB,
             streams_max: 1_024,
             metadata_bytes_max: 16 << 10,
             uploads_max: 8,

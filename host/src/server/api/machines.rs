@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_directory::{Permission, SNAPSHOTS_LEVEL, command_by, has_replica};
+use telegraft_directory::{ACCESS_LEVEL, Permission, command_by, has_replica};
 use telegraft_machine::{HistoryPart, HistoryRecord, Limits, MachineReader, ModuleRecord};
 use telegraft_proto::{
     internal::{
@@ -230,7 +230,10 @@ impl MachinesApi for MachinesService {
         {
             // Another client may already have written to it, so it is not dropped here.
             let message = format!("the machine {} was created, but it could not be set up like {from}", created.name);
-            return Err(Refusal::new(refusal.cause.clone(), message).caused_by(refusal).into());
+            return Err(Refusal::new(refusal.cause.clone(), message)
+                .with_applied(Applied::Unknown)
+                .caused_by(refusal)
+                .into());
         }
         Ok(Response::new(info(&created)))
     }
@@ -341,7 +344,8 @@ impl MachinesApi for MachinesService {
         let host = &self.machines.shared().host;
         who.permit(host, Permission::Restore, &name)?;
         let directory = host.directory.borrow().clone();
-        if directory.level < SNAPSHOTS_LEVEL {
+        // The backup may have a module of a contract that older hosts cannot run.
+        if directory.level < ACCESS_LEVEL {
             let message = "a machine can be restored when all hosts of the cluster run this version";
             return Err(Refusal::new(Cause::NotChanged, message).into());
         }

@@ -71,16 +71,16 @@ pub struct ModulesService {
 #[tonic::async_trait]
 impl Modules for ModulesService {
     async fn upload(&self, request: Request<Streaming<UploadModule>>) -> Result<Response<UploadedModule>, Status> {
-        let _upload = self.machines.shared().host.ports.bounds.begin_upload()?;
         let (who, timeout) = (Who::of(request.extensions()), timeout(request.metadata()));
+        // A host uploads only the module of another machine, for one that it has created already.
+        let is_host = matches!(who, Who::Host);
+        let _upload = (!is_host).then(|| self.machines.shared().host.ports.bounds.begin_upload()).transpose()?;
         let mut stream = request.into_inner();
         let first = upload::first(&mut stream).await?;
         let of = self.of(&who, Permission::Modules, &first.machine).await?;
         of.check_not_halted()?;
         let machine = first.machine.clone();
         let bytes = upload::module(&of, first, stream).await?;
-        // A host uploads only the module of another machine.
-        let is_host = matches!(who, Who::Host);
         let signer = if is_host { None } else { block_in_place(|| check_signature(&of.host, &bytes))? };
         let inspection = self.inspect(bytes.clone()).await?;
         check_contract(inspection.contract, of.host.directory.borrow().level)?;

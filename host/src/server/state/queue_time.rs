@@ -21,6 +21,9 @@ const SHORT_QUEUE: u64 = 16;
 const LONG_QUEUE: u64 = 1_024;
 /// Number of calls ahead from which a call's time says something about the queue.
 const AHEAD_MIN: u64 = 4;
+/// Maximum factor by which a sample is extrapolated. A short queue is one batch, whose time is mostly that of the disks and the
+/// network, and says little about a long one.
+const EXTRAPOLATION_MAX: u64 = 20;
 /// Time below which a call has not waited. Then it changes nothing that other threads read.
 const WAITED_MIN: Duration = Duration::from_millis(10);
 /// Minimum time for which an estimate holds. Otherwise it holds twice as long as the call took that it comes from.
@@ -34,6 +37,8 @@ pub struct QueueTime {
     waiting: AtomicU64,
     /// The time that each waiting call adds, in nanoseconds. 0 while calls do not wait.
     each_ns: AtomicU64,
+    /// Number of calls up to which that estimate holds.
+    calls_max: AtomicU64,
     /// When that estimate is outdated, in nanoseconds after `created`.
     outdated_ns: AtomicU64,
     created: Instant,
@@ -47,8 +52,8 @@ impl QueueTime {
 
     /// Creates the queue of a machine's reads.
     pub fn of_reads() -> Self {
-        let (waiting, each_ns, outdated_ns) = Default::default();
-        Self { runs_late_calls: false, waiting, each_ns, outdated_ns, created: Instant::now() }
+        let (waiting, each_ns, calls_max, outdated_ns) = Default::default();
+        Self { runs_late_calls: false, waiting, each_ns, calls_max, outdated_ns, created: Instant::now() }
     }
 
     /// Admits a call, unless it would wait for more than half of its time, or comes from a heavy connection and would wait
@@ -63,7 +68,7 @@ impl QueueTime {
         if ahead < SHORT_QUEUE {
             return Ok(admitted);
         }
-        let expected = Duration::from_nanos(self.each_ns(now).saturating_mul(ahead));
+        let expected = Duration::from_nanos(self.each_ns(now).saturating_mul(ahead.min(self.calls_max.load(Relaxed))));
         let limit = if expected > deadline.saturating_duration_since(now) / 2 {
             "half of its time limit"
         } else if weight == Weight::Heavy && ahead >= LONG_QUEUE && expected > bounds.settings.queue_time_max {
@@ -113,6 +118,7 @@ impl Admitted<'_> {
         let counts = if each_ns > before { self.ahead >= AHEAD_MIN } else { each_ns < before && !is_late };
         if counts {
             queue.each_ns.store(each_ns, Relaxed);
+            queue.calls_max.store((self.ahead + 1).saturating_mul(EXTRAPOLATION_MAX), Relaxed);
         }
         if counts || (is_late && each_ns > before / 2 && before > 0) {
             queue.outdated_ns.store(nanoseconds(now - queue.created + ESTIMATE_LASTS_MIN.max(time * 2)), Relaxed);
@@ -149,6 +155,11 @@ mod tests {
         assert_eq!(admitted(&[(9, 70, false)], Weight::Light, 5), 16);
         assert_eq!(admitted(&[(99, 30, false)], Weight::Heavy, 1_000), 1_024);
         assert_eq!(admitted(&[(99, 30, false)], Weight::Light, 1_000), 1_667);
+    }
+
+    #[test]
+    fn one_slow_batch_of_few_calls_does_not_refuse_a_burst() {
+        assert_eq!(admitted(&[(4, 1, false)], Weight::Light, 60), 5_000);
     }
 
     #[test]
