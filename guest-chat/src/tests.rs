@@ -139,9 +139,9 @@ fn describes_itself_with_its_service() {
 }
 
 #[test]
-fn init_begins_on_an_empty_store_only() {
+fn init_refuses_schema_versions_that_it_cannot_migrate() {
     let machine = Machine::new();
-    for from in [0, 1, 2, u32::MAX] {
+    for from in [0, 2, 3, u32::MAX] {
         let again = machine.store.entry(|store| Chat::init(store, &machine.context(), Some(from)));
         refused(again, FailureCode::FailedPrecondition, &format!("schema {from}"));
     }
