@@ -111,3 +111,24 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.instance }} is {{ $value }} s from those of the other hosts."
           description: "Synchronize it with NTP. Beyond clock.max_offset the host does not lead."
+
+      # Lower the 14 days if your certificates live shorter than a month.
+      - alert: TelegraftCertificateExpiring
+        expr: >-
+          telegraft_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+          or telegraft_tls_ca_expiry_timestamp_seconds - time() < 14 * 86400
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A certificate or a CA of the {{ $labels.port }} port of {{ $labels.instance }} expires within 14 days, or has expired."
+          description: "`telegraft status` names the file. Replace it; no restart is needed."
+
+      - alert: TelegraftTlsFilesBroken
+        expr: telegraft_tls_files_broken > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} cannot use the TLS files of its {{ $labels.port }} port, and keeps older certificates."
+          description: "`telegraft status` says why. Fix the files before you restart the host."

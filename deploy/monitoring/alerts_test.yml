@@ -134,3 +134,32 @@ tests:
       - expr: *firing
         eval_time: 10m
         exp_samples: [{labels: '{alertname="TelegraftClockOff"}', value: 1}]
+
+  - name: a certificate and a CA get within 14 days of their expiry
+    interval: 1m
+    input_series:
+      # The test begins at the time 0: these are 14 days and 10 minutes, and 14 days and 20 minutes.
+      - {series: 'telegraft_tls_certificate_expiry_timestamp_seconds{job="telegraft",instance="a",port="peer"}', values: '1210200x30'}
+      - {series: 'telegraft_tls_ca_expiry_timestamp_seconds{job="telegraft",instance="a",port="client"}', values: '1210800x30'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 17m
+        exp_samples: [{labels: '{alertname="TelegraftCertificateExpiring"}', value: 1}]
+      - expr: *firing
+        eval_time: 27m
+        exp_samples: [{labels: '{alertname="TelegraftCertificateExpiring"}', value: 2}]
+
+  - name: a renewal in two steps raises no alert, files that stay broken do
+    interval: 1m
+    input_series:
+      - {series: 'telegraft_tls_files_broken{job="telegraft",instance="a",port="peer"}', values: '0 1 0 1x9'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 7m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 9m
+        exp_samples: [{labels: '{alertname="TelegraftTlsFilesBroken"}', value: 1}]

@@ -98,6 +98,8 @@ async fn every_panel_has_data_and_every_alert_is_fired_by_a_fault() -> Result<()
         "[raft]\nelection_min = \"500ms\"\nelection_max = \"1s\"\n[machine]\ndigest_interval = \"200ms\"\n\
          [backups]\nfolder = {backups:?}\ninterval = \"1s\"\n"
     );
+    let certs = folder.path().join("certs");
+    let tables = tables + &with_certificate(&certs, "365d").await?;
     let mut cluster = start(&tables, telegraft_modules::KV).await?;
     let mut prometheus = Prometheus::start(&cluster)?;
     put(&cluster, "a", 9_500).await?;
@@ -125,6 +127,9 @@ async fn every_panel_has_data_and_every_alert_is_fired_by_a_fault() -> Result<()
         put(&cluster, "a", 1).await.map(drop)
     };
     prometheus.fires(&["BackupFailing"], lose_backups).await?;
+    let lose_certificate = async || Ok(fs::remove_dir_all(certs.join("hosts/a"))?);
+    prometheus.fires(&["TlsFilesBroken"], lose_certificate).await?;
+    prometheus.fires(&["CertificateExpiring"], async || with_certificate(&certs, "1d").await.map(drop)).await?;
     break_hosts(&mut cluster, &mut prometheus).await?;
     ensure!(prometheus.left.is_empty(), "no fault has fired {:?}", prometheus.left);
     cluster.passed()

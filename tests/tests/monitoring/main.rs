@@ -15,7 +15,7 @@ use telegraft_proto::kv::{PutRequest, kv_client::KvClient};
 use telegraft_tests::{
     client::{HostClient, Session},
     cluster::{Cluster, Plan},
-    command::at,
+    command::{at, telegraft},
     http,
     polling::{PATIENCE, until},
 };
@@ -30,6 +30,17 @@ async fn start(tables: &str, module: &[u8]) -> Result<Cluster> {
     cluster.wait_for_leader().await?;
     cluster.install(module).await?;
     Ok(cluster)
+}
+
+/// Creates the certificate of a host `a` in `folder`. Returns the settings with which the client port has it, and still
+/// accepts plaintext.
+async fn with_certificate(folder: &Path, valid_for: &str) -> Result<String> {
+    let root = folder.to_string_lossy();
+    telegraft(&["certs", "create", "--json", "--for-host", "a", "--valid-for", valid_for, "--folder", &root])
+        .await?
+        .json()?;
+    let [cert, key, ca] = ["server.pem", "server.key", "client-ca.pem"].map(|file| folder.join("hosts/a").join(file));
+    Ok(format!("[tls.client]\ncert = {cert:?}\nkey = {key:?}\nca = {ca:?}\nplaintext = \"accept\"\n"))
 }
 
 async fn get(cluster: &Cluster, id: u64, path: &str) -> Result<http::Page> {
