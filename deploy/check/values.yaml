@@ -1,6 +1,8 @@
 # Values other than the defaults, so that deploy/check/chart renders the optional parts of the templates.
 replicas: 5
 image: { pullPolicy: Always, pullSecrets: [{ name: registry }] }
+tls: { hostsSecret: hosts, clientSecret: client }
+access: { adminTokenSecret: admin }
 settings: { raft.heartbeat: 100ms, raft.pre_vote: true, snapshots.entries: 1000000 }
 env: [{ name: AWS_SECRET_ACCESS_KEY, valueFrom: { secretKeyRef: { name: backups, key: secret } } }]
 storage: { size: 100Gi, className: fast }

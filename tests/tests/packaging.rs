@@ -107,6 +107,8 @@ async fn systemd_never_waits_for_a_cluster_and_learns_what_the_host_waits_for() 
 async fn init_once_creates_no_second_cluster_with_a_host_that_lost_its_data() -> Result<()> {
     let (folder, ports) = (tempfile::tempdir()?, PortBlock::reserve()?);
     let start = |id| Service::start(folder.path(), &ports, id, &[1, 2]);
+    let wrong = telegraft(&["cluster", "init", "--once", "--host", "no-port"]).await?;
+    ensure!(wrong.code == 2 && wrong.stderr.contains("is not an address"), "{wrong:?}");
     let (one, two) = (start(1)?, start(2)?);
     let created = init_once(&ports, "30s").await?.json()?;
     ensure!(created["created"] == true && created["host_id"] == 1, "{created}");

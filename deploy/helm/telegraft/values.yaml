@@ -15,6 +15,19 @@ init:
   # to begin with a backup (`telegraft cluster init --from`).
   enabled: true
 
+# Without TLS and an admin token, whoever reaches a port has full access. docs/install.md shows how to create the secrets.
+tls:
+  # The secret with client-ca.pem and peer-ca.pem, and for each pod POD.server.pem, POD.server.key, POD.peer.pem and
+  # POD.peer.key. It turns on TLS on all ports.
+  hostsSecret: ""
+  # Only with the setting tls.require_client_cert: the secret with client.pem and client.key, for the job and for commands
+  # in the hosts' pods.
+  clientSecret: ""
+
+access:
+  # The secret whose key `token` has the admin token. With it, calls need credentials.
+  adminTokenSecret: ""
+
 # Settings of all hosts, by their keys in `telegraft config`, for example `raft.heartbeat: 100ms`.
 settings: {}
 

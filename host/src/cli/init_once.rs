@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use telegraft_proto::v1::{HostStatus, InitCluster, InitializedCluster, cluster_client::ClusterClient};
 
 use super::{
-    connect::{Connection, Target, Timeout},
+    connect::{Connection, Target, Timeout, endpoint},
     failure::{Failure, Kind, in_one_line},
     output::Output,
     streams::stderr_line,
@@ -35,6 +35,9 @@ pub enum Once {
 ///
 /// Fails if no host is known to be a member, and not all have answered in time.
 pub async fn init_once(target: &Target, name: Option<&str>, output: Output) -> Result<Once, Failure> {
+    for address in &target.hosts {
+        endpoint(address).map_err(Failure::usage)?;
+    }
     let (begun, mut reported) = (Instant::now(), String::new());
     loop {
         let missing = match round(&target.hosts, name).await {

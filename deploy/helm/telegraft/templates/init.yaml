@@ -21,4 +21,9 @@ spec:
           args: {{- include "telegraft.init" . | splitList " " | toYaml | nindent 12 }}
           resources:
             requests: { cpu: 10m, memory: 32Mi }
+          {{- with include "telegraft.credentials" . }}
+          env: {{- . | indent 12 }}
+          volumeMounts: {{- include "telegraft.secretMounts" $ | indent 12 }}
+      volumes: {{- include "telegraft.secretVolumes" (dict "root" $) | indent 8 }}
+          {{- end }}
 {{- end }}

@@ -1,4 +1,5 @@
 {{- $name := include "telegraft.name" . }}
+{{- $scheme := ternary "HTTP" "HTTPS" (empty .Values.tls.hostsSecret) }}
 {{- $domain := include "telegraft.domain" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -72,6 +73,8 @@ spec:
             {{- end }}
             - name: TELEGRAFT_JOIN
               value: {{ join "," $join }}
+            {{- include "telegraft.secretSettings" . | indent 12 }}
+            {{- include "telegraft.credentials" . | indent 12 }}
             {{- range $key, $value := .Values.settings }}
             - name: TELEGRAFT_{{ $key | replace "." "_" | upper }}
               {{- /* Helm reads numbers as fractions, and would print a large one with an exponent. */}}
@@ -86,19 +89,19 @@ spec:
             - { name: http, containerPort: 7402 }
           # After a crash, the host reads its log first.
           startupProbe:
-            httpGet: { path: /livez, port: http }
+            httpGet: { path: /livez, port: http, scheme: {{ $scheme }} }
             periodSeconds: 2
             timeoutSeconds: 5
             failureThreshold: 450
           # Never depends on other hosts: a restart would not bring a majority back.
           livenessProbe:
-            httpGet: { path: /livez, port: http }
+            httpGet: { path: /livez, port: http, scheme: {{ $scheme }} }
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
           # Ready: the host has applied what was committed when it was asked. An update waits for that.
           readinessProbe:
-            httpGet: { path: "/readyz?sync&timeout=3s", port: http }
+            httpGet: { path: "/readyz?sync&timeout=3s", port: http, scheme: {{ $scheme }} }
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 2
@@ -106,8 +109,10 @@ spec:
           volumeMounts:
             - { name: data, mountPath: /var/lib/telegraft }
             - { name: tmp, mountPath: /tmp }
+            {{- include "telegraft.secretMounts" . | indent 12 }}
       volumes:
         - { name: tmp, emptyDir: {} }
+        {{- include "telegraft.secretVolumes" (dict "root" . "isHost" true) | indent 8 }}
   volumeClaimTemplates:
     - metadata:
         name: data
