@@ -83,8 +83,11 @@ async fn systemd_never_waits_for_a_cluster_and_learns_what_the_host_waits_for() 
     let alone = one.says("READY=1").await?;
     ensure!(alone.contains("STATUS=this host belongs to no cluster yet"), "{alone}");
     let two = Service::start(folder.path(), &ports, 2, &[3])?;
-    two.says("READY=1").await?;
-    two.says(&format!("{}: it cannot be reached", ports.addresses(3).peer)).await?;
+    // The first attempt to join may fail before the first message.
+    let why = format!("{}: it cannot be reached", ports.addresses(3).peer);
+    if !two.says("READY=1").await?.contains(&why) {
+        two.says(&why).await?;
+    }
 
     // After READY, a command needs no second attempt.
     let client = ports.addresses(1).client.to_string();
