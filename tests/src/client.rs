@@ -199,6 +199,7 @@ impl Session {
             payload: message.encode_to_vec().into(),
             client_id: self.client_id.clone(),
             request_id: self.next_request,
+            expires_index: 0,
         };
         self.next_request += 1;
         let begun = Instant::now();

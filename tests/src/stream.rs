@@ -27,7 +27,14 @@ pub struct CallStream {
 /// A write with a session, so that the host retries it after an election.
 pub fn write(machine: &str, method: &str, message: &impl Message, request_id: u64) -> Call {
     let (payload, client_id) = (message.encode_to_vec().into(), "stream".to_owned());
-    Call::Write(WriteCall { machine: machine.into(), method: method.into(), payload, client_id, request_id })
+    Call::Write(WriteCall {
+        machine: machine.into(),
+        method: method.into(),
+        payload,
+        client_id,
+        request_id,
+        expires_index: 0,
+    })
 }
 
 impl CallStream {

@@ -89,7 +89,14 @@ impl Call {
         let method = path.trim_start_matches('/').to_owned();
         let Some((level, min_index)) = read else {
             let (client_id, request_id) = session.map(|(name, id)| (name.to_string(), id)).unwrap_or_default();
-            return stream_call::Call::Write(WriteCall { machine, method, payload, client_id, request_id });
+            return stream_call::Call::Write(WriteCall {
+                machine,
+                method,
+                payload,
+                client_id,
+                request_id,
+                expires_index: 0,
+            });
         };
         let consistency = match level {
             Level::Local => Consistency::Local,

@@ -225,6 +225,7 @@ pub async fn request(target: &Target, args: &RequestArgs, output: Output) -> Res
         payload,
         client_id: args.session.client_id.clone().unwrap_or_default(),
         request_id: args.session.request_id.unwrap_or_default(),
+        expires_index: 0,
     };
     let reply = connection.telegraft().client_request(connection.request(call)).await;
     print_reply(&name, reply.map(tonic::Response::into_inner), method.as_ref(), output)

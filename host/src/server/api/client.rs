@@ -69,6 +69,7 @@ impl Calls {
             client_id: call.client_id,
             request_id: call.request_id,
             caller,
+            expires_index: call.expires_index,
             body: Some(Body::Call(Call { method: call.method, payload: call.payload })),
             ..Command::default()
         };

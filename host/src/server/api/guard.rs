@@ -56,6 +56,7 @@ fn need_of_own(method: &str) -> Option<Need> {
     Some(match method.split_once('/')? {
         ("Telegraft", "ClientRequest") => Need::Call(Write),
         ("Telegraft", "ClientQuery") => Need::Call(Read),
+        ("Telegraft", "Locate") => Need::Call(Describe),
         ("Telegraft", "ClientStream") => Need::Stream,
         ("Modules", "Describe") => OfMachine(Describe),
         ("Modules", "List") | ("Machines", "List" | "Limits" | "History") | ("Cluster", "Status" | "Hosts") => {

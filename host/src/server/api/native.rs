@@ -40,6 +40,8 @@ use crate::server::{
 const CLIENT_ID: &str = "telegraft-client-id";
 /// Metadata of a write: the client's number for this request, a part of the write's session.
 const REQUEST_ID: &str = "telegraft-request-id";
+/// Metadata of a write: the log index from which it is refused.
+const EXPIRES_INDEX: &str = "telegraft-expires-index";
 /// Metadata of a read: `local`, `linearizable` or `at-least:INDEX`.
 const CONSISTENCY: &str = "telegraft-consistency";
 /// Metadata of a reply: the log index at which the call was applied or read.
@@ -121,8 +123,8 @@ impl NativeService {
             calls.read(call, caller, timeout, weight).await?
         } else {
             let (client_id, request_id) = session(request.metadata())?;
-            let call =
-                WriteCall { machine: String::new(), method, payload: request.into_inner(), client_id, request_id };
+            let (expires_index, payload) = (expires_index(request.metadata())?, request.into_inner());
+            let call = WriteCall { machine: String::new(), method, payload, client_id, request_id, expires_index };
             calls.write(call, caller, timeout, weight).await?
         };
         let mut response = Response::new(reply.payload);
@@ -181,6 +183,13 @@ fn session(metadata: &MetadataMap) -> Result<(String, u64), Refusal> {
         })?,
     };
     Ok((client_id, request_id))
+}
+
+fn expires_index(metadata: &MetadataMap) -> Result<u64, Refusal> {
+    let Some(index) = text(metadata, EXPIRES_INDEX)? else { return Ok(0) };
+    index.parse().map_err(|e: ParseIntError| {
+        Refusal::bad_call(format!("the metadata `{EXPIRES_INDEX}` must be a log index, not `{index}`")).caused_by(e)
+    })
 }
 
 fn consistency(metadata: &MetadataMap) -> Result<(Consistency, u64), Refusal> {

@@ -53,9 +53,10 @@ const OF_HOSTS: [&str; 2] = ["/telegraft.v1.", "/grpc.health."];
 /// this host's identity and certificate.
 const BETWEEN_HOSTS: &str = "/telegraft.internal.";
 /// The host's own methods whose messages name a machine in their first field.
-const OF_MACHINES: [&str; 11] = [
+const OF_MACHINES: &[&str] = &[
     "/telegraft.v1.Telegraft/ClientRequest",
     "/telegraft.v1.Telegraft/ClientQuery",
+    "/telegraft.v1.Telegraft/Locate",
     "/telegraft.v1.Modules/",
     "/telegraft.v1.Machines/Limits",
     "/telegraft.v1.Machines/SetLimits",

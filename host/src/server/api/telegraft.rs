@@ -1,9 +1,11 @@
 //! `telegraft.v1.Telegraft`: writes and reads by method name and bytes.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use telegraft_directory::Permission;
-use telegraft_proto::v1::{CallReply, ReadCall, StreamCall, WriteCall, telegraft_server::Telegraft};
+use telegraft_proto::v1::{
+    CallReply, LocateMachine, MachineLocation, ReadCall, StreamCall, WriteCall, telegraft_server::Telegraft,
+};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{
@@ -40,6 +42,16 @@ impl Telegraft for ClientService {
         Ok(Response::new(
             Calls(self.machines.named_for_calls(&call.machine).await?).read(call, caller, timeout, weight).await?,
         ))
+    }
+
+    async fn locate(&self, request: Request<LocateMachine>) -> Result<Response<MachineLocation>, Status> {
+        let name = &request.get_ref().machine;
+        Who::of(request.extensions()).permit(&self.machines.shared().host, Permission::Describe, name)?;
+        let machine = self.machines.named_for_calls(name).await?;
+        // The index of a host that the others refuse may be from another cluster's log.
+        machine.reads.check_member()?;
+        let leader = machine.host.client_address(machine.group.leader());
+        Ok(Response::new(MachineLocation { index: machine.group.positions.commit.load(Relaxed), leader }))
     }
 
     type ClientStreamStream = Replies;

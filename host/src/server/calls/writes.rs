@@ -29,7 +29,7 @@ use crate::server::{
         condition,
         group::{GroupState, Leadership},
         host::HostState,
-        refusal::{Applied, Cause, Refusal},
+        refusal::{Applied, Cause, INDEX_KEY, Refusal},
         telemetry::{entries, meters::Proposal, traces::Span},
     },
 };
@@ -229,6 +229,9 @@ impl Writes {
     }
 
     async fn propose_now(&self, mut command: Command, now_us: u64, deadline: Instant) -> Attempt {
+        if let Err(refusal) = self.check_not_expired(std::mem::take(&mut command.expires_index)) {
+            return Attempt::Answered(Err(refusal));
+        }
         stamp(&mut command, now_us);
         let data = Bytes::from(command.encode_to_vec());
         let span = Span::here("propose");
@@ -258,6 +261,19 @@ impl Writes {
             Ok(Err(_)) => Attempt::Answered(Err(self.stopping().with_applied(Applied::Unknown))),
             Err(_) => Attempt::Answered(Err(self.deadline_passed(true))),
         }
+    }
+
+    /// Refuses a write that expires at an index which the log has reached. The writes in the node's inbox still come
+    /// before this one. They are fewer than half of the entries for which sessions are remembered, and clients
+    /// leave that half as a margin.
+    fn check_not_expired(&self, expires_index: Index) -> Result<(), Refusal> {
+        if expires_index == 0 || self.group.positions.last.load(Relaxed) < expires_index {
+            return Ok(());
+        }
+        let message = format!("the write has expired: the log has reached its `expires_index`, {expires_index}");
+        let mut refusal = self.led(Refusal::new(Cause::WriteExpired, message));
+        refusal.metadata.insert(INDEX_KEY.to_owned(), self.group.positions.commit.load(Relaxed).to_string());
+        Err(refusal)
     }
 
     /// Waits until the machine applies no more entries, and returns the reason.

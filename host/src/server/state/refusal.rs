@@ -26,6 +26,9 @@ pub const LIMIT_KEY: &str = "limit";
 /// Key of the machine's own cause ([`telegraft_ports::Cause::name`]) in the metadata of an `ErrorInfo`.
 pub const CAUSE_KEY: &str = "cause";
 
+/// Key of the leader's commit index in the metadata of the `ErrorInfo` of [`Cause::WriteExpired`].
+pub const INDEX_KEY: &str = "index";
+
 /// Value of [`CAUSE_KEY`] for a rollback without an earlier module.
 pub const ROLLBACK_NOTHING_BEFORE: &str = "ROLLBACK_NOTHING_BEFORE";
 
@@ -84,6 +87,8 @@ pub enum Cause {
     NotCaughtUp,
     /// Too many calls are under way on this host or on the leader.
     Overloaded,
+    /// The log has reached the index at which the client's write expires.
+    WriteExpired,
     /// Too few hosts have disk space for more writes.
     DiskFull,
     /// The leader's clock differs too much from the other hosts' clocks.
@@ -156,12 +161,13 @@ pub enum Cause {
 }
 
 /// The gRPC code and the reason of every cause that has fixed ones.
-const ON_THE_WIRE: [(Cause, Code, &str); 34] = [
+const ON_THE_WIRE: &[(Cause, Code, &str)] = &[
     (Cause::NoLeader, Code::Unavailable, "NO_LEADER"),
     (Cause::LeaderChanged, Code::Unavailable, "LEADER_CHANGED"),
     (Cause::Deadline, Code::DeadlineExceeded, "DEADLINE"),
     (Cause::NotCaughtUp, Code::Unavailable, "DEADLINE"),
     (Cause::Overloaded, Code::ResourceExhausted, "OVERLOADED"),
+    (Cause::WriteExpired, Code::Aborted, "WRITE_EXPIRED"),
     (Cause::DiskFull, Code::ResourceExhausted, "DISK_FULL"),
     (Cause::ClockOff, Code::Unavailable, "CLOCK_OFF"),
     (Cause::Stopping, Code::Unavailable, "STOPPING"),
@@ -404,7 +410,7 @@ mod tests {
 
     #[test]
     fn code_and_reason_name_one_cause() {
-        for (cause, code, reason) in &ON_THE_WIRE {
+        for (cause, code, reason) in ON_THE_WIRE {
             assert_eq!((cause.code(), cause.reason()), (*code, Some(*reason)));
             assert_eq!(Cause::of_wire(*code, reason), *cause);
         }
