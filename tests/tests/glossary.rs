@@ -19,7 +19,7 @@ const HEADING: &str = "## Words we do not use";
 const EXCEPTIONS: &[(&str, &str)] = &[(GLOSSARY, "it says which words are banned")];
 
 /// Folders without texts that people write.
-const SKIPPED_FOLDERS: &[&str] = &[".git", "target", "data", "telegraft-dev", "proptest-regressions"];
+const SKIPPED_FOLDERS: &[&str] = &[".git", "target", "data", "telegraft-dev", "proptest-regressions", "node_modules"];
 
 /// A banned phrase, and its replacement.
 #[derive(Debug, PartialEq, Eq)]

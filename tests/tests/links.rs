@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 
 /// Folders without texts that people write.
-const SKIPPED_FOLDERS: &[&str] = &[".git", "target", "data", "telegraft-dev", "proptest-regressions"];
+const SKIPPED_FOLDERS: &[&str] = &[".git", "target", "data", "telegraft-dev", "proptest-regressions", "node_modules"];
 
 /// The folder with the templates of new projects. Their links are relative to a project that is created from them.
 const TEMPLATES: &str = "host/author/templates/";

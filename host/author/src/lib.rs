@@ -1,4 +1,5 @@
-//! Tools for module authors: new projects from templates ([`new`]), and their builds ([`build`]).
+//! Tools for module authors: new projects from templates ([`new`]), their builds ([`build`]), and the stubs of
+//! their clients ([`client`]).
 //!
 //! A project is a folder with a `telegraft.toml` ([`Manifest`]). The command line (`telegraft
 //! module new`, `telegraft module build`, `telegraft dev --module FOLDER --watch`) belongs to the
@@ -16,6 +17,7 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+pub mod client;
 mod component;
 mod error;
 mod generated;

@@ -176,7 +176,7 @@ fn pip(python: &Path) -> Command {
 }
 
 /// The Python interpreter that creates the environment.
-fn interpreter() -> OsString {
+pub(crate) fn interpreter() -> OsString {
     env::var_os("TELEGRAFT_PYTHON").filter(|name| !name.is_empty()).unwrap_or_else(|| "python3".into())
 }
 

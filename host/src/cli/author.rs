@@ -190,7 +190,7 @@ fn absolute(path: &Path) -> PathBuf {
 }
 
 /// Converts a build error to a failure. Includes the tool's output unless it was `shown` already.
-fn failure(error: BuildError, shown: bool) -> Failure {
+pub fn failure(error: BuildError, shown: bool) -> Failure {
     let kind = if error.is_usage() { Kind::Usage } else { Kind::Refused };
     match error {
         BuildError::ToolFailed { tool, status, output } => {

@@ -21,6 +21,7 @@ mod machine;
 mod machines;
 mod manual;
 mod module;
+mod module_client;
 mod module_remove;
 mod module_test;
 mod module_trial;

@@ -87,6 +87,8 @@ N newest. The database's file keeps its size, and new data fills it. The cluster
         /// The component
         file: PathBuf,
     },
+    /// Generate typed stubs that call the active module, for a client in Rust, Python or TypeScript
+    Client(super::module_client::ClientArgs),
 }
 
 /// `telegraft module activate`
@@ -145,6 +147,7 @@ pub async fn run(target: &Target, command: &ModuleCommand, output: Output) -> Re
         ModuleCommand::Sign(args) => super::signer::sign_module(args, output),
         ModuleCommand::Inspect { file } => inspect(file, output),
         ModuleCommand::Test(args) => super::module_test::run(args, output).await,
+        ModuleCommand::Client(args) => super::module_client::run(target, args, output).await,
         ModuleCommand::Upload { file } => {
             let bytes = read(file)?;
             let connection = target.connect().await?;

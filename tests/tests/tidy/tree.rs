@@ -25,7 +25,7 @@ pub fn files() -> Result<Vec<(String, PathBuf)>> {
             if path.is_dir() {
                 if !matches!(
                     name.as_str(),
-                    ".cargo" | ".git" | "target" | "data" | "telegraft-dev" | "proptest-regressions"
+                    ".cargo" | ".git" | "target" | "data" | "telegraft-dev" | "proptest-regressions" | "node_modules"
                 ) {
                     folders.push(path);
                 }

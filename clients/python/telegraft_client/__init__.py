@@ -1,0 +1,11 @@
+"""Calls the modules of a Telegraft cluster. A `Client` retries on other hosts until a call is answered, has each write
+applied once, sends writes to the leader, and reads its own writes.
+
+`telegraft module client --language python` generates typed stubs on top of it. The README has an example, and
+docs/clients.md has the rules, which the libraries for Rust and TypeScript follow too.
+"""
+
+from ._client import Client, Consistency
+from ._error import Applied, Error
+
+__all__ = ["Applied", "Client", "Consistency", "Error"]

@@ -1,0 +1,215 @@
+"""The client of one machine: its session, the choice of a host, and the retries."""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import enum
+import itertools
+import math
+import os
+import random
+import threading
+import time
+import uuid
+from collections.abc import Iterable
+from typing import TypeVar
+
+import grpc
+from google.protobuf.message import DecodeError, Message
+
+from . import _wire as wire
+from ._error import Applied, Error, is_transient
+from ._host import Host
+
+# Number of log entries after which a write expires: half of those for which a machine remembers sessions.
+_EXPIRY_ENTRIES = 32_768
+# How many seconds the answer to `Locate` is used.
+_LOCATION_AGE_MAX = 5
+# The pause after the first failed attempt, and the longest one. Each is twice as long as the one before.
+_PAUSES = (0.02, 1.0)
+
+Reply = TypeVar("Reply", bound=Message)
+
+
+class Consistency(enum.Enum):
+    """What a read reflects (docs/reads.md)."""
+
+    LOCAL = 1
+    LINEARIZABLE = 2
+    AT_LEAST = 3
+
+
+@dataclasses.dataclass
+class _Machine:
+    name: str
+    host: Host
+    index: int = 0
+    located_at: float = -math.inf
+
+
+class Client:
+    """A client of one machine. Threads may share it."""
+
+    def __init__(
+        self,
+        hosts: Iterable[str],
+        *,
+        token: str | None = None,
+        tls: grpc.ChannelCredentials | None = None,
+        timeout: float = 30,
+        attempt_timeout: float = 2,
+        stream: bool = False,
+    ) -> None:
+        """Creates a client of the machine `main`. It connects at the first call.
+
+        Args:
+            hosts: Client addresses, such as `127.0.0.1:7400`.
+            token: A bearer token or JWT. Without `tls`, anyone on the network can read it.
+            tls: Connects with TLS; the result of `grpc.ssl_channel_credentials`.
+            timeout: Time limit of a call with all its retries, in seconds.
+            attempt_timeout: Time limit of a call's first attempt, in seconds. It doubles after each slow attempt.
+            stream: Sends calls in one stream for each host, which is cheaper for hosts if there are many at a time.
+        """
+        self._hosts = [Host(address, token, tls) for address in ([hosts] if isinstance(hosts, str) else hosts)]
+        if not self._hosts:
+            raise ValueError("a client needs the address of at least one host")
+        self._timeout, self._attempt_timeout, self._stream = timeout, attempt_timeout, stream
+        self._consistency = Consistency.AT_LEAST
+        self._client_id, self._request_ids = uuid.uuid4().hex, itertools.count(1)
+        self._machine = _Machine("", self._hosts[0])
+        self._lock = threading.Lock()
+
+    def machine(self, name: str) -> Client:
+        """Creates a client of another machine, on the same connections. Keep it: it has an index of its own."""
+        return self._with(_machine=_Machine(name, self._machine.host))
+
+    def with_consistency(self, consistency: Consistency) -> Client:
+        """A view of this client whose reads have this consistency. The default is `AT_LEAST`, with `index`."""
+        return self._with(_consistency=consistency)
+
+    def with_timeout(self, timeout: float) -> Client:
+        """A view of this client whose calls have this time limit, in seconds."""
+        return self._with(_timeout=timeout)
+
+    @property
+    def index(self) -> int:
+        """The newest index of the machine's log that this client has seen. Its reads reflect at least this index."""
+        return self._machine.index
+
+    def observe(self, index: int) -> None:
+        """Makes later reads reflect at least `index`, which another client of the same machine has seen."""
+        with self._lock:
+            self._machine.index = max(self._machine.index, index)
+
+    @property
+    def host(self) -> str:
+        """The address of the host that gets the next call."""
+        return self._machine.host.address
+
+    def write(self, method: str, request: Message, reply: type[Reply]) -> Reply:
+        """Has a write applied once. `method` is a full name, such as `kv.v1.Kv/Put`.
+
+        Raises:
+            Error: Its `applied` says whether the write has taken effect.
+        """
+        call = wire.WriteCall(machine=self._machine.name, method=method, payload=request.SerializeToString())
+        # A forked process has the same id and the same numbers.
+        call.client_id = f"{self._client_id}-{os.getpid()}"
+        with self._lock:
+            call.request_id = next(self._request_ids)
+        return _decoded(self._call(call), reply, Applied.YES)
+
+    def read(self, method: str, request: Message, reply: type[Reply]) -> Reply:
+        """Has a read answered. `method` is a full name, such as `kv.v1.Kv/Get`. Raises `Error`."""
+        call = wire.ReadCall(machine=self._machine.name, method=method, payload=request.SerializeToString())
+        call.consistency, call.min_index = self._consistency.value, self.index
+        # Hosts refuse AT_LEAST without an index.
+        if self._consistency is Consistency.AT_LEAST and not call.min_index:
+            call.consistency = Consistency.LOCAL.value
+        return _decoded(self._call(call), reply, Applied.NO)
+
+    def close(self) -> None:
+        """Closes the connections, also those of the clients that were made from this one."""
+        for host in self._hosts:
+            host.close()
+
+    def __enter__(self) -> Client:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _with(self, **changes: object) -> Client:
+        view = copy.copy(self)
+        vars(view).update(changes)
+        return view
+
+    def _call(self, call):
+        is_write = isinstance(call, wire.WriteCall)
+        deadline = time.monotonic() + self._timeout
+        limit, pause, in_doubt = self._attempt_timeout, _PAUSES[0], False
+        while True:
+            begun, host, is_sent = time.monotonic(), self._machine.host, False
+            until = min(deadline, begun + limit)
+            try:
+                # Once an attempt may have been applied, all further ones must expire with it.
+                if is_write and not in_doubt:
+                    self._locate(host, until)
+                    call.expires_index = self.index + _EXPIRY_ENTRIES
+                host, is_sent = self._machine.host, True
+                reply = host.send(call, self._stream, until)
+                self.observe(reply.index)
+                return reply
+            except Error as error:
+                # A refusal speaks of one attempt. Only the machine, which knows the session, speaks of all.
+                if not is_write or not is_sent:
+                    error.applied = Applied.NO
+                elif in_doubt and error.applied is Applied.NO and error.reason != "REJECTED":
+                    error.applied = Applied.UNKNOWN
+                in_doubt = error.applied is not Applied.NO
+                if error.metadata.get("index", "").isdecimal():
+                    self.observe(int(error.metadata["index"]))
+                if not is_transient(error):
+                    raise
+                self._move_on(host, error)
+                wait = pause * random.uniform(0.5, 1) + (error.retry_delay or 0)
+                if deadline - time.monotonic() <= wait:
+                    raise
+            if time.monotonic() - begun >= limit / 2:
+                limit *= 2
+            pause = min(pause * 2, _PAUSES[1])
+            time.sleep(wait)
+
+    def _locate(self, host: Host, deadline: float) -> None:
+        """Asks for the leader and a recent index, unless it has done so lately."""
+        if time.monotonic() - self._machine.located_at < _LOCATION_AGE_MAX:
+            return
+        location = host.locate(self._machine.name, deadline)
+        self.observe(location.index)
+        self._follow(location.leader)
+        self._machine.located_at = time.monotonic()
+
+    def _move_on(self, failed: Host, error: Error) -> None:
+        """Chooses the host for the attempt after a failed one."""
+        # These are not the host's fault, and another host would only forward the write to the same leader.
+        if error.reason not in ("OVERLOADED", "WRITE_EXPIRED"):
+            failed.fail()
+            # Concurrent calls move on only once.
+            if self._machine.host is failed:
+                self._machine.host = self._hosts[(self._hosts.index(failed) + 1) % len(self._hosts)]
+            self._machine.located_at = -math.inf
+        self._follow(error.metadata.get("leader", ""))
+
+    def _follow(self, leader: str) -> None:
+        """Sends calls to the leader, if it is one of the client's hosts: the token must go nowhere else."""
+        for host in self._hosts:
+            if host.address == leader and not host.has_failed_lately():
+                self._machine.host = host
+
+
+def _decoded(answer, reply: type[Reply], applied: Applied) -> Reply:
+    try:
+        return reply.FromString(answer.payload)
+    except DecodeError as error:
+        raise Error(grpc.StatusCode.INTERNAL, f"the reply: {error}", applied) from error

@@ -1,0 +1,43 @@
+"""The messages of telegraft.proto and google.rpc that the library uses. They are in a pool of their own, so they neither
+conflict with a program's generated code nor tie it to one version of protobuf."""
+
+from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
+
+# The fields of each message, numbered from 1. `[]` marks a repeated field.
+_MESSAGES = {
+    "WriteCall": "machine:string method:string payload:bytes client_id:string request_id:uint64 expires_index:uint64",
+    "ReadCall": "machine:string method:string payload:bytes consistency:int32 min_index:uint64",
+    "CallReply": "payload:bytes index:uint64",
+    "LocateMachine": "machine:string",
+    "MachineLocation": "index:uint64 leader:string",
+    "StreamCall": "id:uint64 timeout_ms:uint32 write:WriteCall read:ReadCall",
+    "StreamReply": "id:uint64 reply:CallReply failure:CallFailure",
+    "CallFailure": "code:int32 message:string details:bytes",
+    "Status": "code:int32 message:string details:Any[]",
+    "Any": "type_url:string value:bytes",
+    "ErrorInfo": "reason:string domain:string metadata:Pair[]",
+    "Pair": "key:string value:string",
+    "RetryInfo": "retry_delay:Duration",
+    "Duration": "seconds:int64 nanos:int32",
+}
+
+
+def _classes() -> dict[str, type]:
+    Field = descriptor_pb2.FieldDescriptorProto
+    file = descriptor_pb2.FileDescriptorProto(name="wire.proto", syntax="proto3")
+    for name, fields in _MESSAGES.items():
+        message = file.message_type.add(name=name)
+        for number, text in enumerate(fields.split(), 1):
+            field_name, kind = text.removesuffix("[]").split(":")
+            label = Field.LABEL_REPEATED if text.endswith("[]") else Field.LABEL_OPTIONAL
+            field = message.field.add(name=field_name, number=number, label=label)
+            if kind in _MESSAGES:
+                field.type, field.type_name = Field.TYPE_MESSAGE, f".{kind}"
+            else:
+                field.type = Field.Type.Value(f"TYPE_{kind.upper()}")
+    pool = descriptor_pool.DescriptorPool()
+    pool.Add(file)
+    return {name: message_factory.GetMessageClass(pool.FindMessageTypeByName(name)) for name in _MESSAGES}
+
+
+globals().update(_classes())

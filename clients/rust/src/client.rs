@@ -1,0 +1,275 @@
+//! The client of one machine: its session, the choice of a host, and the retries.
+
+use std::{
+    fmt,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use prost::Message;
+use telegraft_proto::v1::{CallReply, Consistency, ReadCall, WriteCall, stream_call::Call};
+use tokio::time::Instant;
+use tonic::{Code, transport::ClientTlsConfig};
+
+use crate::{
+    error::{Applied, Error, OptionsError},
+    host::{Host, locked},
+};
+
+/// Number of log entries after which a write expires: half of those for which a machine remembers sessions.
+const EXPIRY_ENTRIES: u64 = 32_768;
+/// How long the answer to `Locate` is used.
+const LOCATION_AGE_MAX: Duration = Duration::from_secs(5);
+/// The pause after the first failed attempt, and the longest one. Each is twice as long as the one before.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// Longer time limits count as this one, so that a deadline cannot overflow.
+const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
+
+/// The settings of a [`Client`].
+#[derive(Clone)]
+pub struct Options {
+    /// A bearer token or JWT. Without `tls`, anyone on the network can read it.
+    pub token: Option<String>,
+    /// Connects with TLS: the CA of the hosts, and the client's own certificate if it has one.
+    pub tls: Option<ClientTlsConfig>,
+    /// Time limit of a call with all its retries; 30 s by default.
+    pub timeout: Duration,
+    /// Time limit of a call's first attempt; 2 s by default. It doubles after each slow attempt.
+    pub attempt_timeout: Duration,
+    /// Sends calls in one stream for each host, which is cheaper if there are many at a time.
+    pub stream: bool,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        let (timeout, attempt_timeout) = (Duration::from_secs(30), Duration::from_secs(2));
+        Self { token: None, tls: None, timeout, attempt_timeout, stream: false }
+    }
+}
+
+/// A client of one machine. Clones are cheap, and share the connections and [`Client::index`].
+#[derive(Clone)]
+pub struct Client {
+    cluster: Arc<Cluster>,
+    machine: Arc<Machine>,
+    consistency: Consistency,
+    timeout: Duration,
+}
+
+/// What the clients of all machines share.
+struct Cluster {
+    hosts: Vec<Host>,
+    options: Options,
+    client_id: String,
+    last_request_id: AtomicU64,
+}
+
+#[derive(Default)]
+struct Machine {
+    name: String,
+    index: AtomicU64,
+    /// Position of the host that gets the calls.
+    host: AtomicUsize,
+    located_at: Mutex<Option<Instant>>,
+}
+
+impl Client {
+    /// Creates a client of the machine `main`. `hosts` are client addresses, such as `127.0.0.1:7400`. It connects at
+    /// the first call.
+    ///
+    /// # Errors
+    ///
+    /// If there is no host, or an address, the token or the TLS settings are malformed.
+    ///
+    /// # Panics
+    ///
+    /// Outside a tokio runtime.
+    pub fn new(hosts: impl IntoIterator<Item = impl AsRef<str>>, options: Options) -> Result<Self, OptionsError> {
+        let (token, tls) = (options.token.as_deref(), options.tls.as_ref());
+        let hosts: Vec<Host> =
+            hosts.into_iter().map(|address| Host::new(address.as_ref(), token, tls)).collect::<Result<_, _>>()?;
+        if hosts.is_empty() {
+            return Err(OptionsError::NoHosts);
+        }
+        let (client_id, timeout) = (format!("{:032x}", rand::random::<u128>()), options.timeout);
+        let cluster = Arc::new(Cluster { hosts, options, client_id, last_request_id: AtomicU64::new(0) });
+        Ok(Self { cluster, machine: Arc::default(), consistency: Consistency::AtLeast, timeout })
+    }
+
+    /// Creates a client of another machine, on the same connections. Keep it: it has an index of its own.
+    pub fn machine(&self, name: &str) -> Self {
+        let host = AtomicUsize::new(self.machine.host.load(Relaxed));
+        Self { machine: Arc::new(Machine { name: name.to_owned(), host, ..Machine::default() }), ..self.clone() }
+    }
+
+    /// A clone whose reads have this consistency. The default is `AtLeast`, with [`Client::index`].
+    pub fn with_consistency(&self, consistency: Consistency) -> Self {
+        Self { consistency, ..self.clone() }
+    }
+
+    /// A clone whose calls have this time limit.
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout, ..self.clone() }
+    }
+
+    /// The newest index of the machine's log that this client has seen. Its reads reflect at least this index.
+    pub fn index(&self) -> u64 {
+        self.machine.index.load(Relaxed)
+    }
+
+    /// Makes later reads reflect at least `index`, which another client of the same machine has seen.
+    pub fn observe(&self, index: u64) {
+        self.machine.index.fetch_max(index, Relaxed);
+    }
+
+    /// The address of the host that gets the next call.
+    pub fn host(&self) -> &str {
+        &self.current().1.address
+    }
+
+    /// Has a write applied once. `method` is a full name, such as `kv.v1.Kv/Put`. If the future is dropped, the write
+    /// may still be applied.
+    ///
+    /// # Errors
+    ///
+    /// The module's rejection, a refusal that no retry can change, or the last failure before the time limit.
+    /// [`Error::applied`] says whether the write has taken effect.
+    pub async fn write<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Error> {
+        let call = WriteCall {
+            machine: self.machine.name.clone(),
+            method: method.to_owned(),
+            payload: request.encode_to_vec().into(),
+            client_id: self.cluster.client_id.clone(),
+            request_id: self.cluster.last_request_id.fetch_add(1, Relaxed) + 1,
+            expires_index: 0,
+        };
+        decoded(self.call(Call::Write(call)).await?, Applied::Yes)
+    }
+
+    /// Has a read answered. `method` is a full name, such as `kv.v1.Kv/Get`.
+    ///
+    /// # Errors
+    ///
+    /// The module's rejection, a refusal that no retry can change, or the last failure before the time limit.
+    pub async fn read<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Error> {
+        let min_index = self.index();
+        // Hosts refuse `AtLeast` without an index.
+        let is_any = self.consistency == Consistency::AtLeast && min_index == 0;
+        let call = ReadCall {
+            machine: self.machine.name.clone(),
+            method: method.to_owned(),
+            payload: request.encode_to_vec().into(),
+            consistency: if is_any { Consistency::Local } else { self.consistency }.into(),
+            min_index,
+        };
+        decoded(self.call(Call::Read(call)).await?, Applied::No)
+    }
+
+    async fn call(&self, mut call: Call) -> Result<CallReply, Error> {
+        let deadline = Instant::now() + self.timeout.min(TIMEOUT_MAX);
+        let (mut limit, mut pause) = (self.cluster.options.attempt_timeout.min(TIMEOUT_MAX), PAUSES.0);
+        let mut in_doubt = false;
+        loop {
+            let begun = Instant::now();
+            let (host, mut error) = match self.attempt(&mut call, in_doubt, deadline.min(begun + limit)).await {
+                Ok(reply) => {
+                    self.observe(reply.index);
+                    return Ok(reply);
+                }
+                Err(failed) => failed,
+            };
+            // A refusal speaks of one attempt. Only the machine, which knows the session, speaks of all.
+            if matches!(call, Call::Read(_)) {
+                error.applied = Applied::No;
+            } else if in_doubt && error.applied == Applied::No && error.reason != "REJECTED" {
+                error.applied = Applied::Unknown;
+            }
+            in_doubt = error.applied != Applied::No;
+            if let Some(index) = error.metadata.get("index").and_then(|index| index.parse().ok()) {
+                self.observe(index);
+            }
+            if !error.is_transient() {
+                return Err(error);
+            }
+            self.move_on(host, &error);
+            let wait =
+                pause.mul_f64(rand::random_range(0.5..1.0)).saturating_add(error.retry_delay.unwrap_or_default());
+            if deadline.saturating_duration_since(Instant::now()) <= wait {
+                return Err(error);
+            }
+            if begun.elapsed() >= limit / 2 {
+                limit = (limit * 2).min(TIMEOUT_MAX);
+            }
+            pause = (pause * 2).min(PAUSES.1);
+            tokio::time::sleep(wait).await;
+        }
+    }
+
+    /// Sends a call once. An error comes with the position of the host.
+    async fn attempt(&self, call: &mut Call, in_doubt: bool, deadline: Instant) -> Result<CallReply, (usize, Error)> {
+        // Once an attempt may have been applied, all further ones must expire with it.
+        if let (Call::Write(write), false) = (&mut *call, in_doubt) {
+            self.locate(deadline).await?;
+            write.expires_index = self.index().saturating_add(EXPIRY_ENTRIES);
+        }
+        let (position, host) = self.current();
+        host.send(call.clone(), self.cluster.options.stream, deadline).await.map_err(|error| (position, error))
+    }
+
+    /// Asks for the leader and a recent index, unless it has done so lately.
+    async fn locate(&self, deadline: Instant) -> Result<(), (usize, Error)> {
+        if locked(&self.machine.located_at).is_some_and(|at| at.elapsed() < LOCATION_AGE_MAX) {
+            return Ok(());
+        }
+        let (position, host) = self.current();
+        let location = host.locate(&self.machine.name, deadline).await;
+        let location = location.map_err(|error| (position, Error { applied: Applied::No, ..error }))?;
+        self.observe(location.index);
+        self.follow(&location.leader);
+        *locked(&self.machine.located_at) = Some(Instant::now());
+        Ok(())
+    }
+
+    /// Chooses the host for the attempt after a failed one.
+    fn move_on(&self, failed: usize, error: &Error) {
+        // These are not the host's fault, and another host would only forward the write to the same leader.
+        if !matches!(error.reason.as_str(), "OVERLOADED" | "WRITE_EXPIRED") {
+            let hosts = &self.cluster.hosts;
+            hosts[failed].fail();
+            // Concurrent calls move on only once.
+            let _ = self.machine.host.compare_exchange(failed, (failed + 1) % hosts.len(), Relaxed, Relaxed);
+            *locked(&self.machine.located_at) = None;
+        }
+        if let Some(leader) = error.metadata.get("leader") {
+            self.follow(leader);
+        }
+    }
+
+    /// Sends calls to the leader, if it is one of the client's hosts: the token must go nowhere else.
+    fn follow(&self, leader: &str) {
+        let is_usable = |host: &Host| host.address == leader && !host.has_failed_lately();
+        if let Some(position) = self.cluster.hosts.iter().position(is_usable) {
+            self.machine.host.store(position, Relaxed);
+        }
+    }
+
+    fn current(&self) -> (usize, &Host) {
+        let position = self.machine.host.load(Relaxed);
+        (position, &self.cluster.hosts[position])
+    }
+}
+
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut shown = f.debug_struct("Client");
+        shown.field("machine", &self.machine.name).field("host", &self.host()).field("index", &self.index());
+        shown.finish_non_exhaustive()
+    }
+}
+
+fn decoded<R: Message + Default>(reply: CallReply, applied: Applied) -> Result<R, Error> {
+    R::decode(reply.payload).map_err(|error| Error::new(Code::Internal, format!("the reply: {error}"), applied))
+}

@@ -1,0 +1,101 @@
+//! Why a call failed, whether a write was applied, and whether a retry may succeed.
+
+use std::{collections::HashMap, error::Error as _, fmt, time::Duration};
+
+use tonic::{Code, ConnectError, Status};
+use tonic_types::StatusExt as _;
+
+/// Whether a failed write has taken effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Applied {
+    /// It has not, and it will not. Reads always have this value.
+    No,
+    /// It may have, or it still may, at most once. Calling the method again is a new write.
+    Unknown,
+    /// It has, and only its reply is lost.
+    Yes,
+}
+
+/// A call that has failed, after all retries.
+#[derive(Clone, Debug)]
+pub struct Error {
+    /// The gRPC code; the module's own if it has rejected the call.
+    pub code: Code,
+    /// What happened, for people.
+    pub message: String,
+    /// The host's reason, such as `REJECTED` or `NO_LEADER`. Empty if the error is not a host's answer.
+    pub reason: String,
+    /// Whether any attempt of the write has taken effect.
+    pub applied: Applied,
+    /// What else the host said, such as `cause` and `limit`.
+    pub metadata: HashMap<String, String>,
+    /// How long the host asks the client to wait.
+    pub(crate) retry_delay: Option<Duration>,
+}
+
+impl Error {
+    pub(crate) fn new(code: Code, message: impl Into<String>, applied: Applied) -> Self {
+        let message = message.into();
+        Self { code, message, reason: String::new(), applied, metadata: HashMap::new(), retry_delay: None }
+    }
+
+    pub(crate) fn of_status(status: &Status) -> Self {
+        let retry_delay = status.get_details_retry_info().and_then(|info| info.retry_delay);
+        if let Some(info) = status.get_details_error_info().filter(|info| info.domain == "telegraft") {
+            let applied = match info.metadata.get("applied").map(String::as_str) {
+                Some("no") => Applied::No,
+                Some("yes") => Applied::Yes,
+                _ => Applied::Unknown,
+            };
+            let error = Self::new(status.code(), status.message(), applied);
+            return Self { reason: info.reason, metadata: info.metadata, retry_delay, ..error };
+        }
+        let causes = || std::iter::successors(status.source(), |&cause| cause.source());
+        let applied = if causes().any(|cause| cause.is::<ConnectError>()) { Applied::No } else { Applied::Unknown };
+        let message = causes().last().map_or_else(|| status.message().to_owned(), ToString::to_string);
+        Self { retry_delay, ..Self::new(status.code(), message, applied) }
+    }
+
+    /// Whether another attempt may have another result.
+    pub(crate) fn is_transient(&self) -> bool {
+        use Code::{Aborted, Cancelled, DeadlineExceeded, Internal, Unavailable, Unknown};
+        match self.reason.as_str() {
+            "REJECTED" => false,
+            "DEADLINE" | "OVERLOADED" | "READ_FAILED" | "STOPPING" => true,
+            "WRITE_EXPIRED" => self.applied == Applied::No,
+            _ if self.retry_delay.is_some() => true,
+            "" => matches!(self.code, Aborted | Cancelled | DeadlineExceeded | Internal | Unavailable | Unknown),
+            _ => self.code == Unavailable,
+        }
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let applied = match self.applied {
+            Applied::No => "",
+            Applied::Unknown => " (the write may have been applied)",
+            Applied::Yes => " (the write was applied)",
+        };
+        write!(f, "{:?}: {}{applied}", self.code, self.message)
+    }
+}
+
+impl std::error::Error for Error {}
+
+/// Why no client can be created.
+#[derive(Debug, thiserror::Error)]
+pub enum OptionsError {
+    /// The list of hosts is empty.
+    #[error("a client needs the address of at least one host")]
+    NoHosts,
+    /// An address is malformed.
+    #[error("{0:?} is not an address: write HOST:PORT, for example 127.0.0.1:7400")]
+    Address(String),
+    /// The token cannot be sent as metadata.
+    #[error("the token must be ASCII text without a line break")]
+    Token,
+    /// A certificate or a key cannot be read.
+    #[error("the TLS settings cannot be used")]
+    Tls(#[source] tonic::transport::Error),
+}

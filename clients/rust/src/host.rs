@@ -1,0 +1,135 @@
+//! The connection to one host, and single attempts of calls.
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use prost::Message as _;
+use telegraft_proto::v1::{
+    CallReply, LocateMachine, MachineLocation, stream_call::Call, telegraft_client::TelegraftClient,
+};
+use tokio::time::{Instant, timeout_at};
+use tonic::{
+    Code, Request, Response, Status,
+    metadata::AsciiMetadataValue,
+    transport::{Channel, ClientTlsConfig, Endpoint},
+};
+
+use crate::{
+    error::{Applied, Error, OptionsError},
+    stream::Stream,
+};
+
+/// Maximum size of a reply, in bytes.
+const REPLY_BYTES_MAX: usize = 64 << 20;
+/// Larger calls are sent separately: one that is too large for the host would end the stream for all others.
+const STREAMED_BYTES_MAX: usize = 32 << 10;
+/// Interval of pings, and their time limit. They find connections that have broken silently.
+const KEEPALIVE: Duration = Duration::from_secs(10);
+/// How long after a failure a host is not chosen for being the leader.
+const AVOIDED: Duration = Duration::from_secs(30);
+
+/// One host. Connects on first use, and again after the connection has broken.
+pub(crate) struct Host {
+    pub address: String,
+    service: TelegraftClient<Channel>,
+    authorization: Option<AsciiMetadataValue>,
+    stream: Mutex<Option<Arc<Stream>>>,
+    failed_at: Mutex<Option<Instant>>,
+}
+
+impl Host {
+    pub fn new(address: &str, token: Option<&str>, tls: Option<&ClientTlsConfig>) -> Result<Self, OptionsError> {
+        let wrong = || OptionsError::Address(address.to_owned());
+        let scheme = if tls.is_some() { "https" } else { "http" };
+        let mut endpoint = Endpoint::from_shared(format!("{scheme}://{address}")).map_err(|_| wrong())?;
+        if address.contains('/') || endpoint.uri().port().is_none() {
+            return Err(wrong());
+        }
+        if let Some(tls) = tls {
+            endpoint = endpoint.tls_config(tls.clone().timeout(KEEPALIVE)).map_err(OptionsError::Tls)?;
+        }
+        let endpoint =
+            endpoint.connect_timeout(KEEPALIVE).http2_keep_alive_interval(KEEPALIVE).keep_alive_timeout(KEEPALIVE);
+        let bearer = token.map(|token| format!("Bearer {token}").parse::<AsciiMetadataValue>());
+        Ok(Self {
+            address: address.to_owned(),
+            service: TelegraftClient::new(endpoint.connect_lazy()).max_decoding_message_size(REPLY_BYTES_MAX),
+            authorization: bearer.transpose().map_err(|_| OptionsError::Token)?,
+            stream: Mutex::default(),
+            failed_at: Mutex::default(),
+        })
+    }
+
+    pub async fn locate(&self, machine: &str, deadline: Instant) -> Result<MachineLocation, Error> {
+        let request = self.request(LocateMachine { machine: machine.to_owned() }, Some(deadline));
+        self.until(deadline, async { message(self.service.clone().locate(request).await) }).await
+    }
+
+    pub async fn send(&self, call: Call, streamed: bool, deadline: Instant) -> Result<CallReply, Error> {
+        let bytes = match &call {
+            Call::Write(write) => write.encoded_len(),
+            Call::Read(read) => read.encoded_len(),
+        };
+        let mut service = self.service.clone();
+        let reply = async {
+            match call {
+                call if streamed && bytes <= STREAMED_BYTES_MAX => self.stream().send(call, deadline).await,
+                Call::Write(write) => message(service.client_request(self.request(write, Some(deadline))).await),
+                Call::Read(read) => message(service.client_query(self.request(read, Some(deadline))).await),
+            }
+        };
+        self.until(deadline, reply).await
+    }
+
+    pub fn fail(&self) {
+        *locked(&self.failed_at) = Some(Instant::now());
+    }
+
+    pub fn has_failed_lately(&self) -> bool {
+        locked(&self.failed_at).is_some_and(|at| at.elapsed() < AVOIDED)
+    }
+
+    /// The stream to this host. Opens one if there is none.
+    fn stream(&self) -> Arc<Stream> {
+        let mut stream = locked(&self.stream);
+        stream.take_if(|stream| stream.has_ended());
+        let open = || Arc::new(Stream::open(self.service.clone(), |calls| self.request(calls, None)));
+        stream.get_or_insert_with(open).clone()
+    }
+
+    fn request<T>(&self, message: T, deadline: Option<Instant>) -> Request<T> {
+        let mut request = Request::new(message);
+        if let Some(deadline) = deadline {
+            request.set_timeout(deadline.saturating_duration_since(Instant::now()));
+        }
+        if let Some(mut bearer) = self.authorization.clone() {
+            bearer.set_sensitive(true);
+            request.metadata_mut().insert("authorization", bearer);
+        }
+        request
+    }
+
+    /// Ends an attempt at its deadline: a paused host neither answers nor closes the connection. Names this host in
+    /// errors that are not its answer.
+    async fn until<T>(&self, deadline: Instant, attempt: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        let late = || Error::new(Code::DeadlineExceeded, "no answer in time", Applied::Unknown);
+        timeout_at(deadline, attempt).await.unwrap_or_else(|_| Err(late())).map_err(|error| match &*error.reason {
+            // This is how the transport reports the same deadline.
+            "" if deadline <= Instant::now() => {
+                Error { message: format!("{}: no answer in time", self.address), ..late() }
+            }
+            "" => Error { message: format!("{}: {}", self.address, error.message), ..error },
+            _ => error,
+        })
+    }
+}
+
+fn message<T>(answer: Result<Response<T>, Status>) -> Result<T, Error> {
+    answer.map(Response::into_inner).map_err(|status| Error::of_status(&status))
+}
+
+pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

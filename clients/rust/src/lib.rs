@@ -1,0 +1,24 @@
+//! Calls the modules of a Telegraft cluster. A [`Client`] retries on other hosts until a call is answered, has each
+//! write applied once, sends writes to the leader, and reads its own writes.
+//!
+//! `telegraft module client --language rust` generates typed stubs on top of it. The README has an example, and
+//! `docs/clients.md` has the rules, which the libraries for Python and TypeScript follow too.
+
+#![forbid(unsafe_code)]
+#![warn(missing_docs)]
+
+mod client;
+mod error;
+mod host;
+mod stream;
+
+pub use client::{Client, Options};
+pub use error::{Applied, Error, OptionsError};
+// Generated stubs use these, so that a program needs no other dependency for them.
+pub use prost;
+pub use prost_types;
+pub use telegraft_proto::v1::Consistency;
+pub use tonic::{
+    Code,
+    transport::{Certificate, ClientTlsConfig, Identity},
+};

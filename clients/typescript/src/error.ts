@@ -1,0 +1,77 @@
+// Why a call failed, whether a write was applied, and whether a retry may succeed.
+
+import { Code, ConnectError } from "@connectrpc/connect";
+import { decode } from "./wire.js";
+
+/**
+ * Whether a failed write has taken effect.
+ *
+ * - `no`: it has not, and it will not. Reads always have this value.
+ * - `unknown`: it may have, or it still may, at most once. Calling the method again is a new write.
+ * - `yes`: it has, and only its reply is lost.
+ */
+export type Applied = "no" | "unknown" | "yes";
+
+const OF_TRANSPORTS = [
+  Code.Aborted,
+  Code.Canceled,
+  Code.DeadlineExceeded,
+  Code.Internal,
+  Code.Unavailable,
+  Code.Unknown,
+];
+
+/** A call that has failed, after all retries. `code` is the module's own if it has rejected the call. */
+export class TelegraftError extends ConnectError {
+  /** Whether any attempt of the write has taken effect. */
+  applied: Applied = "unknown";
+  /** The host's reason, such as `REJECTED` or `NO_LEADER`. Empty if the error is not a host's answer. */
+  reason = "";
+  /** What else the host said, such as `cause` and `limit`. */
+  info: Record<string, string> = {};
+  /** How long the host asks the client to wait. */
+  retryDelayMs?: number;
+
+  /** The inherited test would accept every `ConnectError`. */
+  static override [Symbol.hasInstance](value: unknown): boolean {
+    return Object.prototype.isPrototypeOf.call(TelegraftError.prototype, value as object);
+  }
+}
+
+/** Reads the details of a failed attempt. Names the host in errors that are not its answer. */
+export function ofFailure(failure: unknown, address: string): TelegraftError {
+  const from = ConnectError.from(failure);
+  const said: Partial<TelegraftError> = { details: from.details };
+  for (const detail of from.details) {
+    if (!("type" in detail)) continue;
+    if (detail.type === "google.rpc.RetryInfo") {
+      const delay = decode("RetryInfo", detail.value).retryDelay;
+      said.retryDelayMs = delay && Math.max(0, Number(delay.seconds) * 1e3 + delay.nanos / 1e6);
+    } else if (detail.type === "google.rpc.ErrorInfo") {
+      const { domain, reason, metadata } = decode("ErrorInfo", detail.value);
+      if (domain !== "telegraft") continue;
+      const info = Object.fromEntries(metadata.map(({ key, value }) => [key, value]));
+      const applied = info.applied === "no" || info.applied === "yes" ? info.applied : "unknown";
+      Object.assign(said, { reason, info, applied });
+    }
+  }
+  const message = said.reason ? from.rawMessage : `${address}: ${from.rawMessage}`;
+  return Object.assign(new TelegraftError(message, from.code, from.metadata, undefined, from.cause), said);
+}
+
+/** Whether another attempt may have another result. */
+export function isTransient(error: TelegraftError): boolean {
+  if (error.reason === "REJECTED") return false;
+  if (["DEADLINE", "OVERLOADED", "READ_FAILED", "STOPPING"].includes(error.reason)) return true;
+  if (error.reason === "WRITE_EXPIRED") return error.applied === "no";
+  if (error.retryDelayMs !== undefined) return true;
+  return error.reason === "" ? OF_TRANSPORTS.includes(error.code) : error.code === Code.Unavailable;
+}
+
+/** Makes `applied` a part of the message of the error that the caller gets. */
+export function told(error: TelegraftError): TelegraftError {
+  error.message += { no: "", unknown: " (the write may have been applied)", yes: " (the write was applied)" }[
+    error.applied
+  ];
+  return error;
+}

@@ -1,0 +1,99 @@
+// The connection to one host, and single attempts of calls.
+
+import type { DescMethod, DescMethodUnary } from "@bufbuild/protobuf";
+import { Code, ConnectError, type Transport } from "@connectrpc/connect";
+import { ofFailure, TelegraftError } from "./error.js";
+import { Stream } from "./stream.js";
+import { type Call, type CallReply, type Messages, methods } from "./wire.js";
+
+/** Larger calls are sent separately: one that is too large for the host would end the stream for all others. */
+const STREAMED_BYTES_MAX = 32 << 10;
+/** How long after a failure a host is not chosen for being the leader. */
+const AVOIDED_MS = 30_000;
+
+/** What ends an attempt, and the caller's own headers. */
+export interface Attempt {
+  deadline: number;
+  signal: AbortSignal | undefined;
+  header: HeadersInit | undefined;
+}
+
+/** One host. */
+export class Host {
+  readonly #transport: Transport;
+  readonly #token: string | undefined;
+  #stream?: Stream;
+  #failedAt = -Infinity;
+
+  constructor(
+    readonly address: string,
+    transport: Transport,
+    token: string | undefined,
+  ) {
+    this.#transport = transport;
+    this.#token = token;
+  }
+
+  locate(machine: string, attempt: Attempt): Promise<Messages["MachineLocation"]> {
+    return this.#unary(methods.locate, { machine }, attempt);
+  }
+
+  send(call: Call, streamed: boolean, attempt: Attempt): Promise<CallReply> {
+    const message = call.write ?? call.read;
+    // The calls of a stream have no headers of their own.
+    if (!streamed || attempt.header || message.payload.length > STREAMED_BYTES_MAX) {
+      return this.#unary(call.write ? methods.clientRequest : methods.clientQuery, message, attempt);
+    }
+    return this.#until(attempt, (signal) => {
+      if (!this.#stream || this.#stream.hasEnded)
+        this.#stream = new Stream(this.address, this.#transport, this.#header());
+      return this.#stream.send(call, attempt.deadline, signal);
+    });
+  }
+
+  fail(): void {
+    this.#failedAt = performance.now();
+  }
+
+  hasFailedLately(): boolean {
+    return performance.now() - this.#failedAt < AVOIDED_MS;
+  }
+
+  close(): void {
+    this.#stream?.close();
+  }
+
+  #unary<T>(method: DescMethod, request: {}, attempt: Attempt): Promise<T> {
+    return this.#until(attempt, async (signal) => {
+      const [timeoutMs, header] = [
+        Math.max(1, Math.floor(attempt.deadline - performance.now())),
+        this.#header(attempt.header),
+      ];
+      return (await this.#transport.unary(method as DescMethodUnary, signal, timeoutMs, header, request)).message as T;
+    });
+  }
+
+  #header(own?: HeadersInit): Headers {
+    const header = new Headers(own);
+    if (this.#token !== undefined && !header.has("authorization")) header.set("authorization", `Bearer ${this.#token}`);
+    return header;
+  }
+
+  /** Ends an attempt at its deadline, whatever the transport does: a paused host neither answers nor closes the connection. */
+  async #until<T>({ deadline, signal }: Attempt, run: (signal: AbortSignal) => Promise<T>): Promise<T> {
+    const canceler = new AbortController();
+    const ended = new Promise<never>((_, reject) => (canceler.signal.onabort = () => reject(canceler.signal.reason)));
+    const cancel = () => canceler.abort(new ConnectError("the call was canceled", Code.Canceled));
+    const expire = () => canceler.abort(new ConnectError("no answer in time", Code.DeadlineExceeded));
+    const timer = setTimeout(expire, deadline - performance.now());
+    signal?.addEventListener("abort", cancel);
+    try {
+      return await Promise.race([ended, run(canceler.signal)]);
+    } catch (failure) {
+      throw failure instanceof TelegraftError ? failure : ofFailure(failure, this.address);
+    } finally {
+      clearTimeout(timer);
+      signal?.removeEventListener("abort", cancel);
+    }
+  }
+}

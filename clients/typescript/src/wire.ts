@@ -1,0 +1,91 @@
+// The parts of telegraft.proto and google.rpc that the library uses.
+
+import { create, createFileRegistry, type DescMessage, fromBinary } from "@bufbuild/protobuf";
+import {
+  FieldDescriptorProto_Label as Label,
+  FieldDescriptorProto_Type as Type,
+  FileDescriptorSetSchema,
+} from "@bufbuild/protobuf/wkt";
+
+/** The fields of each message, numbered from 1. `[]` marks a repeated field. */
+const MESSAGES = {
+  WriteCall: "machine:string method:string payload:bytes client_id:string request_id:uint64 expires_index:uint64",
+  ReadCall: "machine:string method:string payload:bytes consistency:int32 min_index:uint64",
+  CallReply: "payload:bytes index:uint64",
+  LocateMachine: "machine:string",
+  MachineLocation: "index:uint64 leader:string",
+  StreamCall: "id:uint64 timeout_ms:uint32 write:WriteCall read:ReadCall",
+  StreamReply: "id:uint64 reply:CallReply failure:CallFailure",
+  CallFailure: "code:int32 message:string details:bytes",
+  Status: "code:int32 message:string details:Any[]",
+  Any: "type_url:string value:bytes",
+  ErrorInfo: "reason:string domain:string metadata:Pair[]",
+  Pair: "key:string value:string",
+  RetryInfo: "retry_delay:Duration",
+  Duration: "seconds:int64 nanos:int32",
+};
+
+interface Addressed {
+  machine: string;
+  method: string;
+  payload: Uint8Array;
+}
+
+export type Call =
+  | { write: Addressed & { clientId: string; requestId: bigint; expiresIndex: bigint }; read?: never }
+  | { read: Addressed & { consistency: number; minIndex: bigint }; write?: never };
+
+export interface Messages {
+  CallReply: { payload: Uint8Array; index: bigint };
+  MachineLocation: { index: bigint; leader: string };
+  StreamReply: { id: bigint; reply?: CallReply; failure?: { code: number; message: string; details: Uint8Array } };
+  Status: { details: { typeUrl: string; value: Uint8Array }[] };
+  ErrorInfo: { reason: string; domain: string; metadata: { key: string; value: string }[] };
+  RetryInfo: { retryDelay?: { seconds: bigint; nanos: number } };
+}
+
+export type CallReply = Messages["CallReply"];
+
+function field(text: string, position: number) {
+  const [name, kind] = text.replace("[]", "").split(":");
+  return {
+    name,
+    jsonName: name.replace(/_(.)/g, (_, letter: string) => letter.toUpperCase()),
+    number: position + 1,
+    label: text.endsWith("[]") ? Label.REPEATED : Label.OPTIONAL,
+    ...(kind in MESSAGES
+      ? { type: Type.MESSAGE, typeName: `.telegraft.v1.${kind}` }
+      : { type: Type[kind.toUpperCase() as keyof typeof Type] }),
+  };
+}
+
+function method(name: string, input: string, output: string, streams = false) {
+  const [inputType, outputType] = [`.telegraft.v1.${input}`, `.telegraft.v1.${output}`];
+  return { name, inputType, outputType, clientStreaming: streams, serverStreaming: streams };
+}
+
+const file = {
+  name: "wire.proto",
+  package: "telegraft.v1",
+  syntax: "proto3",
+  messageType: Object.entries(MESSAGES).map(([name, fields]) => ({ name, field: fields.split(" ").map(field) })),
+  service: [
+    {
+      name: "Telegraft",
+      method: [
+        method("Locate", "LocateMachine", "MachineLocation"),
+        method("ClientRequest", "WriteCall", "CallReply"),
+        method("ClientQuery", "ReadCall", "CallReply"),
+        method("ClientStream", "StreamCall", "StreamReply", true),
+      ],
+    },
+  ],
+};
+
+const registry = createFileRegistry(create(FileDescriptorSetSchema, { file: [file] }));
+
+export const methods = registry.getService("telegraft.v1.Telegraft")!.method;
+
+export function decode<Name extends keyof Messages>(name: Name, bytes: Uint8Array): Messages[Name] {
+  return fromBinary(registry.getMessage(`telegraft.v1.${name}`) as DescMessage, bytes) as unknown as Messages[Name];
+}

@@ -1,0 +1,150 @@
+//! Typed stubs for the clients of a module, from its descriptors. They call the libraries in `clients/`.
+//!
+//! The messages come from each language's usual generator: prost in this process, `grpc_tools.protoc`, and
+//! `protoc-gen-es`. Descriptors may come from a stranger's module, so all names are checked before they become code or
+//! paths.
+
+mod python;
+mod rust;
+mod typescript;
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use prost::Message as _;
+use prost_types::{
+    DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet, MethodOptions,
+    method_options::IdempotencyLevel,
+};
+
+use crate::BuildError;
+
+/// The language of a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Language {
+    /// Rust, for the crate `telegraft-client`.
+    Rust,
+    /// Python, for the package `telegraft_client`.
+    Python,
+    /// TypeScript, for the package `@telegraft/client`.
+    Typescript,
+}
+
+/// Generated files: their paths within the output folder, and their texts.
+type Files = Vec<(String, String)>;
+
+/// Writes the stubs of a module's services into the folder `out`, and returns the files. `descriptors` is the module's
+/// serialized `google.protobuf.FileDescriptorSet`. Replaces files of the same names.
+///
+/// # Errors
+///
+/// Fails if the descriptors are invalid or have no service, if the language's generator is missing or fails, or if a file
+/// cannot be written.
+pub fn generate(descriptors: &[u8], language: Language, out: &Path) -> Result<Vec<PathBuf>, BuildError> {
+    let files = FileDescriptorSet::decode(descriptors).map_err(unusable)?.file;
+    if files.iter().all(|file| file.service.is_empty()) {
+        return Err(unusable("it declares no service"));
+    }
+    files.iter().try_for_each(check_file)?;
+    let generated = match language {
+        Language::Rust => rust::generate(files)?,
+        Language::Python => python::generate(descriptors, &files)?,
+        Language::Typescript => typescript::generate(descriptors, &files)?,
+    };
+    let write = |(name, text): (String, String)| {
+        let file = out.join(name);
+        let folder = file.parent().unwrap_or(out);
+        fs::create_dir_all(folder).map_err(BuildError::at(folder))?;
+        fs::write(&file, text).map_err(BuildError::at(&file))?;
+        Ok(file)
+    };
+    generated.into_iter().map(write).collect()
+}
+
+fn unusable(why: impl std::fmt::Display) -> BuildError {
+    BuildError::Usage(format!("no stubs can be generated for this module: {why}"))
+}
+
+/// The files that need generated code. Each language's protobuf library has the others.
+fn own(files: &[FileDescriptorProto]) -> impl Iterator<Item = &FileDescriptorProto> {
+    files.iter().filter(|file| !file.name().starts_with("google/protobuf/"))
+}
+
+fn is_read(options: Option<&MethodOptions>) -> bool {
+    options.is_some_and(|options| options.idempotency_level() == IdempotencyLevel::NoSideEffects)
+}
+
+/// The full name of something in a package, which may be empty.
+fn full_name(package: &str, name: &str) -> String {
+    if package.is_empty() { name.to_owned() } else { format!("{package}.{name}") }
+}
+
+fn check_file(file: &FileDescriptorProto) -> Result<(), BuildError> {
+    let is_plain = |part: &str| {
+        let allowed = |letter: char| letter.is_ascii_alphanumeric() || "_-.".contains(letter);
+        !part.is_empty() && !part.starts_with(['.', '-']) && part.chars().all(allowed)
+    };
+    if !file.name().split('/').all(is_plain) {
+        return Err(unusable(format_args!("{:?} is not a plain relative path", file.name())));
+    }
+    let mut names: Vec<&str> = file.package().split('.').filter(|_| !file.package().is_empty()).collect();
+    for service in &file.service {
+        names.push(service.name());
+        names.extend(service.method.iter().map(|method| method.name()));
+    }
+    add_names(&file.message_type, &file.enum_type, &file.extension, &mut names);
+    let is_name = |name: &&str| {
+        name.starts_with(|first: char| !first.is_ascii_digit())
+            && name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_')
+    };
+    match names.into_iter().find(|name| !is_name(name)) {
+        Some(name) => Err(unusable(format_args!("{name:?} in {} is not a name of protobuf", file.name()))),
+        None => Ok(()),
+    }
+}
+
+fn add_names<'a>(
+    messages: &'a [DescriptorProto],
+    enums: &'a [EnumDescriptorProto],
+    fields: &'a [FieldDescriptorProto],
+    names: &mut Vec<&'a str>,
+) {
+    names.extend(fields.iter().map(|field| field.name()));
+    for one in enums {
+        names.push(one.name());
+        names.extend(one.value.iter().map(|value| value.name()));
+    }
+    for message in messages {
+        names.push(message.name());
+        names.extend(message.field.iter().map(|field| field.name()));
+        names.extend(message.oneof_decl.iter().map(|oneof| oneof.name()));
+        add_names(&message.nested_type, &message.enum_type, &message.extension, names);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use telegraft_proto::kv::FILE_DESCRIPTOR_SET;
+
+    use super::*;
+
+    #[test]
+    fn a_name_that_is_code_or_leaves_the_folder_is_refused() {
+        let changes: [fn(&mut FileDescriptorProto); 5] = [
+            |file| file.name = Some("../kv.proto".to_owned()),
+            |file| file.name = Some("/kv.proto".to_owned()),
+            |file| file.name = Some("--plugin=kv.proto".to_owned()),
+            |file| file.service[0].method[0].name = Some("Put\"); exit(\"".to_owned()),
+            |file| file.message_type[0].field[0].name = Some("key: u8 } fn f() {".to_owned()),
+        ];
+        for change in changes {
+            let (mut set, out) =
+                (FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).unwrap(), tempfile::tempdir().unwrap());
+            change(&mut set.file[0]);
+            let error = generate(&set.encode_to_vec(), Language::Rust, out.path()).unwrap_err();
+            assert!(error.to_string().contains(" is not a "), "{error}");
+        }
+    }
+}

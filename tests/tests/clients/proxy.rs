@@ -1,0 +1,150 @@
+//! Stands between a client and a real host, records the calls, and lets attempts of writes fail as their keys say.
+//!
+//! A key is a list of events, one for each attempt, up to a colon: `lost full:1`. Further attempts pass.
+//!
+//! | event | the attempt |
+//! |---|---|
+//! | `lost` | is applied, but the client gets a transport's error |
+//! | `late` | reaches the host as if 32,768 entries had been written since the client saw its index |
+//! | `overloaded` | is refused with a `RetryInfo` |
+//! | `full` | is refused, and no retry would help |
+
+use std::{
+    pin::Pin,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use anyhow::Result;
+use prost::Message as _;
+use telegraft_proto::v1::{
+    CallFailure, CallReply, LocateMachine, MachineLocation, ReadCall, StreamCall, StreamReply, WriteCall,
+    stream_call::Call,
+    stream_reply::Outcome,
+    telegraft_client::TelegraftClient,
+    telegraft_server::{Telegraft, TelegraftServer},
+};
+use telegraft_tests::{client::HostClient, polling::PATIENCE};
+use tokio::{net::TcpListener, sync::Mutex};
+use tokio_stream::{Stream, StreamExt as _, wrappers::TcpListenerStream};
+use tonic::{Code, Request, Response, Status, Streaming, transport::Server};
+use tonic_types::{ErrorDetails, StatusExt as _};
+
+use crate::kv::PutRequest;
+
+/// The delay that the event `overloaded` asks for.
+pub const RETRY_DELAY: Duration = Duration::from_millis(300);
+
+/// The token that every request must have.
+pub const TOKEN: &str = "a-token";
+
+/// One attempt of a call.
+#[derive(Clone, Debug)]
+pub struct Seen {
+    pub call: Call,
+    pub streamed: bool,
+    pub at: Instant,
+}
+
+#[derive(Clone)]
+pub struct Proxy {
+    pub address: String,
+    host: HostClient,
+    seen: Arc<Mutex<Vec<Seen>>>,
+}
+
+impl Proxy {
+    /// Starts a proxy, which runs until the test ends.
+    pub async fn start(host: HostClient) -> Result<Self> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let proxy = Self { address: listener.local_addr()?.to_string(), host, seen: Arc::default() };
+        let server = Server::builder().add_service(TelegraftServer::new(proxy.clone()));
+        tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
+        Ok(proxy)
+    }
+
+    /// The attempts since the last call of this function.
+    pub async fn take_seen(&self) -> Vec<Seen> {
+        std::mem::take(&mut *self.seen.lock().await)
+    }
+
+    async fn pass(&self, call: Call, streamed: bool) -> Result<CallReply, Status> {
+        let earlier = {
+            let mut seen = self.seen.lock().await;
+            seen.push(Seen { call: call.clone(), streamed, at: Instant::now() });
+            seen.len() - 1
+        };
+        let mut write = match call {
+            Call::Read(read) => return self.host.query(read, PATIENCE).await,
+            Call::Write(write) => write,
+        };
+        let key = PutRequest::decode(write.payload.clone()).unwrap_or_default().key;
+        match key.split([' ', ':']).nth(earlier) {
+            Some("lost") => {
+                self.host.request(write, PATIENCE).await?;
+                return Err(Status::unavailable("connection reset"));
+            }
+            Some("late") => write.expires_index -= 32_768,
+            Some("overloaded") => return Err(refusal("OVERLOADED", Some(RETRY_DELAY))),
+            Some("full") => return Err(refusal("DISK_FULL", None)),
+            _ => {}
+        }
+        self.host.request(write, PATIENCE).await
+    }
+}
+
+fn refusal(reason: &str, delay: Option<Duration>) -> Status {
+    let mut details = ErrorDetails::with_error_info(reason, "telegraft", [("applied".to_owned(), "no".to_owned())]);
+    if delay.is_some() {
+        details.set_retry_info(delay);
+    }
+    Status::with_error_details(Code::ResourceExhausted, "refused by the proxy", details)
+}
+
+fn authorized<T>(request: Request<T>) -> Result<T, Status> {
+    match request.metadata().get("authorization") {
+        Some(bearer) if *bearer == format!("Bearer {TOKEN}") => Ok(request.into_inner()),
+        other => Err(Status::unauthenticated(format!("authorization: {other:?}"))),
+    }
+}
+
+#[tonic::async_trait]
+impl Telegraft for Proxy {
+    async fn client_request(&self, request: Request<WriteCall>) -> Result<Response<CallReply>, Status> {
+        self.pass(Call::Write(authorized(request)?), false).await.map(Response::new)
+    }
+
+    async fn client_query(&self, request: Request<ReadCall>) -> Result<Response<CallReply>, Status> {
+        self.pass(Call::Read(authorized(request)?), false).await.map(Response::new)
+    }
+
+    /// Names the real leader, which the client must not call: it is not one of its hosts.
+    async fn locate(&self, request: Request<LocateMachine>) -> Result<Response<MachineLocation>, Status> {
+        let location = TelegraftClient::new(self.host.channel()).locate(authorized(request)?).await?;
+        Ok(Response::new(location.into_inner()))
+    }
+
+    type ClientStreamStream = Pin<Box<dyn Stream<Item = Result<StreamReply, Status>> + Send>>;
+
+    async fn client_stream(
+        &self,
+        request: Request<Streaming<StreamCall>>,
+    ) -> Result<Response<Self::ClientStreamStream>, Status> {
+        let proxy = self.clone();
+        Ok(Response::new(Box::pin(authorized(request)?.then(move |call| {
+            let proxy = proxy.clone();
+            async move {
+                let StreamCall { id, call, .. } = call?;
+                let outcome = match proxy.pass(call.ok_or_else(|| Status::internal("no call"))?, true).await {
+                    Ok(reply) => Outcome::Reply(reply),
+                    Err(status) => Outcome::Failure(CallFailure {
+                        code: status.code().into(),
+                        message: status.message().to_owned(),
+                        details: status.details().to_vec().into(),
+                    }),
+                };
+                Ok(StreamReply { id, outcome: Some(outcome) })
+            }
+        }))))
+    }
+}
