@@ -36,6 +36,13 @@ demo-check: programs ## The same, stops by itself; fails unless everything worke
 test: setup fmt-check lint build ## Formatting, lints, all tests (unit, scripts, whole clusters, documentation)
 	$(CARGO) test --release --workspace --no-fail-fast
 
+CHROMIUM ?= chromium
+
+.PHONY: test-web
+test-web: setup-web modules ## Call a cluster with curl, Connect's clients and a page in Chromium (needs Node.js)
+	cd tests/browser && npm ci --ignore-scripts --no-audit --no-fund
+	TELEGRAFT_BIN=$(BIN)/telegraft MODULES=$(MODULES) CHROMIUM=$$(command -v $(CHROMIUM)) node --test tests/browser/web.test.js
+
 .PHONY: programs
 programs: setup announce ## The programs that `make demo` needs: telegraft, the modules, the demo
 	$(CARGO) build --release --workspace --bin telegraft --bin telegraft-modules --bin demo
@@ -282,6 +289,13 @@ setup-chart-check: setup-image-check
 	@type helm kubectl kube-apiserver kube-controller-manager etcd curl openssl python3 >/dev/null || { \
 	  echo "Put the missing programs on the PATH. conda-forge has those of Kubernetes:" >&2; \
 	  echo "    micromamba create -p DIR -c conda-forge kubernetes-helm kubernetes-client kubernetes-server etcd" >&2; exit 1; }
+
+.PHONY: setup-web
+setup-web:
+	@command -v npm >/dev/null || { echo "Node.js 20 or later with npm is missing. Install it: https://nodejs.org" >&2; exit 1; }
+	@if ! command -v $(CHROMIUM) >/dev/null || ! command -v curl >/dev/null; then \
+	  $(call install,Chromium or curl,chromium curl,or name your browser in CHROMIUM.); \
+	fi
 
 .PHONY: setup-fuzz
 setup-fuzz: setup-rust
