@@ -9,13 +9,14 @@ use telegraft_proto::{
     kv::{GetRequest, PutRequest, kv_client::KvClient},
     v1::{GetStatus, cluster_client::ClusterClient},
 };
-use telegraft_tests::polling::PATIENCE;
+use telegraft_tests::polling::{PATIENCE, until};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
     time::timeout,
 };
 use tonic::codec::CompressionEncoding;
+use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
 use tonic_reflection::pb::v1alpha::{
     ServerReflectionRequest, server_reflection_client::ServerReflectionClient,
     server_reflection_request::MessageRequest, server_reflection_response::MessageResponse,
@@ -110,6 +111,13 @@ async fn a_host_answers_probes_and_gives_notice_before_it_stops() -> Result<()> 
         idle.write_all(&frame(PING, &[number; 8])).await?;
         ensure!(next(&mut idle, PING).await? == [number; 8]);
     }
+    let mut health = HealthClient::new(cluster.client(1)?.channel());
+    let mut watched = until("a healthy host", PATIENCE, async || {
+        let mut watched = health.watch(HealthCheckRequest::default()).await?.into_inner();
+        ensure!(watched.message().await?.is_some_and(|first| first.status() == ServingStatus::Serving));
+        Ok(watched)
+    })
+    .await?;
 
     cluster.host(1)?.signal(Signal::SIGTERM)?;
     let notice = next(&mut idle, GOAWAY).await?;
@@ -117,6 +125,8 @@ async fn a_host_answers_probes_and_gives_notice_before_it_stops() -> Result<()> 
         notice == [0x7f, 0xff, 0xff, 0xff, 0, 0, 0, 0],
         "calls on their way are lost, or it is an error: {notice:?}"
     );
+    let last = watched.message().await?.context("the watcher was not told")?;
+    ensure!(last.status() == ServingStatus::NotServing && watched.message().await?.is_none(), "{last:?}");
     ensure!(cluster.host_mut(1)?.wait_for_end(PATIENCE)?.success());
     cluster.passed()
 }

@@ -4,14 +4,16 @@ use anyhow::{Result, ensure};
 use http::Method;
 use serde_json::json;
 use telegraft_modules::{KV, MIRROR};
-use telegraft_tests::polling::PATIENCE;
+use telegraft_tests::polling::{PATIENCE, until};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
 };
 
 use super::{
-    GET, PUT, STATUS, STREAM, put,
+    GET, PUT, STATUS, STREAM,
+    closed::{ADMIN, Closed},
+    put,
     wire::{Call, VERSIONS, checked, compressed, framed, one_host},
 };
 
@@ -143,4 +145,42 @@ async fn deep_messages_do_not_overflow_the_stack() -> Result<()> {
     let deep = mirror(format!(r#"{{"any": {}{empty}{}}}"#, any.repeat(120), "}".repeat(120))).await?;
     ensure!(deep.error(400, "failed_precondition", "more than 100 levels")?["metadata"]["applied"] == "yes");
     cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_that_reads_none_of_its_small_replies_is_disconnected() -> Result<()> {
+    let (cluster, host) = one_host(KV, "[overload]\ntransfer_time = \"2s\"\n").await?;
+    let mut deaf = TcpStream::connect(host).await?;
+    // Each refusal repeats the origin, and stays below the size from which a reply has a time limit of its own.
+    let request = format!("GET / HTTP/1.1\r\nhost: a\r\norigin: {}\r\n\r\n", "a".repeat(2500));
+    let sending = async { while deaf.write_all(request.as_bytes()).await.is_ok() {} };
+    tokio::time::timeout(PATIENCE, sending).await?;
+    ensure!(cluster.host(1)?.output()?.contains("its client has stopped reading"));
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tokens_count_on_every_host_and_a_stranger_learns_nothing_about_a_module() -> Result<()> {
+    let closed = Closed::start(2, "", &[]).await?;
+    closed.json(1, ADMIN, "machine create solo --replicas 1 --module FOLDER/kv.wasm").await?;
+    let writer = closed.token("writer --role write --machine solo").await?;
+    let neighbor = closed.token("neighbor --role write --machine main").await?;
+    for host in closed.cluster.clients().iter().map(|client| client.address()) {
+        let send = async |call: Call, token: &str| {
+            call.with("telegraft-machine", "solo").with("authorization", &format!("Bearer {token}")).send(host).await
+        };
+        let (write, read) = (Call::json(PUT, &json!({"key": "a"})), Call::get(GET, &json!({"key": "a"})));
+        until("a write", PATIENCE, async || send(write.clone(), &writer).await?.reply()).await?;
+        send(read.clone(), &writer).await?.reply()?;
+        let web = Call::post(PUT, "application/grpc-web", framed(0, &put("a", b"")));
+        ensure!(send(web.clone(), &writer).await?.header("grpc-status").is_empty());
+        ensure!(send(web, &neighbor).await?.header("grpc-status") == "7");
+
+        let wrong = [Call::json(PUT, &json!({"x": 1})), Call::get(PUT, &json!({})), Call::json("/a.B/C", &json!({}))];
+        for call in wrong.into_iter().chain([write, read]) {
+            call.clone().with("telegraft-machine", "solo").send(host).await?.error(401, "unauthenticated", "")?;
+            send(call, &neighbor).await?.error(403, "permission_denied", "")?;
+        }
+    }
+    closed.cluster.passed()
 }

@@ -1,6 +1,9 @@
 //! Whole-cluster tests of the client port's protocols: Connect and gRPC-Web over both versions of HTTP here, hostile pages
 //! and clients in `hostile`, and what gRPC clients expect in `grpc`.
 
+#[path = "../access/closed.rs"]
+#[expect(dead_code, reason = "the tests of access use the rest")]
+mod closed;
 mod grpc;
 mod hostile;
 mod wire;

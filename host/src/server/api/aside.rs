@@ -1,10 +1,16 @@
 //! Keeps the conversion and compression of large messages off the I/O threads, which also carry Raft.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::{
+    panic::{AssertUnwindSafe, catch_unwind},
+    sync::Arc,
+};
 
 use tokio::sync::Semaphore;
 
-use crate::server::state::refusal::{Applied, Refusal};
+use crate::server::state::{
+    memory::Account,
+    refusal::{Applied, Refusal},
+};
 
 /// Maximum size of a message that an I/O thread works on itself, in bytes. Handing it over would cost more than the work.
 const INLINE_BYTES_MAX: usize = 4 << 10;
@@ -36,4 +42,20 @@ pub async fn run<T: Send + 'static>(
         let message = "the conversion of a message panicked: this is a bug in Telegraft; please report it";
         Err(Refusal::defect(message).with_applied(Applied::Unknown))
     })
+}
+
+/// Like [`run`], for a reply. It counts for its connection meanwhile, since calls can produce replies faster than they are
+/// worked on.
+///
+/// # Errors
+///
+/// Also fails if there is no room for the reply to wait.
+pub async fn run_for_reply<T: Send + 'static>(
+    account: &Arc<Account>,
+    bytes: usize,
+    work: impl FnOnce() -> Result<T, Refusal> + Send + 'static,
+) -> Result<T, Refusal> {
+    let waiting = (bytes > INLINE_BYTES_MAX).then(|| account.charge(bytes as u64)).transpose();
+    let _waiting = waiting.map_err(|refusal| refusal.with_applied(Applied::Unknown))?;
+    run(bytes, work).await
 }

@@ -1,6 +1,9 @@
 //! gzip and zstd where the transport does not apply them: for Connect, and for the replies of modules over gRPC.
 
-use std::io::{self, Read, Write as _};
+use std::{
+    io::{self, Read, Write as _},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use futures::stream;
@@ -13,7 +16,10 @@ use super::{
     aside,
     frames::{COMPRESSED, Frames, PLAIN, framed, too_long},
 };
-use crate::server::state::refusal::{Cause, Refusal};
+use crate::server::state::{
+    memory::Account,
+    refusal::{Cause, Refusal},
+};
 
 /// Minimum size of a reply that is compressed, in bytes. A smaller one fits into one packet anyway.
 const REPLY_BYTES_MIN: usize = 1 << 10;
@@ -86,18 +92,14 @@ impl Compression {
     /// # Errors
     ///
     /// Fails if it is not compressed in this way, or as soon as it exceeds `bytes_max`.
-    pub async fn expand(self, message: Bytes, bytes_max: usize) -> Result<Bytes, Refusal> {
+    pub fn expand(self, message: Bytes, bytes_max: usize) -> Result<Bytes, Refusal> {
         if message.is_empty() {
             return Ok(message);
         }
-        // The work depends on the size of the result, which is not known yet.
-        aside::run(bytes_max, move || {
-            let mut plain = Vec::new();
-            let read = self.reader(&message).and_then(|all| all.take(bytes_max as u64 + 1).read_to_end(&mut plain));
-            read.map_err(|e| Refusal::bad_call(format!("the message is not valid {}", self.name())).caused_by(e))?;
-            if plain.len() > bytes_max { Err(too_long(bytes_max)) } else { Ok(plain.into()) }
-        })
-        .await
+        let mut plain = Vec::new();
+        let read = self.reader(&message).and_then(|all| all.take(bytes_max as u64 + 1).read_to_end(&mut plain));
+        read.map_err(|e| Refusal::bad_call(format!("the message is not valid {}", self.name())).caused_by(e))?;
+        if plain.len() > bytes_max { Err(too_long(bytes_max)) } else { Ok(plain.into()) }
     }
 
     fn reader(self, message: &[u8]) -> io::Result<Box<dyn Read + '_>> {
@@ -111,14 +113,12 @@ impl Compression {
         })
     }
 
-    /// Compresses a reply. Returns `None` if that does not pay.
-    pub async fn shrink(self, reply: &Bytes) -> Option<Bytes> {
-        if reply.len() < REPLY_BYTES_MIN {
-            return None;
+    /// Compresses a reply, if that pays. Returns the flags of its frame too.
+    pub fn shrink(self, reply: Bytes) -> (u8, Bytes) {
+        match (reply.len() >= REPLY_BYTES_MIN).then(|| self.compress(&reply)) {
+            Some(Ok(shrunk)) if shrunk.len() < reply.len() => (COMPRESSED, shrunk.into()),
+            _ => (PLAIN, reply),
         }
-        let plain = reply.clone();
-        let shrunk = aside::run(reply.len(), move || Ok(self.compress(&plain).ok())).await.ok()??;
-        (shrunk.len() < reply.len()).then(|| shrunk.into())
     }
 
     fn compress(self, plain: &[u8]) -> io::Result<Vec<u8>> {
@@ -133,30 +133,26 @@ impl Compression {
     }
 }
 
-/// Frames a reply, compressed if that is wanted and pays.
-pub async fn framed_reply(reply: &Bytes, compression: Option<Compression>) -> Bytes {
-    if let Some(compression) = compression
-        && let Some(shrunk) = compression.shrink(reply).await
-    {
-        return framed(COMPRESSED, &shrunk);
-    }
-    framed(PLAIN, reply)
-}
-
 /// Compresses the replies in a gRPC response. The transport would do it on an I/O thread, whatever their size.
-pub fn compress_replies(mut response: Response<Body>, compression: Compression) -> Response<Body> {
+pub fn compress_replies(
+    mut response: Response<Body>,
+    compression: Compression,
+    account: Arc<Account>,
+) -> Response<Body> {
     if response.headers().contains_key(Status::GRPC_STATUS) {
         return response;
     }
     response.headers_mut().insert(GRPC_ENCODING, HeaderValue::from_static(compression.name()));
-    let next = move |frames: Option<Frames>| async move {
-        let Some(mut frames) = frames else { return Ok::<_, Status>(None) };
-        Ok(Some(match frames.next().await? {
-            Some((_, reply)) => (Frame::data(framed_reply(&reply, Some(compression)).await), Some(frames)),
-            None => (Frame::trailers(frames.trailers), None),
-        }))
+    let next = move |unsent: Option<(Frames, Arc<Account>)>| async move {
+        let Some((mut frames, account)) = unsent else { return Ok::<_, Status>(None) };
+        let Some((_, reply)) = frames.next().await? else { return Ok(Some((Frame::trailers(frames.trailers), None))) };
+        let plain = reply.clone();
+        let shrunk = aside::run_for_reply(&account, reply.len(), move || Ok(compression.shrink(plain))).await;
+        let (flags, reply) = shrunk.unwrap_or((PLAIN, reply));
+        Ok(Some((Frame::data(framed(flags, &reply)), Some((frames, account)))))
     };
-    response.map(|body| Body::new(StreamBody::new(stream::try_unfold(Some(Frames::new(body, usize::MAX)), next))))
+    let replies = |body| stream::try_unfold(Some((Frames::new(body, usize::MAX), account)), next);
+    response.map(|body| Body::new(StreamBody::new(replies(body))))
 }
 
 #[cfg(test)]

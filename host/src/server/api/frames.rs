@@ -70,7 +70,12 @@ impl Frames {
                 }
                 if self.read.len() - HEAD_BYTES >= length {
                     self.read.advance(HEAD_BYTES);
-                    return Ok(Some((flags, self.read.split_to(length).freeze())));
+                    let message = self.read.split_to(length).freeze();
+                    if self.read.len() < length {
+                        // An idle stream must not keep the memory of its last message.
+                        self.read = BytesMut::from(&self.read[..]);
+                    }
+                    return Ok(Some((flags, message)));
                 }
             }
             match self.body.frame().await.transpose()?.map(http_body::Frame::into_data) {

@@ -1,6 +1,6 @@
 //! `grpc.health.v1`: whether the host and its services can take requests. A watcher may name a service that no module
 //! has yet: it is notified when a module with that service is activated, and when the service is gone. The name
-//! `machine/NAME` stands for one machine.
+//! `machine/NAME` stands for one machine. When the host stops, watchers are told that nothing serves, and their streams end.
 
 use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
 
@@ -16,6 +16,7 @@ use tonic_health::pb::{
 
 use super::own;
 use crate::server::{
+    listen::Stopped,
     machines::{Machine, Machines},
     state::refusal::{Cause, Refusal},
 };
@@ -36,6 +37,7 @@ type Known = Arc<BTreeMap<String, ServingStatus>>;
 pub struct HealthService {
     known: watch::Receiver<Known>,
     of_machine: OfMachine,
+    stopped: Stopped,
 }
 
 /// Updates the health service. The host as a whole and its own services are healthy if the machine `main` is; a
@@ -48,7 +50,7 @@ pub struct Reporter {
 
 impl Reporter {
     /// Creates the reporter and its service, which already has the current health.
-    pub fn new(machines: Arc<Machines>) -> (Self, HealthService) {
+    pub fn new(machines: Arc<Machines>, stopped: Stopped) -> (Self, HealthService) {
         let (found, known) = watch::channel(Known::default());
         // The host as a whole has the empty name.
         let own = own::services().into_iter().chain([String::new()]).collect();
@@ -57,7 +59,7 @@ impl Reporter {
             Arc::new(move |name: &str| Some(status(all.checks(name)?.into_iter().find_map(|(_, why)| why))));
         let reporter = Self { found, machines, own };
         reporter.look();
-        (reporter, HealthService { known, of_machine })
+        (reporter, HealthService { known, of_machine, stopped })
     }
 
     /// Updates the health at every [`HEALTH_INTERVAL`], forever.
@@ -159,7 +161,9 @@ impl Health for HealthService {
     async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let name = request.into_inner().service;
         let mut last = None;
-        let changes = self.statuses(name).filter_map(move |status| {
+        let mut stopped = self.stopped.clone();
+        let running = futures::StreamExt::take_until(self.statuses(name), async move { stopped.changed().await });
+        let changes = running.chain(tokio_stream::once(Some(ServingStatus::NotServing))).filter_map(move |status| {
             let status = status.unwrap_or(ServingStatus::ServiceUnknown);
             (last.replace(status) != Some(status)).then(|| Ok(answer(status)))
         });
@@ -192,7 +196,8 @@ mod tests {
     #[tokio::test]
     async fn a_watcher_hears_of_a_service_that_comes_and_goes() {
         let (found, known_now) = watch::channel(Known::default());
-        let service = HealthService { known: known_now, of_machine: Arc::new(|_| None) };
+        let (_running, stopped) = watch::channel(());
+        let service = HealthService { known: known_now, of_machine: Arc::new(|_| None), stopped };
         let request = || Request::new(HealthCheckRequest { service: "a.v1.A".to_owned() });
         let mut changes = service.watch(request()).await.unwrap().into_inner();
         let mut next = async || ServingStatus::try_from(changes.next().await.unwrap().unwrap().status).unwrap();

@@ -118,7 +118,7 @@ pub struct Services {
 impl Services {
     /// Routes for the client port. Also starts the task that updates the health service.
     pub fn for_clients(&self, faults: &Faults, stopped: Stopped) -> Routes {
-        let (reporter, health) = health::Reporter::new(self.machines.clone());
+        let (reporter, health) = health::Reporter::new(self.machines.clone(), stopped.clone());
         spawn_task("health", faults.clone(), reporter.run());
         let machines = &self.machines;
         let modules = ModulesService {

@@ -25,7 +25,7 @@ use tonic::{
 };
 
 use super::{
-    admission::arrived,
+    admission::{account_of, arrived},
     client::Calls,
     compression::{Compression, compress_replies},
     request::{message_bytes_max, taking_compressed, timeout},
@@ -72,14 +72,15 @@ where
         let method = request.uri().path().trim_start_matches('/').to_owned();
         let limit = message_bytes_max(&self.machines.shared().host.settings);
         let call = NativeCall { service: self.clone(), method };
-        let compression = Compression::of_grpc(request.headers());
+        let compression = Compression::of_grpc(request.headers())
+            .and_then(|compression| Some((compression, account_of(request.extensions()).ok()?.clone())));
         Box::pin(async move {
             let mut grpc = taking_compressed!(Grpc::new(BytesCodec))
                 .max_decoding_message_size(limit)
                 .max_encoding_message_size(usize::MAX);
             let response = grpc.unary(call, request).await;
             Ok(match compression {
-                Some(compression) => compress_replies(response, compression),
+                Some((compression, account)) => compress_replies(response, compression, account),
                 None => response,
             })
         })

@@ -60,6 +60,11 @@ impl Incoming {
         &self.port.bounds
     }
 
+    /// Whether these are connections of other hosts.
+    pub fn is_for_peers(&self) -> bool {
+        self.port.is_for_peers()
+    }
+
     /// Creates the stream of connections. Nothing is accepted until it is polled.
     pub fn new(listener: TcpListener, port: Arc<Port>, silence: Silence) -> Self {
         Self { listener, port, silence, handshakes: Handshakes::default() }
@@ -139,6 +144,8 @@ pub struct Connection {
     end: Option<Pin<Box<Sleep>>>,
     /// Number of bytes that have arrived, as long as `end` is set.
     heard: usize,
+    /// When the connection is closed if nothing more can be written to it.
+    stalled: Option<Pin<Box<Sleep>>>,
     _place: Place,
 }
 
@@ -152,6 +159,7 @@ impl Connection {
             silence,
             end: Some(Box::pin(tokio::time::sleep(most))),
             heard: 0,
+            stalled: None,
             _place: place,
         }
     }
@@ -171,6 +179,28 @@ impl Connection {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         poll
+    }
+
+    /// Like [`Self::unless_closed`], for writing. Also fails if a client has taken nothing for too long: over HTTP/1.1, no
+    /// probe notices one that lets small replies pile up.
+    fn unless_stalled<T>(&mut self, cx: &mut Context<'_>, poll: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if poll.is_pending() && !self.remote.is_on_peer_port() {
+            let account = self.remote.account();
+            let end = || Box::pin(tokio::time::sleep(account.bounds().transfer_time(0)));
+            if self.stalled.get_or_insert_with(end).as_mut().poll(cx).is_ready() {
+                let why = "a connection was closed: its client has stopped reading (overload.transfer_time)";
+                account.close(Bound::UnreadReply, why);
+            }
+        }
+        self.unless_closed(cx, poll)
+    }
+
+    /// Handles the result of a write.
+    fn written(&mut self, cx: &mut Context<'_>, poll: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        if poll.is_ready() {
+            self.stalled = None;
+        }
+        self.unless_stalled(cx, poll)
     }
 }
 
@@ -207,7 +237,7 @@ impl AsyncRead for Connection {
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.unless_closed(cx, written)
+        self.written(cx, written)
     }
 
     fn poll_write_vectored(
@@ -216,7 +246,7 @@ impl AsyncWrite for Connection {
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
-        self.unless_closed(cx, written)
+        self.written(cx, written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -225,7 +255,7 @@ impl AsyncWrite for Connection {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = Pin::new(&mut self.stream).poll_flush(cx);
-        self.unless_closed(cx, flushed)
+        self.unless_stalled(cx, flushed)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -5,12 +5,15 @@ mod handshakes;
 mod incoming;
 mod remote;
 
-use std::{convert::Infallible, net::SocketAddr, time::Duration};
+use std::{convert::Infallible, net::SocketAddr, os::fd::AsFd as _, time::Duration};
 
 use anyhow::Context as _;
 use axum::Router;
 use http::{Request, Response};
-use tokio::{net::TcpListener, sync::watch};
+use tokio::{
+    net::{TcpListener, TcpSocket},
+    sync::watch,
+};
 use tonic::{body::Body, service::Routes, transport::Server};
 use tower::Service;
 
@@ -51,9 +54,13 @@ pub type Stopped = watch::Receiver<()>;
 ///
 /// Fails if the address is in use or does not belong to this computer.
 pub async fn bind(address: SocketAddr, key: &str) -> anyhow::Result<TcpListener> {
-    TcpListener::bind(address)
+    let listener = TcpListener::bind(address)
         .await
-        .with_context(|| format!("cannot listen on {address} ({key}): is another process using it?"))
+        .with_context(|| format!("cannot listen on {address} ({key}): is another process using it?"))?;
+    // Connections inherit the system's probes. Over HTTP/1.1, only they notice that the client of an idle stream has vanished.
+    let socket = listener.as_fd().try_clone_to_owned().map(|copy| TcpSocket::from_std_stream(copy.into()));
+    socket.and_then(|socket| socket.set_keepalive(true)).with_context(|| format!("cannot set up {address} ({key})"))?;
+    Ok(listener)
 }
 
 /// Serves clients until the host stops.
@@ -67,7 +74,7 @@ where
 {
     Server::builder()
         // For Connect and gRPC-Web. The transport closes a connection on which the head of a request takes 30 s to arrive.
-        .accept_http1(true)
+        .accept_http1(!incoming.is_for_peers())
         // Far more than the window of one stream. A stream that is not read for a while must neither block the other calls
         // of its connection, nor exceed the transport's limit of small unread frames, which grows with this window.
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)

@@ -13,7 +13,7 @@ use http::{Method, Request, StatusCode, header, uri::Authority};
 use tower_http::cors::{AllowHeaders, AllowOrigin, Any, CorsLayer};
 
 use super::failure::Failure;
-use crate::settings::{Settings, WebSettings};
+use crate::settings::{Plaintext, Settings, WebSettings};
 
 /// How long a browser may rely on the answer to a preflight request. Chromium does so for two hours at most.
 const PREFLIGHT_AGE: Duration = Duration::from_secs(2 * 3600);
@@ -30,7 +30,10 @@ impl Browsers {
         let WebSettings { allowed_origins, allowed_names } = &settings.web;
         let own = settings.hosts.iter().map(|host| host.client.as_str()).chain([settings.client_address.as_str()]);
         let of_pages = allowed_origins.iter().filter_map(|origin| Some(origin.split_once("://")?.1));
-        let known = own.chain(of_pages).filter_map(name_in).chain(["localhost".to_owned()]);
+        // With TLS, a browser itself checks that the name is the host's.
+        let [tls, ..] = settings.tls.ports();
+        let always = if tls.is_on() && tls.plaintext == Plaintext::Refuse { WebSettings::ANY } else { "localhost" };
+        let known = own.chain(of_pages).filter_map(name_in).chain([always.to_owned()]);
         Self { origins: allowed_origins.clone(), names: known.chain(allowed_names.iter().cloned()).collect() }
     }
 

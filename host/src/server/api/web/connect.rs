@@ -24,17 +24,22 @@ use super::{
 };
 use crate::server::{
     api::{
-        compression::framed_reply,
+        admission::account_of,
+        aside,
         frames::{COMPRESSED, END_OF_STREAM, Frames, PLAIN, framed, too_long},
     },
-    state::refusal::{Applied, Cause, Refusal},
+    state::{
+        memory::Account,
+        refusal::{Applied, Cause, Refusal},
+    },
 };
 
 /// Answers a request that is neither gRPC nor gRPC-Web.
 pub async fn answer(inside: Inside, methods: Arc<Methods>, request: Request<Body>) -> Response<Body> {
     let (mut request, body) = request.into_parts();
-    let head = match Head::read(&request) {
-        Ok(head) => head,
+    let read = Head::read(&request).and_then(|head| Ok((head, account_of(&request.extensions)?.clone())));
+    let (head, account) = match read {
+        Ok(read) => read,
         Err(failure) => return failure.into_response(),
     };
     for of_grpc in ["grpc-encoding", "grpc-accept-encoding", "grpc-timeout"] {
@@ -43,7 +48,7 @@ pub async fn answer(inside: Inside, methods: Arc<Methods>, request: Request<Body
     let inside = Inside { timeout: head.timeout, ..inside };
     let found = methods.find(&head, &request, &inside).await;
     let bytes_max = methods.bytes_max(&head.method);
-    let call = Arc::new(Call { head, bytes_max, method: OnceLock::new(), failure: OnceLock::new() });
+    let call = Arc::new(Call { head, account, bytes_max, method: OnceLock::new(), failure: OnceLock::new() });
     let (deadline, is_stream) = (inside.deadline(), call.head.form.is_stream);
     let answered = match found {
         Err(status) => status.into_http(),
@@ -80,6 +85,8 @@ fn pass_metadata(from: &HeaderMap, to: &mut HeaderMap) {
 /// What the two directions of a call share.
 struct Call {
     head: Head,
+    /// What the connection holds.
+    account: Arc<Account>,
     /// Maximum size of a request's message, in bytes.
     bytes_max: usize,
     /// Known before the first message is converted.
@@ -160,21 +167,45 @@ impl Call {
         Body::new(StreamBody::new(messages.map_ok(Frame::data).map_err(noted)))
     }
 
-    /// A request's message as gRPC has it.
+    /// A request's message as gRPC has it. It is decompressed and converted in one piece of work, so that only what the
+    /// client has sent waits for a turn.
     async fn for_grpc(&self, mut message: Bytes, is_compressed: bool) -> Result<Bytes, Failure> {
-        if let Some(compression) = self.head.compression.filter(|_| is_compressed) {
-            message = compression.expand(message, self.bytes_max).await?;
-        }
-        if let Some(method) = self.for_json() {
-            message = json::to_binary(method.input(), message).await?;
-        }
-        Ok(framed(PLAIN, &message))
+        let (compression, bytes_max) = (self.head.compression.filter(|_| is_compressed), self.bytes_max);
+        let input = self.for_json().map(MethodDescriptor::input);
+        let bytes = match (compression, &input) {
+            (None, None) => return Ok(framed(PLAIN, &message)),
+            (None, Some(_)) => message.len(),
+            (Some(_), _) => bytes_max,
+        };
+        let convert = move || {
+            if let Some(compression) = compression {
+                message = compression.expand(message, bytes_max)?;
+            }
+            if let Some(input) = input {
+                message = json::to_binary(input, message)?;
+            }
+            Ok(framed(PLAIN, &message))
+        };
+        Ok(aside::run(bytes, convert).await?)
     }
 
-    /// A reply as the client wants it, but not compressed yet.
-    async fn for_client(&self, reply: Bytes) -> Result<Bytes, Failure> {
-        let Some(method) = self.for_json() else { return Ok(reply) };
-        Ok(json::to_json(method.output(), reply).await.map_err(|refusal| refusal.with_applied(Applied::Yes))?)
+    /// A reply as the client wants it, with the flags of its frame.
+    async fn for_client(&self, mut reply: Bytes) -> Result<(u8, Bytes), Failure> {
+        let (compression, output) = (self.head.accepted, self.for_json().map(MethodDescriptor::output));
+        if compression.is_none() && output.is_none() {
+            return Ok((PLAIN, reply));
+        }
+        let bytes = reply.len();
+        let convert = move || {
+            if let Some(output) = output {
+                reply = json::to_json(output, reply).map_err(|refusal| refusal.with_applied(Applied::Yes))?;
+            }
+            Ok(match compression {
+                Some(compression) => compression.shrink(reply),
+                None => (PLAIN, reply),
+            })
+        };
+        Ok(aside::run_for_reply(&self.account, bytes, convert).await?)
     }
 }
 
@@ -199,7 +230,7 @@ struct Replies {
 
 impl Replies {
     /// The next reply, for the client; `None` if the call has succeeded.
-    async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
+    async fn next(&mut self) -> Result<Option<(u8, Bytes)>, Failure> {
         let status = match until(self.deadline, self.frames.next()).await? {
             Ok(Some((_, reply))) => return self.call.for_client(reply).await.map(Some),
             Ok(None) => Status::from_header_map(&self.frames.trailers),
@@ -220,17 +251,12 @@ impl Replies {
             Ok(None) => Err(broken_off()),
             Err(failure) => Err(failure),
         };
-        let (mut reply, head, mut used) = match reply {
-            Ok(reply) => (reply, &self.call.head, None),
+        let ((flags, reply), head) = match reply {
+            Ok(reply) => (reply, &self.call.head),
             Err(failure) => return failure.into_response(),
         };
-        if let Some(compression) = head.accepted
-            && let Some(shrunk) = compression.shrink(&reply).await
-        {
-            (reply, used) = (shrunk, Some(compression));
-        }
         let mut response = response(head.form.content_type, Body::new(Full::new(reply)));
-        if let Some(used) = used {
+        if let Some(used) = head.accepted.filter(|_| flags == COMPRESSED) {
             response.headers_mut().insert(head.form.encoding_header(), HeaderValue::from_static(used.name()));
         }
         response
@@ -239,10 +265,10 @@ impl Replies {
     /// The response to a streaming request. Its last message has the call's status.
     fn stream(self) -> Response<Body> {
         let (form, accepted) = (self.call.head.form, self.call.head.accepted);
-        let next = move |replies: Option<Self>| async move {
+        let next = |replies: Option<Self>| async move {
             let mut replies = replies?;
             let end = match replies.next().await {
-                Ok(Some(reply)) => return Some((framed_reply(&reply, accepted).await, Some(replies))),
+                Ok(Some((flags, reply))) => return Some((framed(flags, &reply), Some(replies))),
                 Ok(None) => json!({}),
                 Err(failure) => json!({"error": failure.to_json()}),
             };

@@ -9,10 +9,7 @@ use prost_reflect::{Cardinality, DescriptorPool, DynamicMessage, Kind, MessageDe
 use serde::Serialize as _;
 use serde_json::ser::Formatter;
 
-use crate::server::{
-    api::aside,
-    state::refusal::{Cause, Refusal},
-};
+use crate::server::state::refusal::{Cause, Refusal};
 
 /// Maximum number of objects inside each other in a reply. The decoder has the same limit, but begins to count again inside
 /// each `google.protobuf.Any`, so it does not protect the stack. `serde_json` limits the depth of requests.
@@ -52,23 +49,20 @@ pub fn check_maps(pool: &DescriptorPool) -> Result<(), Refusal> {
 /// # Errors
 ///
 /// Fails if the JSON does not match the message. A field that the message does not have is a mistake, too.
-pub async fn to_binary(message: MessageDescriptor, json: Bytes) -> Result<Bytes, Refusal> {
+pub fn to_binary(message: MessageDescriptor, json: Bytes) -> Result<Bytes, Refusal> {
     if json.is_empty() {
         return Ok(json);
     }
-    aside::run(json.len(), move || {
-        let mut reader = serde_json::Deserializer::from_slice(&json);
-        let read = DynamicMessage::deserialize(message.clone(), &mut reader);
-        let read = read.and_then(|read| reader.end().map(|()| read)).map_err(|error| {
-            let fields = message.fields().take(FIELDS_LISTED_MAX);
-            let mut fields: Vec<String> = fields.map(|field| field.json_name().to_owned()).collect();
-            fields.extend((message.fields().len() > FIELDS_LISTED_MAX).then(|| "…".to_owned()));
-            let what = format!("the JSON does not match {} {{{}}}", message.full_name(), fields.join(", "));
-            Refusal::bad_call(what).caused_by(error)
-        })?;
-        Ok(read.encode_to_vec().into())
-    })
-    .await
+    let mut reader = serde_json::Deserializer::from_slice(&json);
+    let read = DynamicMessage::deserialize(message.clone(), &mut reader);
+    let read = read.and_then(|read| reader.end().map(|()| read)).map_err(|error| {
+        let fields = message.fields().take(FIELDS_LISTED_MAX);
+        let mut fields: Vec<String> = fields.map(|field| field.json_name().to_owned()).collect();
+        fields.extend((message.fields().len() > FIELDS_LISTED_MAX).then(|| "…".to_owned()));
+        let what = format!("the JSON does not match {} {{{}}}", message.full_name(), fields.join(", "));
+        Refusal::bad_call(what).caused_by(error)
+    })?;
+    Ok(read.encode_to_vec().into())
 }
 
 /// Converts a reply to JSON. Fields with default values are left out.
@@ -76,22 +70,16 @@ pub async fn to_binary(message: MessageDescriptor, json: Bytes) -> Result<Bytes,
 /// # Errors
 ///
 /// Fails if the reply is not such a message, or exceeds a limit.
-pub async fn to_json(message: MessageDescriptor, reply: Bytes) -> Result<Bytes, Refusal> {
-    aside::run(reply.len(), move || {
-        let refusal = Refusal::new(
-            Cause::BadModule,
-            format!(
-                "the call succeeded, but its reply has no JSON form as {}; use binary messages",
-                message.full_name()
-            ),
-        );
-        let bytes_max = reply.len().saturating_mul(GROWTH_MAX).saturating_add(GROWTH_BYTES).min(REPLY_BYTES_MAX);
-        let read = DynamicMessage::decode(message, reply).map_err(|error| refusal.clone().caused_by(error))?;
-        let mut writer = serde_json::Serializer::with_formatter(Bounded { written: Vec::new(), bytes_max }, Depth(0));
-        read.serialize(&mut writer).map_err(|error| refusal.caused_by(error))?;
-        Ok(writer.into_inner().written.into())
-    })
-    .await
+pub fn to_json(message: MessageDescriptor, reply: Bytes) -> Result<Bytes, Refusal> {
+    let refusal = Refusal::new(
+        Cause::BadModule,
+        format!("the call succeeded, but its reply has no JSON form as {}; use binary messages", message.full_name()),
+    );
+    let bytes_max = reply.len().saturating_mul(GROWTH_MAX).saturating_add(GROWTH_BYTES).min(REPLY_BYTES_MAX);
+    let read = DynamicMessage::decode(message, reply).map_err(|error| refusal.clone().caused_by(error))?;
+    let mut writer = serde_json::Serializer::with_formatter(Bounded { written: Vec::new(), bytes_max }, Depth(0));
+    read.serialize(&mut writer).map_err(|error| refusal.caused_by(error))?;
+    Ok(writer.into_inner().written.into())
 }
 
 /// A buffer that fails instead of exceeding a size.
@@ -174,25 +162,25 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn thousands_of_anys_inside_each_other_do_not_overflow_the_stack() {
+    #[test]
+    fn thousands_of_anys_inside_each_other_do_not_overflow_the_stack() {
         let type_url = || "type.googleapis.com/google.protobuf.Any".to_owned();
         let reply = (0..5000).fold(Vec::new(), |value, _| Any { type_url: type_url(), value }.encode_to_vec());
         let message = DescriptorPool::global().get_message_by_name("google.protobuf.Any").unwrap();
-        let refusal = to_json(message, reply.into()).await.unwrap_err();
+        let refusal = to_json(message, reply.into()).unwrap_err();
         assert!(refusal.told().contains("more than 100 levels"), "{}", refusal.told());
     }
 
-    #[tokio::test]
-    async fn a_long_name_cannot_make_a_small_reply_huge() {
+    #[test]
+    fn a_long_name_cannot_make_a_small_reply_huge() {
         let fields = vec![
             field("more", 1, Label::Repeated, Type::Message),
             field(&"a".repeat(10_000), 2, Label::Optional, Type::Bool),
         ];
         let message = pool(fields, false).get_message_by_name("M").unwrap();
         let reply = |times: usize| Bytes::from([0x0a, 2, 0x10, 1].repeat(times));
-        assert!(to_json(message.clone(), reply(2)).await.unwrap().len() > 20_000);
-        let refusal = to_json(message, reply(100)).await.unwrap_err();
+        assert!(to_json(message.clone(), reply(2)).unwrap().len() > 20_000);
+        let refusal = to_json(message, reply(100)).unwrap_err();
         assert!(refusal.told().contains("it would have more than"), "{}", refusal.told());
     }
 }
