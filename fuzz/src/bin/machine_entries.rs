@@ -38,6 +38,7 @@ impl<'a> Arbitrary<'a> for Data {
             request_id: u.int_in_range(0..=3)?,
             caller: if u.ratio(1, 4)? { Some(caller(u)?) } else { None },
             body: Some(body(u)?),
+            expires_index: 0,
         };
         Ok(Data(command.encode_to_vec().into()))
     }
