@@ -98,8 +98,9 @@ mod tests {
             settings.mistakes(payload).into_iter().map(|(keys, _)| keys[0]).collect()
         };
         let usual = OverloadSettings::default;
-        assert!(keys(usual(), MIB).is_empty());
-        assert_eq!(keys(usual(), 64 * MIB), ["overload.connection_memory_max"]);
+        assert!(keys(usual(), MIB).is_empty() && keys(usual(), 64 * MIB).is_empty());
+        let small = OverloadSettings { connection_memory_max: 128 * MIB, ..usual() };
+        assert_eq!(keys(small, 64 * MIB), ["overload.connection_memory_max"]);
         assert_eq!(keys(OverloadSettings { memory_max: 256 * MIB, ..usual() }, MIB), ["overload.memory_max"]);
         assert_eq!(keys(OverloadSettings { streams_max: 0, ..usual() }, MIB), ["overload.streams_max"]);
     }
