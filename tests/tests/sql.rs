@@ -54,7 +54,7 @@ async fn people_read_the_data_of_a_chat_on_every_host() -> Result<()> {
     ensure!(csv.code == 0 && csv.stdout == format!("\"id\",\"n\",\"r\"\nx'{id}',,1.0\n"), "{csv:?} {id}");
 
     let schema = sql(host, &["--schema"]).await?;
-    ensure!(schema.code == 0 && schema.stdout.contains("messages  content"), "{schema:?}");
+    ensure!(schema.code == 0 && schema.stdout.contains("messages   content"), "{schema:?}");
     ensure!(!schema.stdout.contains("_telegraft"), "{schema:?}");
     let empty = sql(host, &["SELECT name FROM users WHERE name = 'bob'"]).await?;
     ensure!(empty.code == 0 && empty.stdout == "NAME\n" && empty.stderr.starts_with("0 rows"), "{empty:?}");

@@ -50,7 +50,7 @@ pub fn command(body: Body) -> Command {
     command_by(None, body)
 }
 
-/// Like [`command`], with the actor for the audit log. Hosts below [`ACCESS_LEVEL`] halt at a command that has one.
+/// Like [`command()`], with the actor for the audit log. Hosts below [`ACCESS_LEVEL`] halt at a command that has one.
 #[must_use]
 pub fn command_by(actor: Option<Actor>, body: Body) -> Command {
     let payload = DirectoryCommand { body: Some(body), actor }.encode_to_vec().into();
