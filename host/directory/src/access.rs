@@ -112,7 +112,7 @@ impl Access {
             && let Some(holder) = self.records.values().find(has_role)
         {
             let (kind, holder) = (kind_name(holder.kind()), &holder.name);
-            let message = format!("the {kind} {holder} has the role {name}: remove it first");
+            let message = format!("the {kind} {holder} has the role {name}, so the role cannot be removed");
             return Err(Rejection::module(Code::FailedPrecondition, message));
         }
         let Some(record) = self.records.remove(&id(kind, name)) else {

@@ -27,7 +27,9 @@ pub enum TokenCommand {
 Examples:
   telegraft token create shop --role write --machine orders --expires 90d
   telegraft token create acme --role 'write@acme/*' --role read@catalog
-  export TELEGRAFT_TOKEN=$(telegraft token create ada --role admin)")]
+  export TELEGRAFT_TOKEN=$(telegraft token create ada --role admin)
+
+Without --machine, a role is for the whole cluster, not only for main.")]
     Create {
         /// The name that modules and the audit log see
         name: String,
@@ -192,7 +194,10 @@ pub async fn whoami(target: &Target, output: Output) -> Result<(), Failure> {
     if me.proof.is_empty() {
         output.line("anonymous");
     } else {
-        output.line(&format!("{} ({}; expires: {})", me.principal, me.proof, expiry(me.expires_us)));
+        // The host does not report the expiry of a certificate.
+        let expires =
+            if me.expires_us == 0 { String::new() } else { format!("; expires: {}", time_text(me.expires_us)) };
+        output.line(&format!("{} ({}{expires})", me.principal, me.proof));
     }
     output.line(&format!("grants: {}", listed(&me.grants)));
     if me.open {

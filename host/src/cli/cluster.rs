@@ -137,7 +137,10 @@ pub async fn run(target: &Target, command: &ClusterCommand, output: Output) -> R
     match command {
         ClusterCommand::Recover(_) => Ok(()),
         ClusterCommand::Init(InitArgs { name, from: None, .. }) => {
-            print_init(&init(&connection, name.clone()).await?, output)
+            let created = init(&connection, name.clone()).await?;
+            // The next command of a script needs a host that serves. If it does not, that command says why.
+            let _ = until_it_serves(target).await;
+            print_init(&created, output)
         }
         ClusterCommand::Init(InitArgs { name, from: Some(backup), .. }) => {
             backup::check(backup).await?;
@@ -175,21 +178,24 @@ pub async fn init(connection: &Connection, name: Option<String>) -> Result<Initi
     done.map(tonic::Response::into_inner).map_err(|status| Failure::of_status("creating a cluster", &status))
 }
 
-/// Restores the machine `main` of a new cluster.
-async fn restore_main(target: &Target, backup: &Path) -> Result<(), Failure> {
+/// Connects to a host that has just created a cluster, when it has begun to serve. It closes its earlier connections then.
+async fn until_it_serves(target: &Target) -> Result<Connection, Failure> {
     let begun = Instant::now();
-    // The host closes its connections when it begins to serve.
-    let connection = loop {
+    loop {
         let tried = async {
             let connection = target.connect().await?;
             hosts(&connection).await.map(|_| connection)
         };
         match tried.await {
-            Ok(connection) => break connection,
-            Err(failure) if begun.elapsed() >= START_TIMEOUT => return Err(failure),
-            Err(_) => tokio::time::sleep(STEP_INTERVAL).await,
+            Err(_) if begun.elapsed() < START_TIMEOUT => tokio::time::sleep(STEP_INTERVAL).await,
+            ended => return ended,
         }
-    };
+    }
+}
+
+/// Restores the machine `main` of a new cluster.
+async fn restore_main(target: &Target, backup: &Path) -> Result<(), Failure> {
+    let connection = until_it_serves(target).await?;
     backup::replace_by(&connection, backup, MAIN_NAME, REPLICAS).await.map(drop).map_err(|failure| {
         let what = format!(
             "the cluster was created, but its machine {MAIN_NAME} has no data yet. Run `telegraft restore {} --into {MAIN_NAME} \

@@ -240,7 +240,7 @@ fn advice(code: Code, reason: &str, applied: &str, limit: &str, cause: &str) -> 
         // The message says what to do.
         ("DISK_FULL" | "CLOCK_OFF", _) if applied == "no" => None,
         ("UNAUTHENTICATED", _) => {
-            Some("put a token into the variable TELEGRAFT_TOKEN, or name its file with --token-file")
+            Some("put a valid token into the variable TELEGRAFT_TOKEN, or name its file with --token-file")
         }
         ("DENIED", _) => Some("`telegraft whoami` shows your roles; an admin can give you others"),
         ("OVERLOADED", _) => Some("try again in a moment, or with fewer clients at once"),

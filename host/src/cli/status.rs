@@ -8,6 +8,7 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 use telegraft_directory::MAIN_NAME;
 use telegraft_proto::v1::{HostStatus, MachineStatus, Role};
+use tonic::Code;
 
 use super::{
     connect::{Connection, Target, Timeout},
@@ -62,9 +63,11 @@ pub async fn run(target: &Target, args: &StatusArgs, output: Output) -> Result<(
     let mut asked: BTreeSet<String> = BTreeSet::new();
     let mut seen: Vec<Seen> = Vec::new();
     let mut waiting: Vec<String> = named.to_vec();
+    let mut denial = None;
     while !waiting.is_empty() {
         waiting.retain(|address| asked.insert(address.clone()));
-        for one in join_all(waiting.drain(..).map(|address| ask(address, *timeout, args.digest))).await {
+        for (one, denied) in join_all(waiting.drain(..).map(|address| ask(address, *timeout, args.digest))).await {
+            denial = denial.or(denied);
             if let Ok(status) = &one.answer {
                 // A host that is known by two addresses, such as an alias and the one it listens on, appears once in
                 // the table.
@@ -84,6 +87,10 @@ pub async fn run(target: &Target, args: &StatusArgs, output: Output) -> Result<(
             }
         }
     }
+    // Wrong credentials must not look like an outage.
+    if let Some(denial) = denial.filter(|_| seen.iter().all(|one| one.answer.is_err())) {
+        return Err(denial);
+    }
     let verdict = Verdict::of(&seen, if machine.is_empty() { MAIN_NAME } else { machine });
     if output.json {
         output.json(&as_json(&seen, &verdict))?
@@ -96,12 +103,16 @@ pub async fn run(target: &Target, args: &StatusArgs, output: Output) -> Result<(
     }
 }
 
-async fn ask(address: String, timeout: Timeout, digest: bool) -> Seen {
+/// Asks one host. Also returns its refusal if the caller's credentials do not suffice.
+async fn ask(address: String, timeout: Timeout, digest: bool) -> (Seen, Option<Failure>) {
     let answer = match Connection::to(&address, timeout).await {
-        Err(why) => Err(why),
-        Ok(connection) => connection.status(digest).await.map_err(|status| in_one_line(&status)),
+        Err(why) => return (Seen { address, answer: Err(why) }, None),
+        Ok(connection) => connection.status(digest).await,
     };
-    Seen { address, answer }
+    let denied =
+        answer.as_ref().err().filter(|status| matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied));
+    let denied = denied.map(|status| Failure::of_status("the status was refused", status));
+    (Seen { address, answer: answer.map_err(|status| in_one_line(&status)) }, denied)
 }
 
 /// The conclusion from all hosts' replies.
@@ -165,7 +176,7 @@ impl Verdict {
         let machines: Vec<(u64, &MachineStatus)> = seen.iter().filter_map(|one| one.machine(name)).collect();
         if machines.is_empty() {
             if names(seen).next().is_some() {
-                self.troubles.push(format!("no host runs a machine {name}: see `telegraft machine list`"));
+                self.troubles.push(format!("no host runs a machine {name}: see `telegraft machine list` for those that you may name with --machine"));
             }
             return;
         }
@@ -406,195 +417,4 @@ fn machine_json(machine: &MachineStatus, commit: u64) -> Value {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn host(id: u64, role: Role, term: u64, applied: u64) -> Seen {
-        let machine = MachineStatus {
-            machine: "main".into(),
-            role: role.into(),
-            leader_id: 1,
-            term,
-            commit_index: 10,
-            applied_index: applied,
-            ..MachineStatus::default()
-        };
-        let status = HostStatus {
-            cluster: "c".into(),
-            host_id: id,
-            client_address: format!("127.0.0.1:74{id}0"),
-            machines: vec![machine],
-            ..HostStatus::default()
-        };
-        Seen { address: format!("127.0.0.1:74{id}0"), answer: Ok(status) }
-    }
-
-    fn unreachable(address: &str) -> Seen {
-        Seen { address: address.into(), answer: Err("connection refused".into()) }
-    }
-
-    fn with_digest(mut seen: Seen, digest: &str) -> Seen {
-        seen.answer.as_mut().unwrap().machines[0].digest = digest.into();
-        seen
-    }
-
-    #[test]
-    fn a_cluster_with_all_hosts_and_a_leader_is_healthy() {
-        let verdict = Verdict::of(&[host(1, Role::Leader, 3, 10), host(2, Role::Follower, 3, 9)], MAIN_NAME);
-        let (machine, replicas) = (MAIN_NAME.into(), [1, 2].into());
-        assert_eq!(verdict, Verdict { machine, leader: Some(1), commit: 10, replicas, ..Verdict::default() });
-    }
-
-    #[test]
-    fn one_unreachable_host_is_trouble_and_all_unreachable_has_its_own_exit_code() {
-        let verdict = Verdict::of(&[host(1, Role::Leader, 3, 10), unreachable("b:1")], MAIN_NAME);
-        assert_eq!(verdict.exit, Some(Kind::Refused));
-        assert_eq!(verdict.troubles, ["b:1 cannot be reached: connection refused"]);
-        assert_eq!(Verdict::of(&[unreachable("a:1"), unreachable("b:1")], MAIN_NAME).exit, Some(Kind::Unreachable));
-    }
-
-    #[tokio::test]
-    async fn a_host_that_closes_connections_at_once_is_said_to_have_no_room_for_clients() {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        tokio::spawn(async move {
-            loop {
-                drop(listener.accept().await);
-            }
-        });
-        let why = ask(address, Timeout::default(), false).await.answer.unwrap_err();
-        assert!(why.contains("its client port may be full: have clients close idle ones"), "{why}");
-    }
-
-    #[test]
-    fn a_leader_of_an_older_term_is_not_the_leader() {
-        let verdict = Verdict::of(&[host(1, Role::Leader, 3, 10), host(2, Role::Candidate, 4, 10)], MAIN_NAME);
-        assert_eq!((verdict.leader, verdict.exit), (None, Some(Kind::Refused)));
-        assert!(verdict.troubles[0].contains("no leader"), "{:?}", verdict.troubles);
-    }
-
-    #[test]
-    fn digests_are_compared_at_equal_indexes_only() {
-        let same_index =
-            [with_digest(host(1, Role::Leader, 3, 10), "aa"), with_digest(host(2, Role::Follower, 3, 10), "bb")];
-        assert!(Verdict::of(&same_index, MAIN_NAME).troubles[0].contains("differs between hosts at log index 10"));
-        let other_index =
-            [with_digest(host(1, Role::Leader, 3, 10), "aa"), with_digest(host(2, Role::Follower, 3, 9), "bb")];
-        let verdict = Verdict::of(&other_index, MAIN_NAME);
-        assert!(verdict.exit.is_none() && verdict.notes[0].contains("(here 9, 10)"), "{verdict:?}");
-        // Without digests there is nothing to report.
-        let none = Verdict::of(&[host(1, Role::Leader, 3, 10), host(2, Role::Follower, 3, 9)], MAIN_NAME);
-        assert_eq!((none.exit, none.notes), (None, Vec::new()));
-    }
-
-    fn with(mut seen: Seen, change: impl FnOnce(&mut MachineStatus)) -> Seen {
-        change(&mut seen.answer.as_mut().unwrap().machines[0]);
-        seen
-    }
-
-    #[test]
-    fn a_machine_that_has_halted_is_trouble_and_shows_in_its_row() {
-        let halted = with(host(2, Role::Follower, 3, 4), |machine| machine.halted = "another engine".into());
-        let verdict = Verdict::of(&[host(1, Role::Leader, 3, 10)], MAIN_NAME);
-        assert_eq!(row(&halted, &verdict, Output { json: false, color: false })[9].content(), "halted");
-        let verdict = Verdict::of(&[host(1, Role::Leader, 3, 10), halted], MAIN_NAME);
-        assert_eq!(verdict.troubles, ["host 2 has halted its machine: another engine"]);
-        assert_eq!(verdict.exit, Some(Kind::Refused));
-    }
-
-    #[test]
-    fn hosts_that_wait_for_an_upgrade_are_a_problem_only_if_no_other_serves() {
-        let waits = |machine: &mut MachineStatus| {
-            (machine.halted, machine.changes_engine) = ("it waits for the others".into(), true);
-        };
-        let upgraded = || with(host(2, Role::Follower, 3, 4), waits);
-        let verdict = Verdict::of(&[host(1, Role::Leader, 3, 10), upgraded()], MAIN_NAME);
-        assert_eq!((verdict.exit, &*verdict.notes), (None, &["host 2: it waits for the others".to_owned()][..]));
-        let verdict = Verdict::of(&[with(host(1, Role::Leader, 3, 10), waits), upgraded()], MAIN_NAME);
-        assert!(verdict.troubles.len() == 1 && verdict.troubles[0].contains("no host serves"), "{verdict:?}");
-    }
-
-    #[test]
-    fn effects_are_compared_at_equal_indexes_of_machines_that_have_not_halted() {
-        let of = |id, digest: &str, applied, halted: &str| {
-            with(host(id, Role::Follower, 3, applied), |machine| {
-                (machine.effect_digest, machine.halted) = (digest.into(), halted.into());
-            })
-        };
-        let troubles = |seen: &[Seen]| Verdict::of(seen, MAIN_NAME).troubles.join("\n");
-        assert!(troubles(&[of(1, "aa", 9, ""), of(2, "bb", 9, "")]).contains("up to log index 9"));
-        assert!(!troubles(&[of(1, "aa", 9, ""), of(2, "bb", 8, "")]).contains("differ"));
-        assert!(!troubles(&[of(1, "aa", 9, ""), of(2, "bb", 9, "halted")]).contains("differ between hosts"));
-    }
-
-    fn with_other(mut seen: Seen, name: &str, change: impl FnOnce(&mut MachineStatus)) -> Seen {
-        let machines = &mut seen.answer.as_mut().unwrap().machines;
-        let mut other = MachineStatus { machine: name.into(), ..machines[0].clone() };
-        change(&mut other);
-        machines.push(other);
-        seen
-    }
-
-    #[test]
-    fn the_machine_that_is_named_is_shown_and_others_in_trouble_are_mentioned() {
-        let halted = |machine: &mut MachineStatus| machine.halted = "another engine".into();
-        let two = |id, role| with_other(host(id, role, 3, 10), "orders", |machine| machine.commit_index = 4_000);
-        let seen = [two(1, Role::Leader), with_other(host(2, Role::Follower, 3, 10), "orders", halted)];
-        let main = Verdict::of(&seen, MAIN_NAME);
-        let told = "other machines have problems: orders; see `telegraft status --machine orders`";
-        assert_eq!((main.commit, main.exit, &*main.troubles), (10, Some(Kind::Refused), &[told.to_owned()][..]));
-        let orders = Verdict::of(&seen, "orders");
-        assert_eq!((orders.commit, orders.leader), (4_000, Some(1)));
-        assert_eq!(orders.troubles, ["host 2 has halted its machine: another engine"]);
-        assert_eq!(row(&seen[1], &orders, Output { json: false, color: false })[9].content(), "halted");
-        // Each lag is relative to the machine's own commit index.
-        let lags = as_json(&seen, &main);
-        let lags = [0, 1].map(|machine| lags["hosts"][0]["machines"][machine]["lag"].as_u64());
-        assert_eq!(lags, [Some(0), Some(3_990)]);
-        assert!(Verdict::of(&seen, "bills").troubles[0].contains("no host runs a machine bills"));
-    }
-
-    #[test]
-    fn a_host_without_a_replica_is_told_from_one_that_starts() {
-        let second = telegraft_proto::v1::PeerStatus { host_id: 2, ..Default::default() };
-        let orders = with_other(host(1, Role::Leader, 3, 10), "orders", |machine| machine.peers = vec![second]);
-        let seen = [orders, host(2, Role::Follower, 3, 10), host(3, Role::Follower, 3, 10)];
-        let verdict = Verdict::of(&seen, "orders");
-        assert_eq!(verdict.troubles, [""; 0]);
-        let state = |one| row(one, &verdict, Output { json: false, color: false })[9].content();
-        assert_eq!([state(&seen[1]), state(&seen[2])], ["starting", "no replica"]);
-    }
-
-    #[test]
-    fn an_alarm_is_listed_once_and_is_not_trouble() {
-        let alarmed = |id, role| with(host(id, role, 3, 10), |machine| machine.alarms = vec!["reuse has ended".into()]);
-        let verdict = Verdict::of(&[alarmed(1, Role::Leader), alarmed(2, Role::Follower)], MAIN_NAME);
-        assert_eq!((verdict.exit, verdict.notes), (None, vec!["host 1: reuse has ended".to_owned()]));
-    }
-
-    #[test]
-    fn an_alarm_of_a_host_is_listed_for_each_and_is_not_trouble() {
-        let low = |id| {
-            let mut seen = host(id, Role::Follower, 3, 10);
-            seen.answer.as_mut().unwrap().alarms.push("1500 MiB are free".into());
-            seen
-        };
-        let verdict = Verdict::of(&[host(1, Role::Leader, 3, 10), low(2), low(3)], MAIN_NAME);
-        assert_eq!(
-            (verdict.exit, &*verdict.notes.join("; ")),
-            (None, "host 2: 1500 MiB are free; host 3: 1500 MiB are free")
-        );
-    }
-
-    #[test]
-    fn a_row_has_a_cell_for_each_heading() {
-        let output = Output { json: false, color: false };
-        let verdict = Verdict { machine: MAIN_NAME.into(), commit: 10, ..Verdict::default() };
-        let no_machine = Seen { address: "c:1".into(), answer: Ok(HostStatus::default()) };
-        for one in [host(1, Role::Leader, 3, 4), unreachable("b:1"), no_machine] {
-            assert_eq!(row(&one, &verdict, output).len(), 10);
-        }
-        assert_eq!(row(&host(1, Role::Leader, 3, 4), &verdict, output)[6].content(), "6");
-        assert_eq!(row(&unreachable("b:1"), &verdict, output)[9].content(), "unreachable");
-    }
-}
+mod tests;

@@ -56,6 +56,8 @@ impl Closed {
         })
         .await?;
         closed.json(1, ADMIN, "cluster init").await?;
+        // Like the next line of a script.
+        closed.json(1, ADMIN, "token list").await?;
         until("all hosts to vote", PATIENCE, async || {
             let listed = closed.json(hosts, ADMIN, "cluster hosts").await?;
             let voting = listed["hosts"].as_array().context("no hosts")?.iter().filter(|host| host["votes"] == 2);

@@ -68,6 +68,7 @@ async fn no_method_serves_a_stranger_or_the_admin_of_another_machine() -> Result
     let checked = HealthClient::new(closed.cluster.client(1)?.channel()).check(long).await;
     ensure!(checked.as_ref().is_err_and(|status| status.code() == Code::InvalidArgument), "{checked:?}");
 
+    refused(&closed.run(1, "", "status").await?, &["the status was refused", "UNAUTHENTICATED"])?;
     for shown in ["machine list", "status --machine other"] {
         let shown = closed.json(1, &other, shown).await?.to_string();
         ensure!(shown.contains("\"other\"") && !shown.contains("\"main\""), "{shown}");

@@ -178,7 +178,12 @@ impl Authenticator {
         }
         // An open host ignores credentials that are meant for others, such as a proxy.
         if credentials.authorization.is_some() && self.settings.required {
-            return Err(refuse("the metadata `authorization` must be `Bearer TOKEN`, with a token of this cluster"));
+            let is_bearer = credentials.token().is_some();
+            return Err(refuse(if is_bearer {
+                "this host does not know the token"
+            } else {
+                "the metadata `authorization` must be `Bearer TOKEN`"
+            }));
         }
         Ok(credentials.certificate.as_deref().map(|name| {
             let granted = records.get(AccessKind::Certificate, name).map(|record| record.grants.clone());
