@@ -6,7 +6,7 @@ use std::{env, error::Error, fs, path::PathBuf};
 use prost::Message;
 
 const PACKAGES: &[(&str, &[&str])] = &[
-    ("telegraft", &["telegraft/v1/telegraft.proto", "telegraft/v1/monitor.proto"]),
+    ("telegraft", &["telegraft/v1/telegraft.proto", "telegraft/v1/monitor.proto", "telegraft/v1/events.proto"]),
     (
         "internal",
         &[
@@ -16,6 +16,7 @@ const PACKAGES: &[(&str, &[&str])] = &[
         ],
     ),
     ("chat", &["chat/v1/chat.proto"]),
+    ("beacon", &["beacon/v1/beacon.proto"]),
     ("kv", &["kv/v1/kv.proto"]),
 ];
 

@@ -7,6 +7,10 @@
 /// `main`.
 pub const MACHINE_METADATA: &str = "telegraft-machine";
 
+/// The method with which a module's `apply` is called when an alarm fires. The command is a [`v1::Alarm`]. Clients cannot
+/// call it.
+pub const ON_ALARM: &str = "on-alarm";
+
 /// The client API, which every host serves.
 pub mod v1 {
     #![allow(clippy::all)]
@@ -35,4 +39,12 @@ pub mod kv {
     include!(concat!(env!("OUT_DIR"), "/kv.v1.rs"));
     /// The package's serialized `google.protobuf.FileDescriptorSet`.
     pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/kv.bin"));
+}
+
+/// The service of the module for tests of events and alarms.
+pub mod beacon {
+    #![allow(clippy::all)]
+    include!(concat!(env!("OUT_DIR"), "/beacon.v1.rs"));
+    /// The package's serialized `google.protobuf.FileDescriptorSet`.
+    pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/beacon.bin"));
 }

@@ -68,6 +68,12 @@
 //! The answer to a request with a client id is kept for [`REMEMBERED`] entries, and returned again if the same client
 //! repeats the request.
 //!
+//! # Events and alarms
+//!
+//! What a module emits or sets is collected with the entry's other effects, and stored in the same savepoint. A host hears
+//! of events as soon as they are applied ([`MachineReader::listen`]), reads older ones from the database
+//! ([`MachineReader::events`]), and filters both with a [`Subscription`].
+//!
 //! # Durability and snapshots
 //!
 //! A commit survives a crash of the process at once, and a power loss after
@@ -98,13 +104,18 @@ mod state;
 pub mod trial;
 
 pub use self::{
-    apply::machine::SqliteMachine,
+    apply::{
+        machine::SqliteMachine,
+        outputs::{can_be_watched, sql_value},
+    },
     modules::catalog::UPLOADS_MAX,
     open::{open, open_with},
     options::{IDLE_READERS_MAX, MachineOptions, engine_name, keep_temporary_files_in, rename_engine},
     read::{
+        live::OutsideWindow,
         reader::MachineReader,
         select::{SelectAnswer, SelectError, Selected},
+        subscription::{BadPosition, Position, Subscription},
     },
     snapshots::{
         backup::{BackupFile, BackupInfo, BadBackup, back_up, found, inspect as inspect_backup, read_backup},
@@ -116,10 +127,16 @@ pub use self::{
         detail::{Detail as HistoryDetail, Part as HistoryPart},
         history::{Happened, HistoryRecord, KEPT as HISTORY_KEPT},
         limits::{Limits, MODULE_BYTES_MAX},
+        live::{
+            AlarmSummary, Live, WATCHED_TABLES_MAX, Window,
+            alarms::{ALARM_ATTEMPTS_MAX, AlarmKey},
+            events::{EntryEvents, EventRange},
+        },
+        published::Listener,
         record::ModuleRecord,
         sessions::{CLIENT_ID_BYTES_MAX, REMEMBERED, REPLY_BYTES_KEPT_MAX},
     },
 };
 pub use telegraft_sqlite::{
-    Rows, THREAD_STACK_BYTES, Value, files::free_bytes, return_free_memory, stop_counting_memory,
+    CHANGES_PREFIX, Rows, THREAD_STACK_BYTES, Value, files::free_bytes, return_free_memory, stop_counting_memory,
 };

@@ -17,6 +17,7 @@ use crate::{
     state::{
         active::ActiveModule,
         limits::{self, Limits},
+        live::Live,
         schema,
         sessions::Sessions,
     },
@@ -38,7 +39,7 @@ pub(crate) fn load(
         }
         None => None,
     };
-    let committed = Volatile { meta, active, limits };
+    let committed = Volatile { meta, active, limits, live: Live::read(conn)? };
     let (restored_from, halted) = (restored_from(conn)?, checkpoints::halted(conn)?.map(Halt::from));
     Ok(Loaded { committed, sessions, restored_from, halted })
 }

@@ -74,6 +74,8 @@ fn open_here(
     let reader =
         MachineReader::new(compiler.clone(), options.clone(), Arc::clone(&connections), Arc::clone(&published));
     let mut core = Core::new(compiler, options, dir.to_owned(), database, loaded, published, connections);
+    let (index, alarms) = (core.committed().meta.applied, core.committed().live.alarms);
+    core.tell(index, index, alarms);
     core.remove_old_states()?;
     Ok((SqliteMachine::new(core), reader))
 }

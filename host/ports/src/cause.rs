@@ -108,6 +108,22 @@ pub enum LongKey {
     Index { index: String, table: String, bytes: u64, max: u64 },
 }
 
+/// What is wrong with a module's use of events or alarms.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[allow(missing_docs, reason = "the text says it")]
+pub enum BadOutput {
+    #[error("only writes and migrations can do that")]
+    OutsideWrite,
+    #[error("a topic or a name must have 1 to {max} bytes, and no control characters")]
+    Name { max: u64 },
+    #[error("topics that begin with \"changes/\" are the host's")]
+    ReservedTopic,
+    #[error("the payload has {bytes} bytes, over the limit of {max}")]
+    Payload { bytes: u64, max: u64 },
+    #[error("one call can have at most {count} of them, with {bytes} bytes in all")]
+    TooMany { count: u64, bytes: u64 },
+}
+
 /// The migration during which an activation or a rollback failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[allow(missing_docs, reason = "the text says it")]
@@ -284,6 +300,9 @@ pub enum Cause {
     /// SQLite's message is a result, because the engine's name contains SQLite's version.
     #[error("the generated column {column} cannot be computed for a row that {table} already has: {sqlite}")]
     ColumnNotComputable { table: String, column: String, sqlite: String },
+
+    #[error("the module cannot emit this event, or change this alarm: {0}")]
+    BadOutput(BadOutput),
 }
 
 fn activations(number: u64) -> &'static str {
@@ -329,10 +348,12 @@ impl Cause {
             Self::AnswerNotKept { .. } => Code::DataLoss,
             Self::MigrationFailed { cause, .. } => cause.code(),
             Self::LimitReached { limit: Limit::Fuel, .. } => Code::Aborted,
-            Self::LimitReached { .. } | Self::HandedOver { .. } | Self::SchemaTooLarge { .. } => {
-                Code::ResourceExhausted
-            }
+            Self::LimitReached { .. }
+            | Self::HandedOver { .. }
+            | Self::SchemaTooLarge { .. }
+            | Self::BadOutput(BadOutput::Payload { .. } | BadOutput::TooMany { .. }) => Code::ResourceExhausted,
             Self::QueryCanceled
+            | Self::BadOutput(_)
             | Self::Trapped { .. }
             | Self::RowIdMax
             | Self::KeyTooLong(_)
@@ -411,6 +432,7 @@ impl Cause {
             Self::RemoveActive { .. } => "REMOVE_ACTIVE",
             Self::RemoveNeeded { .. } => "REMOVE_NEEDED",
             Self::ColumnNotComputable { .. } => "COLUMN_NOT_COMPUTABLE",
+            Self::BadOutput(_) => "BAD_OUTPUT",
         }
     }
 

@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, fmt::Write as _};
 
 use telegraft_ports::{
     Cause, Code,
-    cause::{Flaw, Limit, LongKey, Migration, Trap},
+    cause::{BadOutput, Flaw, Limit, LongKey, Migration, Trap},
 };
 
 const GOLDEN: &str = include_str!("causes.txt");
@@ -172,9 +172,18 @@ fn examples_after(cause: &Cause) -> Vec<Cause> {
         Cause::RemoveNeeded { .. } => {
             vec![Cause::ColumnNotComputable { table: text("t"), column: text("g"), sqlite: text("malformed JSON") }]
         }
-        Cause::ColumnNotComputable { .. } => Vec::new(),
+        Cause::ColumnNotComputable { .. } => BAD_OUTPUTS.map(Cause::BadOutput).to_vec(),
+        Cause::BadOutput(_) => Vec::new(),
     }
 }
+
+const BAD_OUTPUTS: [BadOutput; 5] = [
+    BadOutput::OutsideWrite,
+    BadOutput::Name { max: 256 },
+    BadOutput::ReservedTopic,
+    BadOutput::Payload { bytes: 70_000, max: 65_536 },
+    BadOutput::TooMany { count: 10_000, bytes: 4_194_304 },
+];
 
 fn examples() -> Vec<Vec<Cause>> {
     let mut all = vec![CODES.map(|code| Cause::Module { code, message: "no such user".to_owned() }).to_vec()];

@@ -12,7 +12,7 @@
 use std::{fs::File, path::Path, sync::Arc};
 
 use rusqlite::{Connection, Error as SqlError, ErrorCode, OpenFlags, config::DbConfig, ffi, limits::Limit};
-use telegraft_ports::{Cancellation, MachineFault};
+use telegraft_ports::{Cancellation, MachineFault, cause::BadOutput};
 
 use crate::{
     bounds::{FUNCTION_ARGUMENTS_MAX, SCHEMA_BYTES_PER_STEP, SQL_BYTES_MAX, VALUE_BYTES_HOST},
@@ -21,6 +21,7 @@ use crate::{
     errors::fault,
     files::{file_fault, sync_dir, with_suffix},
     limits::SqlLimits,
+    outputs::Output,
     policy::{self, Mode, Policy},
     stamp::Stamp,
     wal::{self, Wal, checkpoint},
@@ -391,6 +392,15 @@ impl Database {
         self.policy.effects()
     }
 
+    /// Adds an event or a change of an alarm to the effects of the guest's call.
+    ///
+    /// # Errors
+    ///
+    /// If the call is a read, or the output is not valid or exceeds a bound. The call must end then.
+    pub fn add(&self, output: Output) -> Result<(), BadOutput> {
+        if self.writable { self.effects().add(output) } else { Err(BadOutput::OutsideWrite) }
+    }
+
     /// Must be called after a rollback to a savepoint. Reloads the schema if the transaction had changed it, in this
     /// entry or an earlier one, so that the reload is not charged to a guest's statement.
     pub fn after_undo(&mut self) -> Result<(), MachineFault> {
@@ -407,9 +417,14 @@ impl Database {
     /// Must be called when the host has replaced the guest's tables. Drops the compiled statements, and the cached
     /// information about the schema.
     pub fn schema_replaced(&mut self) {
+        self.host_schema_changed();
+        self.policy.effects().saw_ddl(0);
+    }
+
+    /// Must be called when the host has created tables of its own.
+    pub fn host_schema_changed(&mut self) {
         self.transaction.schema_changed = true;
         self.forget_schema();
-        self.policy.effects().saw_ddl(0);
     }
 
     /// Whether the open transaction has changed the schema, even in an entry that was undone.

@@ -13,6 +13,7 @@
 //! A row change is a tag (1 insert, 2 delete, 3 update), the table's name with its length, then for
 //! each side the row id and the values; a value is a tag (0 null, 1 integer, 2 real, 3 text, 4
 //! blob) and its bytes, preceded by their length for texts and blobs. Integers are little-endian.
+//! The guest's events and alarms ([`crate::outputs`]) follow in their order, with the tags 4 to 8.
 //!
 //! # Logical bytes
 //!
@@ -28,12 +29,13 @@ use std::{
 };
 
 use rusqlite::{Connection, hooks::PreUpdateCase, types::ValueRef};
-use telegraft_ports::cause::LongKey;
+use telegraft_ports::cause::{BadOutput, LongKey};
 
 use crate::{
     cost::{keys::Keys, offsets},
     errors::is_guests,
     names::quote,
+    outputs::{Output, Outputs},
 };
 
 /// Bytes of row changes that are buffered before they are hashed.
@@ -66,6 +68,8 @@ pub(crate) struct SoFar {
     /// Logical bytes that the entry has added to the data.
     grown: i64,
     tables: Option<BTreeMap<String, TableChanges>>,
+    /// Number of changes of watched tables that are listed.
+    listed: usize,
 }
 
 /// The cost of a row change in addition to the statement's own steps.
@@ -111,6 +115,9 @@ struct EntryEffects {
     long_key: Option<LongKey>,
     /// Offsets of written rows that are not recorded in the database yet, by table.
     offsets: BTreeMap<String, i64>,
+    /// The tables whose changes are listed.
+    watched: Option<Arc<[String]>>,
+    outputs: Outputs,
 }
 
 /// One side of a row change.
@@ -135,8 +142,40 @@ impl Effects {
 
     /// Discards the effects of an entry that was undone. The entry may begin again.
     pub fn forget(&self) {
-        let grown_max = self.recorder().entry.grown_max;
-        self.begin(grown_max);
+        self.outgrown.store(false, Relaxed);
+        let entry = &mut self.recorder().entry;
+        *entry = EntryEffects { grown_max: entry.grown_max, watched: entry.watched.take(), ..EntryEffects::default() };
+    }
+
+    /// Lists the changes of these tables in the entry that has begun.
+    pub fn watch(&self, tables: Arc<[String]>) {
+        self.recorder().entry.watched = Some(tables);
+    }
+
+    /// Adds an event or a change of an alarm.
+    pub(crate) fn add(&self, output: Output) -> Result<(), BadOutput> {
+        let entry = &mut self.recorder().entry;
+        entry.outputs.push(output)?.encode(&mut entry.buffer);
+        entry.shorten_buffer();
+        Ok(())
+    }
+
+    /// Takes the entry's outputs; `None` if it has none. They stay a part of its digest.
+    pub fn take_outputs(&self) -> Option<Outputs> {
+        let entry = &mut self.recorder().entry;
+        if let Some(watched) = entry.watched.as_ref().filter(|_| entry.ddl) {
+            // The hook does not see what DDL does to rows.
+            entry.outputs.unlisted.extend(watched.iter().cloned());
+        }
+        let Outputs { of_guest, rows, unlisted, .. } = &entry.outputs;
+        (!of_guest.is_empty() || !rows.is_empty() || !unlisted.is_empty()).then(|| std::mem::take(&mut entry.outputs))
+    }
+
+    /// Removes the changes of a failed statement from the list. Unless it `is_undone` for certain, their tables count as
+    /// unlisted.
+    pub(crate) fn unlist(&self, before: &SoFar, is_undone: bool) {
+        let outputs = &mut self.recorder().entry.outputs;
+        if is_undone { outputs.rows.truncate(before.listed) } else { outputs.doubt_rows(before.listed) }
     }
 
     /// Turns recording on when a guest's statement begins, and off when it ends.
@@ -198,7 +237,8 @@ impl Effects {
     /// The effects so far, to which the next statement may have to be undone.
     pub(crate) fn so_far(&self) -> SoFar {
         let recorder = self.recorder();
-        SoFar { rows_seen: recorder.rows_seen, grown: recorder.entry.grown, tables: recorder.tables.clone() }
+        let (grown, listed) = (recorder.entry.grown, recorder.entry.outputs.rows.len());
+        SoFar { rows_seen: recorder.rows_seen, grown, tables: recorder.tables.clone(), listed }
     }
 
     /// Restores the effects from before a statement that was undone. The statement must not have changed the schema.
@@ -207,6 +247,7 @@ impl Effects {
         let mut recorder = self.recorder();
         recorder.tables.clone_from(&before.tables);
         recorder.entry.long_key = None;
+        recorder.entry.outputs.rows.truncate(before.listed);
     }
 
     /// Sets the keys of the rows that the next statement writes, and whether the hook must check their length because
@@ -338,11 +379,18 @@ impl EntryEffects {
             self.grow(grown, outgrown);
         }
         let bytes = self.buffer.len() - before;
+        self.shorten_buffer();
+        if let Some(watched) = &self.watched {
+            self.outputs.see(watched, table, case, bytes);
+        }
+        (bytes, offset)
+    }
+
+    fn shorten_buffer(&mut self) {
         if self.buffer.len() >= BUFFER_BYTES {
             self.overflow.get_or_insert_with(Box::default).update(&self.buffer);
             self.buffer.clear();
         }
-        (bytes, offset)
     }
 
     fn head(&mut self, tag: u8, table: &str) {

@@ -1,6 +1,6 @@
 //! The contract between host and module: its versions, and the Rust bindings of the newest one, generated from
 //! `wit/machine.wit`. The component model compares types by their structure, so these bindings also serve version 0.1,
-//! which differs only in its context.
+//! which has another context and fewer imports.
 
 use wasmtime::component::{ComponentType, Lower};
 
@@ -18,7 +18,7 @@ mod generated {
 /// A version of the contract that hosts run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Contract {
-    /// Version 0.1, whose context has no caller.
+    /// Version 0.1, whose context has no caller, and which has no events and alarms.
     V0_1,
     /// Version 0.2.
     V0_2,
@@ -48,7 +48,11 @@ impl Contract {
 
     /// The full names of the interfaces that a module of this version may import.
     pub(crate) fn offered(self) -> Vec<String> {
-        ["types", "store", "log"].map(|interface| self.name(interface)).into()
+        let interfaces: &[&str] = match self {
+            Self::V0_1 => &["types", "store", "log"],
+            Self::V0_2 => &["types", "store", "log", "events", "alarms"],
+        };
+        interfaces.iter().map(|interface| self.name(interface)).collect()
     }
 }
 

@@ -13,7 +13,7 @@ use wasmtime::{
 use crate::{
     bindings::{
         Contract,
-        telegraft::machine::{log, store},
+        telegraft::machine::{alarms, events, log, store},
     },
     engine::CompilerError,
     limits::HOSTCALL_BYTES_MAX,
@@ -30,8 +30,8 @@ const VALUE_BYTES: usize = 16;
 /// Maximum bytes of a log line; the rest is cut off.
 const LOG_LINE_BYTES_MAX: usize = 1 << 10;
 
-/// Creates the linker, which offers only the store and the log to guests. They are the same in all versions of the
-/// contract.
+/// Creates the linker, which offers only the contract's imports to guests. The store and the log are the same in all its
+/// versions.
 pub(crate) fn linker(engine: &Engine) -> Result<Linker<GuestState>, CompilerError> {
     let mut linker = Linker::new(engine);
     let mut offer = |contract: Contract| {
@@ -42,6 +42,8 @@ pub(crate) fn linker(engine: &Engine) -> Result<Linker<GuestState>, CompilerErro
         log::add_to_linker_instance::<_, HasSelf<GuestState>>(&mut instance, |state| state)
     };
     Contract::ALL.into_iter().try_for_each(&mut offer).map_err(CompilerError::engine)?;
+    events::add_to_linker::<_, HasSelf<GuestState>>(&mut linker, |state| state).map_err(CompilerError::engine)?;
+    alarms::add_to_linker::<_, HasSelf<GuestState>>(&mut linker, |state| state).map_err(CompilerError::engine)?;
     Ok(linker)
 }
 

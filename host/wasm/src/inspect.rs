@@ -3,7 +3,7 @@
 use std::{collections::HashMap, error::Error, sync::Arc};
 
 use prost_reflect::{
-    DescriptorPool,
+    DescriptorPool, Kind, MessageDescriptor, MethodDescriptor,
     prost::Message as _,
     prost_types::{FileDescriptorProto, FileDescriptorSet},
 };
@@ -128,8 +128,39 @@ pub struct Method {
     pub input: String,
     /// Full name of the reply message.
     pub output: String,
-    /// Whether the method is a read (`idempotency_level = NO_SIDE_EFFECTS`).
+    /// Whether the module's `query` answers the method: it has `idempotency_level = NO_SIDE_EFFECTS`, or is a subscription.
     pub query: bool,
+    /// Set if the method streams its replies, which makes it a subscription.
+    pub stream: Option<StreamFields>,
+}
+
+/// The numbers of the two text fields that the host uses in the messages of a subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StreamFields {
+    /// `after` in the request.
+    pub after: u32,
+    /// `position` in the stream's message.
+    pub position: u32,
+}
+
+impl StreamFields {
+    /// The fields of a method; `None` if it is unary. The error says what is wrong with a method that streams.
+    fn of(method: &MethodDescriptor) -> Result<Option<Self>, String> {
+        let number = |message: MessageDescriptor, name: &str| {
+            let field =
+                message.get_field_by_name(name).filter(|field| field.kind() == Kind::String && !field.is_list());
+            let missing = || format!("is a subscription, so {} needs a field `string {name}`", message.full_name());
+            field.map(|field| field.number()).ok_or_else(missing)
+        };
+        match (method.is_client_streaming(), method.is_server_streaming()) {
+            (true, _) => Err("streams its requests; only replies can be streamed".to_owned()),
+            (false, false) => Ok(None),
+            (false, true) => Ok(Some(Self {
+                after: number(method.input(), "after")?,
+                position: number(method.output(), "position")?,
+            })),
+        }
+    }
 }
 
 /// The properties of a module that has passed all checks.
@@ -239,15 +270,21 @@ pub struct Service {
     pub pool: DescriptorPool,
     /// The methods, in the order of the descriptors.
     pub methods: Vec<Method>,
-    /// Whether a method is a read, by name.
-    queries: HashMap<String, bool>,
+    /// The place of each method in `methods`, by name.
+    places: HashMap<String, usize>,
 }
 
 impl Service {
     /// Whether a method (`chat.v1.Chat/SendMessage`) is a read; `None` if the module declares no such method.
     #[must_use]
     pub fn is_query(&self, method: &str) -> Option<bool> {
-        self.queries.get(method).copied()
+        self.method(method).map(|method| method.query)
+    }
+
+    /// The method with this full name.
+    #[must_use]
+    pub fn method(&self, name: &str) -> Option<&Method> {
+        self.methods.get(*self.places.get(name)?)
     }
 }
 
@@ -343,19 +380,18 @@ pub fn decode_service(bytes: &[u8]) -> Result<Service, BadModule> {
         }
         for method in service.methods() {
             let name = format!("{}/{}", service.full_name(), method.name());
-            if method.is_client_streaming() || method.is_server_streaming() {
-                return Err(bad_description(format!("its method {name} streams; methods must be unary")));
-            }
+            let stream =
+                StreamFields::of(&method).map_err(|why| bad_description(format!("its method {name} {why}")))?;
             let options = method.method_descriptor_proto().options.as_ref();
             let query = options.is_some_and(|o| {
                 o.idempotency_level() == prost_reflect::prost_types::method_options::IdempotencyLevel::NoSideEffects
             });
             let (input, output) = (method.input().full_name().to_owned(), method.output().full_name().to_owned());
-            methods.push(Method { name, input, output, query });
+            methods.push(Method { name, input, output, query: query || stream.is_some(), stream });
         }
     }
-    let queries = methods.iter().map(|method: &Method| (method.name.clone(), method.query)).collect();
-    Ok(Service { bytes: bytes.to_vec(), pool, methods, queries })
+    let places = methods.iter().enumerate().map(|(place, method)| (method.name.clone(), place)).collect();
+    Ok(Service { bytes: bytes.to_vec(), pool, methods, places })
 }
 
 /// The label of a module in log lines.

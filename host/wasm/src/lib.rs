@@ -24,7 +24,7 @@
 //! | `engine` | every setting of Wasmtime, each with its reason |
 //! | `inspect`, `traps` | the checks before a module runs; the ends of calls |
 //! | `watch` | the lines and the slow calls of guests, for the host's monitoring |
-//! | `state`, `imports` | the data of an instance; the functions that it may call |
+//! | `state`, `imports`, `outputs` | the data of an instance; the functions that it may call |
 //! | `prepared`, `instance` | a module ready to be instantiated; an instance, and the calls into it |
 //! | `compiler` | compiling in a process of its own, and the cache of compiled modules |
 
@@ -39,6 +39,7 @@ mod imports;
 mod inspect;
 mod instance;
 mod limits;
+mod outputs;
 mod prepared;
 mod slots;
 mod state;
@@ -48,7 +49,9 @@ mod watch;
 pub use bindings::Contract;
 pub use compiler::{Compiler, CompilerOptions, CompilerProcess, check_complexity, compile_for_parent};
 pub use engine::{CompilerError, PROCESSOR, SETTINGS, WASMTIME};
-pub use inspect::{BadModule, Description, Inspection, Method, Service, decode_descriptors, decode_service, label};
+pub use inspect::{
+    BadModule, Description, Inspection, Method, Service, StreamFields, decode_descriptors, decode_service, label,
+};
 pub use instance::{Ask, Context, Cost, Guest, describe};
 pub use limits::{InstanceLimits, MEMORY_BYTES_MAX};
 pub use prepared::Prepared;

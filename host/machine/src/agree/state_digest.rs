@@ -9,17 +9,21 @@
 //! 3. the guest's tables by name (and `sqlite_sequence`): name, columns, then each row with its row
 //!    id, by row id, or by primary key where a table has no row ids;
 //! 4. the sessions that are remembered at this index, by index;
-//! 5. uploads with their chunks, complete modules, schema versions, the active module, limits, activations, history.
+//! 5. uploads with their chunks, complete modules, schema versions, the active module, limits, activations, history;
+//! 6. if the machine has their tables: the settings of events, the events, the alarms.
 //!
 //! Not included: the applied index itself (entries that change nothing leave the digest unchanged), the newest entropy,
-//! the effect digest, the texts of the history, checkpoints and their reports, the offsets of tables.
+//! the effect digest, the texts of the history and of alarms' failures, checkpoints and their reports, the offsets of tables.
 
 use rusqlite::{Connection, types::ValueRef};
 use sha2::{Digest as _, Sha256};
 use telegraft_ports::MachineFault;
 use telegraft_sqlite::{fault, is_without_rowid, quote};
 
-use crate::state::{schema::Meta, sessions::REMEMBERED};
+use crate::state::{
+    schema::{Meta, has_live_tables},
+    sessions::REMEMBERED,
+};
 
 /// Computes the state digest, in hexadecimal. Must run in a read transaction.
 pub(crate) fn compute(conn: &Connection, meta: &Meta) -> Result<String, MachineFault> {
@@ -60,6 +64,15 @@ fn walk(conn: &Connection, meta: &Meta) -> rusqlite::Result<String> {
         "SELECT at, time_us, what, digest, name, version, schema, engine, commands FROM _telegraft_history ORDER BY at",
     ] {
         rows(conn, &mut hasher, own)?;
+    }
+    if has_live_tables(conn)? {
+        for live in [
+            "SELECT * FROM _telegraft_live",
+            "SELECT * FROM _telegraft_events ORDER BY at",
+            "SELECT name, due_us, at_us, failures, payload FROM _telegraft_alarms ORDER BY name",
+        ] {
+            rows(conn, &mut hasher, live)?;
+        }
     }
     Ok(hasher.finalize().iter().map(|byte| format!("{byte:02x}")).collect())
 }

@@ -59,7 +59,14 @@ impl Core {
             Body::SetEngine(set) => Ok(self.has_another_engine(&set.engine)),
             // Their effects are the same on every engine, and idle machines have only these.
             Body::Checkpoint(_) | Body::DigestReport(_) => Ok(None),
-            Body::Call(_) | Body::ModuleChunk(_) | Body::SetLimits(_) | Body::Remove(_) | Body::EndReuse(_) => {
+            Body::Call(_)
+            | Body::ModuleChunk(_)
+            | Body::SetLimits(_)
+            | Body::Remove(_)
+            | Body::EndReuse(_)
+            | Body::FireAlarm(_)
+            | Body::ChangeAlarms(_)
+            | Body::SetEvents(_) => {
                 let own = &*self.options().engine;
                 let why = now.active.as_ref().and_then(|active| other_engine(&active.record, own));
                 Ok(why.map(|why| Halt { why: why.message(), waits_for: Some(WaitsFor::State) }))

@@ -11,12 +11,14 @@
 //! Most pages that an entry changes are changed again by the next ones, so the fewer commits, the less is written.
 //! [`Machine::apply_ahead`] therefore leaves the transaction open for the next batch ([`open`]).
 
+mod alarms;
 mod checkpoints;
 mod entry;
 mod halt;
 mod limits;
 pub(crate) mod machine;
 mod open;
+pub(crate) mod outputs;
 mod reuse;
 mod run;
 
@@ -129,6 +131,8 @@ impl SqliteMachine {
         }
         let outcomes =
             old.iter().map(|_| Ok(Bytes::new())).chain(run.outcomes_from(answered)?.iter().cloned()).collect();
+        let now = run.batch.as_ref().map_or(self.core.committed(), Batch::now);
+        self.core.tell(applied, now.meta.applied, now.live.alarms);
         self.open = run.left_open();
         Ok(outcomes)
     }

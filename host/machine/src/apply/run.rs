@@ -51,6 +51,9 @@ impl SqliteMachine {
         }
         let room = batch.limits().database_bytes.saturating_sub(batch.meta().data_bytes);
         self.core.database()?.effects().begin(i64::try_from(room).unwrap_or(i64::MAX));
+        if let Some(watched) = &batch.now().live.watched {
+            self.core.database()?.effects().watch(watched.clone());
+        }
         let outcome = match failed {
             Some(rejection) => Err(rejection.clone()),
             None => match self.run_in_savepoint(batch, command, body)? {
@@ -58,8 +61,10 @@ impl SqliteMachine {
                 lost => return Ok(lost),
             },
         };
-        if let Err(rejection) = &outcome {
-            self.core.record_refusal(batch, body, rejection)?;
+        match (&outcome, body) {
+            (Ok(_), _) => {}
+            (Err(rejection), Body::FireAlarm(_)) => self.core.postpone_alarm(batch, rejection)?,
+            (Err(rejection), _) => self.core.record_refusal(batch, body, rejection)?,
         }
         if !matches!(body, Body::Checkpoint(_) | Body::DigestReport(_)) && !self.core.is_undigested() {
             let database = self.core.database()?;
@@ -112,17 +117,10 @@ impl SqliteMachine {
                     }
                 }
             }
-            Body::ModuleChunk(chunk) => self.core.take_chunk(batch, index, chunk),
-            Body::Activate(activate) => self.core.activate(batch, index, activate),
-            Body::SetLimits(set) => self.core.set_limits(batch, set),
-            Body::Rollback(rollback) => self.core.roll_back(batch, index, rollback),
-            Body::Remove(remove) => self.core.remove(batch, remove),
-            Body::SetEngine(set) => self.core.set_engine(batch, index, set),
-            Body::EndReuse(end) => self.core.end_reuse(batch, end),
-            Body::Checkpoint(checkpoint) => self.core.checkpoint(batch, index, checkpoint),
-            Body::DigestReport(report) => self.core.take_report(batch, report),
+            _ => self.run_own(batch, body),
         };
-        match result.and_then(|reply| self.check_references().map(|()| reply)) {
+        let result = result.and_then(|reply| self.check_references().map(|()| reply));
+        match result.and_then(|reply| self.core.store_outputs(batch).map(|()| reply)) {
             Ok(reply) => {
                 self.core.execute("RELEASE _telegraft_entry")?;
                 batch.grow_data(self.core.database()?.effects().grown());
@@ -139,6 +137,26 @@ impl SqliteMachine {
                     Ok(Applied::Lost(rejection))
                 }
             }
+        }
+    }
+
+    /// Runs an entry that is not a client's call.
+    fn run_own(&mut self, batch: &mut Batch, body: &Body) -> Result<Bytes, Ended> {
+        let index = batch.meta().applied;
+        match body {
+            Body::Call(_) => Err(Cause::EmptyCommand.into()),
+            Body::ModuleChunk(chunk) => self.core.take_chunk(batch, index, chunk),
+            Body::Activate(activate) => self.core.activate(batch, index, activate),
+            Body::SetLimits(set) => self.core.set_limits(batch, set),
+            Body::Rollback(rollback) => self.core.roll_back(batch, index, rollback),
+            Body::Remove(remove) => self.core.remove(batch, remove),
+            Body::SetEngine(set) => self.core.set_engine(batch, index, set),
+            Body::EndReuse(end) => self.core.end_reuse(batch, end),
+            Body::Checkpoint(checkpoint) => self.core.checkpoint(batch, index, checkpoint),
+            Body::DigestReport(report) => self.core.take_report(batch, report),
+            Body::FireAlarm(_) => self.core.fire_alarm(batch),
+            Body::ChangeAlarms(change) => self.core.change_alarms(batch, change),
+            Body::SetEvents(set) => self.core.set_events(batch, set),
         }
     }
 

@@ -12,6 +12,7 @@ use telegraft_wasm::Guest;
 use crate::state::{
     active::ActiveModule,
     limits::Limits,
+    live::Live,
     schema::{EffectDigest, Meta},
 };
 
@@ -22,6 +23,7 @@ pub(crate) struct Volatile {
     pub active: Option<Arc<ActiveModule>>,
     /// `None` if no entry has set limits yet.
     pub limits: Option<Limits>,
+    pub live: Live,
 }
 
 impl Volatile {
@@ -117,6 +119,11 @@ impl Batch {
     /// Sets the size of the data, in logical bytes, after the guest's rows were replaced.
     pub(crate) fn replace_data(&mut self, data_bytes: u64) {
         self.now.meta.data_bytes = data_bytes;
+    }
+
+    /// The state of events and alarms, whose methods change it together with its tables.
+    pub(crate) fn live_mut(&mut self) -> &mut Live {
+        &mut self.now.live
     }
 
     /// Returns to the values from `before` the entry, whose savepoint was undone.

@@ -37,6 +37,10 @@ use crate::{
         connections::Connections,
         history,
         limits::Limits,
+        live::{
+            AlarmSummary,
+            events::{EntryEvents, EventRange},
+        },
         published::Published,
         schema,
         sessions::{Request, Sessions},
@@ -52,6 +56,8 @@ pub(crate) struct Core {
     loaded: Loaded,
     /// Encoded commands of committed transactions that are to be proposed.
     proposals: Vec<Bytes>,
+    /// The events of the current batch of entries, for the listener.
+    announced: Vec<Arc<EntryEvents>>,
     costs: Costs,
     /// Whether the effect digest is left out. Only in benchmarks.
     undigested: bool,
@@ -132,6 +138,7 @@ impl Core {
             open: Open::new(database),
             loaded,
             proposals: Vec::new(),
+            announced: Vec::new(),
             costs: Costs::default(),
             undigested: false,
             published,
@@ -152,6 +159,8 @@ impl Core {
         self.publish_alarms()?;
         let committed = &self.loaded.committed;
         self.published.publish(&committed.meta, committed.active.as_ref());
+        let (index, alarms) = (committed.meta.applied, committed.live.alarms);
+        self.tell(index, index, alarms);
         Ok(())
     }
 }
@@ -274,6 +283,18 @@ impl Core {
         Ok(())
     }
 
+    /// Keeps the events of an entry for [`Core::tell`].
+    pub(crate) fn announce(&mut self, events: EntryEvents) {
+        self.announced.push(Arc::new(events));
+    }
+
+    /// Tells the listener of the entries from `after` to `through`. Earlier ones may have been applied again meanwhile.
+    pub(crate) fn tell(&mut self, after: Index, through: Index, alarms: AlarmSummary) {
+        let mut range = EventRange { after, through, entries: mem::take(&mut self.announced) };
+        range.entries.retain(|entry| entry.index > after && entry.index <= through);
+        self.published.tell(&range, alarms);
+    }
+
     fn publish_alarms(&self) -> Result<(), MachineFault> {
         self.published.alarm(history::alarms(self.conn()?)?);
         Ok(())
@@ -306,7 +327,9 @@ impl Core {
     /// Rolls back the open transaction and begins another one. The caller drops the old [`Batch`].
     pub(crate) fn begin_again(&mut self) -> Result<Batch, MachineFault> {
         self.database_mut()?.roll_back()?;
-        self.loaded.sessions.forget_from(self.loaded.committed.meta.applied + 1);
+        let committed = self.loaded.committed.meta.applied;
+        self.loaded.sessions.forget_from(committed + 1);
+        self.announced.retain(|entry| entry.index <= committed);
         self.begin()
     }
 
@@ -322,6 +345,9 @@ impl Core {
             self.database_mut()?.begin()?;
         }
         schema::write_meta(self.conn()?, &now.meta)?;
+        if now.live != self.loaded.committed.live {
+            now.live.write(self.conn()?)?;
+        }
         self.database_mut()?.commit()?;
         if self.options.shortens_wal_aside {
             self.database_mut()?.shorten_wal()?;

@@ -11,6 +11,7 @@ use telegraft_proto::{
     v1::RolledBack,
 };
 use telegraft_raft::Index;
+use telegraft_sqlite::Database;
 use telegraft_wasm::Ask;
 
 use super::{activate::within, activations::Activation, catalog, kept};
@@ -122,7 +123,7 @@ impl Core {
         Ok(catalog::set_schema_version(self.conn()?, &to.name, to.schema)?)
     }
 
-    /// Restores the state kept at the newest activation: the guest's data, and all schema versions.
+    /// Restores the state kept at the newest activation: the guest's data and alarms, and all schema versions.
     fn put_back(&mut self, batch: &mut Batch, top: &Activation) -> Result<(), Ended> {
         let path = kept::path(self.dir(), top.at);
         let database = self.database_mut()?;
@@ -130,6 +131,9 @@ impl Core {
         database.schema_replaced();
         kept::put_back(database.host(), &path)?;
         database.schema_replaced();
+        let kept = Database::open_reader(&path)?;
+        batch.live_mut().replace_alarms(self.conn()?, kept.host())?;
+        kept.close()?;
         batch.replace_data(top.data_bytes);
         Ok(())
     }

@@ -1,4 +1,6 @@
 //! Reads, which run concurrently with apply, and what the host asks about a machine.
 
+pub(crate) mod live;
 pub(crate) mod reader;
 pub(crate) mod select;
+pub(crate) mod subscription;

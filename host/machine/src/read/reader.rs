@@ -193,6 +193,10 @@ impl MachineReader {
         self.inner.published.alarms().to_vec()
     }
 
+    pub(super) fn published(&self) -> &Published {
+        &self.inner.published
+    }
+
     /// The machine's options.
     pub(crate) fn options(&self) -> &MachineOptions {
         &self.inner.options

@@ -5,6 +5,7 @@ pub(crate) mod connections;
 pub(crate) mod detail;
 pub(crate) mod history;
 pub(crate) mod limits;
+pub(crate) mod live;
 pub(crate) mod published;
 pub(crate) mod record;
 pub(crate) mod schema;

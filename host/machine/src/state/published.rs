@@ -1,8 +1,11 @@
 //! The values that the applying thread publishes to readers.
 
-use std::sync::{
-    Arc, Mutex, PoisonError,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    fmt,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
 use arc_swap::{ArcSwap, ArcSwapOption};
@@ -11,8 +14,20 @@ use telegraft_raft::Index;
 
 use super::{
     active::ActiveModule,
+    live::{AlarmSummary, events::EventRange},
     schema::{EffectDigest, Meta},
 };
+
+/// A function that is told of applied entries and their events.
+pub type Listener = Box<dyn Fn(&EventRange) + Send + Sync>;
+
+struct Listening(Listener);
+
+impl fmt::Debug for Listening {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Listening")
+    }
+}
 
 /// The values that readers see. The applying thread updates them after each commit: the module first, the index last.
 #[derive(Debug, Default)]
@@ -28,9 +43,27 @@ pub(crate) struct Published {
     alarms: ArcSwap<Vec<String>>,
     modules: ArcSwap<Vec<Digest>>,
     modules_removed: AtomicU64,
+    listener: ArcSwapOption<Listening>,
+    alarm_summary: Mutex<AlarmSummary>,
 }
 
 impl Published {
+    pub(crate) fn set_listener(&self, listener: Option<Listener>) {
+        self.listener.store(listener.map(|listener| Arc::new(Listening(listener))));
+    }
+
+    pub(crate) fn alarm_summary(&self) -> AlarmSummary {
+        *self.alarm_summary.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Publishes what entries have done as soon as they are applied, before their commit.
+    pub(crate) fn tell(&self, range: &EventRange, alarms: AlarmSummary) {
+        *self.alarm_summary.lock().unwrap_or_else(PoisonError::into_inner) = alarms;
+        if let Some(listening) = &*self.listener.load() {
+            listening.0(range);
+        }
+    }
+
     pub(crate) fn applied(&self) -> Index {
         self.applied.load(Ordering::Acquire)
     }

@@ -17,6 +17,9 @@
 //! | `_telegraft_reports` | a replica's report of a checkpoint |
 //! | `_telegraft_halted` | why this replica is halted (one row, or none): a host's own matter, so not part of the digest |
 //! | `_telegraft_restored` | the snapshot that this state was restored from (one row, or none): a host's own matter, so not part of the digest ([`crate::load`]) |
+//! | `_telegraft_live` | the one row with the settings of events, and the totals of events and alarms; like the next two, created when it is first needed ([`super::live`]) |
+//! | `_telegraft_events` | the events of an entry, by its index |
+//! | `_telegraft_alarms` | an alarm that has not fired |
 //!
 //! Unsigned 64-bit values are kept as SQLite's signed ones with the same bits. `application_id` is `TGRF`,
 //! `user_version` the version of this format.
@@ -170,6 +173,40 @@ CREATE TABLE _telegraft_restored(
 ) STRICT;
 ";
 
+/// The tables for events and alarms.
+pub(crate) const LIVE_TABLES: &str = "
+CREATE TABLE _telegraft_live(
+    id INTEGER PRIMARY KEY CHECK (id = 1),
+    events_bytes INTEGER NOT NULL,
+    events_age_us INTEGER NOT NULL,
+    watched TEXT NOT NULL,
+    bytes_used INTEGER NOT NULL,
+    removed INTEGER NOT NULL,
+    alarms INTEGER NOT NULL,
+    parked INTEGER NOT NULL
+) STRICT;
+CREATE TABLE _telegraft_events(
+    at INTEGER PRIMARY KEY,
+    time_us INTEGER NOT NULL,
+    body BLOB NOT NULL
+) STRICT;
+CREATE TABLE _telegraft_alarms(
+    name TEXT NOT NULL PRIMARY KEY,
+    due_us INTEGER NOT NULL,
+    at_us INTEGER NOT NULL,
+    failures INTEGER NOT NULL,
+    failure TEXT NOT NULL,
+    payload BLOB NOT NULL
+) STRICT;
+CREATE INDEX _telegraft_alarms_due ON _telegraft_alarms(due_us, name);
+";
+
+/// Whether the database has the [`LIVE_TABLES`].
+pub(crate) fn has_live_tables(conn: &Connection) -> rusqlite::Result<bool> {
+    let sql = "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE name = '_telegraft_live')";
+    conn.prepare_cached(sql)?.query_row([], |row| row.get(0))
+}
+
 /// The values that change with every batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Meta {
@@ -309,6 +346,9 @@ pub(crate) fn has_own_tables(conn: &Connection) -> rusqlite::Result<bool> {
     };
     let new = Connection::open_in_memory()?;
     create_tables(&new)?;
+    if has_live_tables(conn)? {
+        new.execute_batch(LIVE_TABLES)?;
+    }
     Ok(own(conn)? == own(&new)?)
 }
 

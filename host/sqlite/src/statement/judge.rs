@@ -62,7 +62,9 @@ fn failure(context: &Context<'_>, kind: Kind, before: &Before, error: SqlError) 
     // The hook does not see that SQLite rolled back the statement. If no row change was counted, it did. If only
     // triggers have changed rows, this is unknown, and the larger size counts.
     let effects = context.policy.effects();
-    if context.conn.total_changes() == before.changes {
+    let is_undone = context.conn.total_changes() == before.changes;
+    effects.unlist(&before.effects, is_undone);
+    if is_undone {
         effects.set_grown(before.grown);
     } else if context.conn.changes() == 0 {
         effects.set_grown(before.grown.max(effects.grown()));

@@ -56,7 +56,7 @@ pub(super) struct Before {
     pub(super) changes: u64,
     /// Logical bytes that the entry had added to the data.
     pub(super) grown: i64,
-    effects: SoFar,
+    pub(super) effects: SoFar,
 }
 
 impl Before {

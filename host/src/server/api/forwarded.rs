@@ -120,10 +120,12 @@ fn command_of(host: &HostState, from: NodeId, request: ForwardRequest) -> Result
             | Body::SetLimits(_)
             | Body::Rollback(_)
             | Body::EndReuse(_)
-            | Body::Remove(_),
+            | Body::Remove(_)
+            | Body::ChangeAlarms(_)
+            | Body::SetEvents(_),
         ) => true,
         // Only a leader proposes these.
-        Some(Body::Checkpoint(_) | Body::SetEngine(_)) | None => false,
+        Some(Body::Checkpoint(_) | Body::SetEngine(_) | Body::FireAlarm(_)) | None => false,
     };
     if !is_forwarded {
         return Err(refuse("hosts of this version do not forward this kind"));

@@ -168,6 +168,8 @@ mod tests {
                 "telegraft.v1.Cluster",
                 "telegraft.v1.Access",
                 "telegraft.v1.Monitor",
+                "telegraft.v1.Events",
+                "telegraft.v1.Alarms",
                 "grpc.health.v1.Health",
                 "grpc.reflection.v1.ServerReflection",
                 "grpc.reflection.v1alpha.ServerReflection",

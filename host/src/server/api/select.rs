@@ -2,9 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use telegraft_machine::{MachineReader, SelectError, Selected, Value};
+use telegraft_machine::{MachineReader, SelectError, Selected, sql_value};
 use telegraft_ports::{Cancellation, MachineFault};
-use telegraft_proto::v1::{Consistency, SelectRows, SelectedRows, SqlValue, sql_value};
+use telegraft_proto::v1::{Consistency, SelectRows, SelectedRows};
 use telegraft_raft::Index;
 use tokio::sync::Mutex;
 
@@ -64,19 +64,8 @@ fn read(reader: &MachineReader, sql: Option<&str>, canceled: &Cancellation) -> R
 }
 
 fn message(Selected { rows, complete }: Selected) -> SelectedRows {
-    let values = rows.values.into_iter().map(value).collect();
+    let values = rows.values.into_iter().map(sql_value).collect();
     SelectedRows { columns: rows.columns, values, truncated: !complete, index: 0 }
-}
-
-fn value(value: Value) -> SqlValue {
-    let value = match value {
-        Value::Null => None,
-        Value::Integer(integer) => Some(sql_value::Value::Integer(integer)),
-        Value::Real(real) => Some(sql_value::Value::Real(real)),
-        Value::Text(text) => Some(sql_value::Value::Text(text)),
-        Value::Blob(blob) => Some(sql_value::Value::Blob(blob.into())),
-    };
-    SqlValue { value }
 }
 
 fn refused(error: SelectError) -> Refusal {

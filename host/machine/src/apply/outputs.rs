@@ -1,0 +1,168 @@
+//! Stores what an entry has produced besides rows: its events, the changes of watched tables, and its alarms. Also applies
+//! the entry that changes the settings of events.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use prost::Message as _;
+use rusqlite::Connection;
+use telegraft_ports::{Cause, Ended, MachineFault, cause::Limit};
+use telegraft_proto::{
+    internal::{SetEvents, StoredEvent, stored_event::Kind},
+    v1::{RowChange, SqlValue, row_change, sql_value},
+};
+use telegraft_sqlite::{CHANGES_PREFIX, ChangedRow, NAME_BYTES_MAX, Output, Outputs, Value};
+
+use crate::{
+    core::{Core, batch::Batch},
+    state::{
+        live::{WATCHED_TABLES_MAX, Window},
+        schema::sql,
+    },
+};
+
+impl Core {
+    /// Stores the outputs of an entry that has succeeded so far, within its savepoint, and removes old events. Rejects the entry
+    /// if its alarms do not fit into the limit of the data.
+    pub(super) fn store_outputs(&mut self, batch: &mut Batch) -> Result<(), Ended> {
+        let (index, time_us) = (batch.meta().applied, batch.meta().time_us);
+        if let Some(Outputs { of_guest, rows, unlisted, .. }) = self.database()?.effects().take_outputs() {
+            self.create_live_tables(batch)?;
+            let mut events = self.store_alarms(batch, of_guest)?;
+            events.extend(changes(self.conn()?, rows, &unlisted)?);
+            if !events.is_empty() {
+                let stored = batch.live_mut().append(self.conn()?, (index, time_us), events)?;
+                self.announce(stored);
+            }
+        }
+        if batch.now().live.exceeds_window(time_us) {
+            batch.live_mut().trim(self.conn()?, time_us)?;
+        }
+        Ok(())
+    }
+
+    /// Sets and cancels the alarms among a guest's outputs. Returns the others.
+    fn store_alarms(&self, batch: &mut Batch, outputs: Vec<Output>) -> Result<Vec<StoredEvent>, Ended> {
+        let (conn, mut events, mut grown) = (self.conn()?, Vec::new(), 0);
+        let change = |kind: Kind, topic, other| StoredEvent { topic, other, kind: kind.into(), payload: Bytes::new() };
+        for output in outputs {
+            match output {
+                Output::Emit { topic, payload } => {
+                    events.push(StoredEvent { topic, payload: payload.into(), ..StoredEvent::default() });
+                }
+                Output::Follow { topic, other } => events.push(change(Kind::Follow, topic, other)),
+                Output::Unfollow { topic, other } => events.push(change(Kind::Unfollow, topic, other)),
+                Output::SetAlarm { name, at_us, payload } => {
+                    grown += batch.live_mut().set_alarm(conn, &name, at_us, &payload)?;
+                }
+                Output::CancelAlarm { name } => grown += batch.live_mut().remove_alarm(conn, &name)?,
+            }
+        }
+        if grown > 0 {
+            let (max, in_all) = (batch.limits().database_bytes, grown + self.database()?.effects().grown());
+            if in_all > 0 && batch.meta().data_bytes.saturating_add_signed(in_all) > max {
+                return Err(Cause::LimitReached { limit: Limit::DatabaseBytes, max, actual: None }.into());
+            }
+        }
+        batch.grow_data(grown);
+        Ok(events)
+    }
+
+    fn create_live_tables(&mut self, batch: &mut Batch) -> Result<(), MachineFault> {
+        if !batch.now().live.has_tables {
+            batch.live_mut().create(self.conn()?)?;
+            self.database_mut()?.host_schema_changed();
+        }
+        Ok(())
+    }
+
+    /// Changes the window and the watched tables. The host that proposes the entry refuses values that are not valid; here they
+    /// are only kept within their bounds.
+    pub(super) fn set_events(&mut self, batch: &mut Batch, set: &SetEvents) -> Result<Bytes, Ended> {
+        self.create_live_tables(batch)?;
+        let live = batch.live_mut();
+        let or = |asked: u64, before: u64| if asked == 0 { before } else { asked };
+        let Window { bytes, age_us } = live.window;
+        live.window = Window { bytes: or(set.events_bytes, bytes), age_us: or(set.events_age_us, age_us) }.effective();
+        let mut watched = live.watched.as_deref().unwrap_or_default().to_vec();
+        watched.retain(|table| !set.remove_tables.iter().any(|removed| removed.eq_ignore_ascii_case(table)));
+        for table in set.add_tables.iter().filter(|table| can_be_watched(table)) {
+            if watched.len() < WATCHED_TABLES_MAX && !watched.iter().any(|known| known.eq_ignore_ascii_case(table)) {
+                watched.push(table.clone());
+            }
+        }
+        watched.sort();
+        live.watched = (!watched.is_empty()).then(|| watched.into());
+        Ok(Bytes::new())
+    }
+}
+
+/// Whether the changes of a table with this name can have a topic.
+#[must_use]
+pub fn can_be_watched(table: &str) -> bool {
+    (1..=NAME_BYTES_MAX - CHANGES_PREFIX.len()).contains(&table.len()) && !table.contains(char::is_control)
+}
+
+/// The events for the changes of watched tables.
+fn changes(
+    conn: &Connection,
+    rows: Vec<ChangedRow>,
+    unlisted: &BTreeSet<String>,
+) -> Result<Vec<StoredEvent>, MachineFault> {
+    use row_change::Kind::{Delete, Insert, Reset, Update};
+    let event = |change: RowChange| StoredEvent {
+        topic: format!("{CHANGES_PREFIX}{}", change.table),
+        payload: change.encode_to_vec().into(),
+        ..StoredEvent::default()
+    };
+    let (mut events, mut known) = (Vec::new(), BTreeMap::<String, Vec<String>>::new());
+    let (mut unlisted, mut bytes) = (unlisted.clone(), 0);
+    for ChangedRow { table, old, new } in rows {
+        if !known.contains_key(&table) {
+            known.insert(table.clone(), columns(conn, &table)?);
+        }
+        let columns = known.get(&table).map(Vec::as_slice).unwrap_or_default();
+        bytes += columns.iter().map(String::len).sum::<usize>();
+        if unlisted.contains(&table) || bytes > COLUMNS_BYTES_MAX {
+            unlisted.insert(table);
+            continue;
+        }
+        let kind = match (&old, &new) {
+            (None, _) => Insert,
+            (_, None) => Delete,
+            _ => Update,
+        };
+        let (columns, old, new) = (columns.to_vec(), values(old), values(new));
+        events.push(event(RowChange { table, kind: kind.into(), columns, old, new }));
+    }
+    let reset = |table| event(RowChange { table, kind: Reset.into(), ..RowChange::default() });
+    events.extend(unlisted.into_iter().map(reset));
+    Ok(events)
+}
+
+/// Maximum size of the columns' names in all changes of one entry, in bytes.
+const COLUMNS_BYTES_MAX: usize = 2 << 20;
+
+fn columns(conn: &Connection, table: &str) -> Result<Vec<String>, MachineFault> {
+    sql("the columns of a watched table", || {
+        let mut select = conn.prepare_cached("SELECT name FROM pragma_table_xinfo(?1) /* _telegraft_ */")?;
+        select.query_map([table], |row| row.get(0))?.collect()
+    })
+}
+
+fn values(row: Option<Vec<Value>>) -> Vec<SqlValue> {
+    row.into_iter().flatten().map(sql_value).collect()
+}
+
+/// A value as the API has it.
+#[must_use]
+pub fn sql_value(value: Value) -> SqlValue {
+    let value = match value {
+        Value::Null => None,
+        Value::Integer(integer) => Some(sql_value::Value::Integer(integer)),
+        Value::Real(real) => Some(sql_value::Value::Real(real)),
+        Value::Text(text) => Some(sql_value::Value::Text(text)),
+        Value::Blob(blob) => Some(sql_value::Value::Blob(blob.into())),
+    };
+    SqlValue { value }
+}

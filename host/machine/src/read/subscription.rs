@@ -1,0 +1,177 @@
+//! [`Subscription`]: which events a subscriber gets, and how far it has come. It does no I/O, so that hosts and the simulator
+//! share it.
+
+use std::{collections::BTreeSet, fmt, str::FromStr};
+
+use telegraft_proto::{
+    internal::{StoredEvent, stored_event::Kind},
+    v1::TopicSelection,
+};
+use telegraft_raft::Index;
+
+use crate::state::live::events::EntryEvents;
+
+/// The place of an event in a machine's log, or the end of an entry. As text: `INDEX.NUMBER`, or `INDEX`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Position {
+    /// The index of the entry.
+    pub index: Index,
+    /// The number of the event within the entry, from 0; `u32::MAX` for the entry's end.
+    pub number: u32,
+}
+
+impl Position {
+    /// The position after all events of an entry.
+    #[must_use]
+    pub const fn end_of(index: Index) -> Self {
+        Self { index, number: u32::MAX }
+    }
+
+    /// The newest entry that has no event after this position.
+    #[must_use]
+    pub fn complete_through(self) -> Index {
+        if self.number == u32::MAX { self.index } else { self.index.saturating_sub(1) }
+    }
+}
+
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.number == u32::MAX { write!(f, "{}", self.index) } else { write!(f, "{}.{}", self.index, self.number) }
+    }
+}
+
+/// A text that is not a position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("a position is the index of an entry, such as 1234, or that and the number of an event, such as 1234.0")]
+pub struct BadPosition;
+
+impl FromStr for Position {
+    type Err = BadPosition;
+
+    fn from_str(text: &str) -> Result<Self, BadPosition> {
+        match text.split_once('.') {
+            Some((index, number)) => index.parse().and_then(|index| Ok(Self { index, number: number.parse()? })),
+            None => text.parse().map(Self::end_of),
+        }
+        .map_err(|_| BadPosition)
+    }
+}
+
+/// A subscriber's selection of topics as of its position.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Subscription {
+    position: Position,
+    topics: BTreeSet<String>,
+    prefixes: Vec<String>,
+    /// Whether a module has made the selection, which then changes with that module's `follow` and `unfollow`.
+    follows: bool,
+}
+
+impl Subscription {
+    /// A subscription to fixed topics and prefixes; without any, to all events.
+    #[must_use]
+    pub fn of_topics(topics: Vec<String>, prefixes: Vec<String>, after: Position) -> Self {
+        let prefixes = if topics.is_empty() && prefixes.is_empty() { vec![String::new()] } else { prefixes };
+        Self { position: after, topics: topics.into_iter().collect(), prefixes, follows: false }
+    }
+
+    /// The subscription that a module has selected for its streaming method, in a read at `index`. It begins after that entry.
+    #[must_use]
+    pub fn of_method(method: &str, selection: TopicSelection, index: Index) -> Self {
+        let within = |topic: String| format!("{method}/{topic}");
+        Self {
+            position: Position::end_of(index),
+            topics: selection.topics.into_iter().map(within).collect(),
+            prefixes: selection.prefixes.into_iter().map(within).collect(),
+            follows: true,
+        }
+    }
+
+    /// The position up to which the subscriber has had all its events.
+    #[must_use]
+    pub fn position(&self) -> Position {
+        self.position
+    }
+
+    /// The selected topics.
+    #[must_use]
+    pub fn topics(&self) -> &BTreeSet<String> {
+        &self.topics
+    }
+
+    /// The selected prefixes.
+    #[must_use]
+    pub fn prefixes(&self) -> &[String] {
+        &self.prefixes
+    }
+
+    /// Whether a topic is selected now.
+    #[must_use]
+    pub fn selects(&self, topic: &str) -> bool {
+        self.topics.contains(topic) || self.prefixes.iter().any(|prefix| topic.starts_with(prefix))
+    }
+
+    /// Moves to the end of an entry, and calls `deliver` for each of its events that the subscriber gets. The caller must pass
+    /// all entries in which a selected topic has an event, in their order. Those before the position are ignored. Returns whether
+    /// the selected topics have changed.
+    pub fn take<'e>(&mut self, entry: &'e EntryEvents, mut deliver: impl FnMut(Position, &'e StoredEvent)) -> bool {
+        let mut has_changed = false;
+        for (position, event) in after(entry, self.position) {
+            match event.kind() {
+                _ if !self.selects(&event.topic) => {}
+                Kind::Message => deliver(position, event),
+                Kind::Follow if self.follows => has_changed |= self.topics.insert(event.other.clone()),
+                Kind::Unfollow if self.follows => has_changed |= self.topics.remove(&event.other),
+                Kind::Follow | Kind::Unfollow => {}
+            }
+        }
+        self.pass(entry.index);
+        has_changed
+    }
+
+    /// Moves to the end of an entry, up to which no selected topic has had a further event.
+    pub fn pass(&mut self, through: Index) {
+        self.position = self.position.max(Position::end_of(through));
+    }
+
+    /// Begins to move back to an earlier position.
+    pub(crate) fn rewind(self, to: Position) -> Rewind {
+        Rewind { subscription: self, to, settled: BTreeSet::new() }
+    }
+}
+
+/// The events of an entry after a position.
+fn after(entry: &EntryEvents, after: Position) -> impl Iterator<Item = (Position, &StoredEvent)> {
+    let numbered = (0..).zip(&entry.events).map(|(number, event)| (Position { index: entry.index, number }, event));
+    numbered.filter(move |(position, _)| *position > after)
+}
+
+/// Finds the selection at an earlier position. The first change of a topic after that position tells whether the topic was
+/// selected there.
+pub(crate) struct Rewind {
+    subscription: Subscription,
+    to: Position,
+    /// The topics whose first change was seen.
+    settled: BTreeSet<String>,
+}
+
+impl Rewind {
+    /// Looks at the next entry after the earlier position.
+    pub(crate) fn see(&mut self, entry: &EntryEvents) {
+        let (until, now) = (self.subscription.position, &mut self.subscription);
+        for (_, event) in after(entry, self.to).filter(|(position, _)| *position <= until) {
+            if event.kind() == Kind::Message || !now.selects(&event.topic) || !self.settled.insert(event.other.clone())
+            {
+                continue;
+            }
+            match event.kind() {
+                Kind::Follow => now.topics.remove(&event.other),
+                _ => now.topics.insert(event.other.clone()),
+            };
+        }
+    }
+
+    pub(crate) fn end(self) -> Subscription {
+        Subscription { position: self.to, ..self.subscription }
+    }
+}

@@ -1,0 +1,197 @@
+//! The table `_telegraft_alarms`, and when a failed alarm fires again. The column `due_us` orders the alarms; a parked one has
+//! the largest value there.
+
+use rusqlite::{Connection, OptionalExtension as _, Row, params};
+use telegraft_ports::{MachineFault, cut};
+use telegraft_proto::v1::Alarm;
+
+use super::Live;
+use crate::state::schema::{has_live_tables, sql};
+
+/// Number of failed attempts after which an alarm is parked.
+pub const ALARM_ATTEMPTS_MAX: u32 = 10;
+/// The pause after the first failed attempt, in microseconds of the machine's time. It doubles with each further one.
+const FIRST_PAUSE_US: u64 = 1_000_000;
+/// `due_us` of a parked alarm.
+const PARKED: i64 = i64::MAX;
+/// Logical bytes of an alarm in addition to its name and its payload.
+const ALARM_BYTES: i64 = 32;
+/// Maximum size of the text that says why an attempt failed, in bytes.
+const FAILURE_BYTES_MAX: usize = 512;
+
+const COLUMNS: &str = "name, payload, at_us, failures, due_us, failure";
+
+/// A time as the column `due_us` has it. It is never 0, which stands for a parked alarm in lists.
+fn due(time_us: u64) -> i64 {
+    i64::try_from(time_us).unwrap_or(PARKED).clamp(1, PARKED - 1)
+}
+
+fn alarm(row: &Row<'_>) -> rusqlite::Result<Alarm> {
+    let due_us: i64 = row.get(4)?;
+    Ok(Alarm {
+        name: row.get(0)?,
+        payload: row.get::<_, Vec<u8>>(1)?.into(),
+        at_us: row.get::<_, i64>(2)? as u64,
+        failures: row.get(3)?,
+        due_us: if due_us == PARKED { 0 } else { due_us as u64 },
+        failure: row.get(5)?,
+    })
+}
+
+/// When the earliest alarm is due.
+pub(super) fn next_us(conn: &Connection) -> rusqlite::Result<Option<u64>> {
+    let next: Option<i64> =
+        conn.prepare_cached("SELECT min(due_us) FROM _telegraft_alarms")?.query_row([], |row| row.get(0))?;
+    Ok(next.filter(|due_us| *due_us != PARKED).map(|due_us| due_us as u64))
+}
+
+/// The methods that change alarms return by how many logical bytes the machine's data has grown.
+impl Live {
+    /// The earliest alarm that is due at this time.
+    pub(crate) fn due_alarm(&self, conn: &Connection, now_us: u64) -> Result<Option<Alarm>, MachineFault> {
+        if self.alarms.next_us.is_none_or(|next_us| next_us > now_us) {
+            return Ok(None);
+        }
+        let select =
+            format!("SELECT {COLUMNS} FROM _telegraft_alarms WHERE due_us <= ?1 ORDER BY due_us, name LIMIT 1");
+        sql("alarms", || conn.prepare_cached(&select)?.query_row([due(now_us)], alarm).optional())
+    }
+
+    pub(crate) fn set_alarm(
+        &mut self,
+        conn: &Connection,
+        name: &str,
+        at_us: u64,
+        payload: &[u8],
+    ) -> Result<i64, MachineFault> {
+        let freed = self.remove_alarm(conn, name)?;
+        sql("alarms", || {
+            let mut insert = conn.prepare_cached("INSERT INTO _telegraft_alarms VALUES (?1, ?2, ?3, 0, '', ?4)")?;
+            insert.execute(params![name, due(at_us), at_us as i64, payload])
+        })?;
+        self.alarms.count += 1;
+        let due_us = due(at_us) as u64;
+        self.alarms.next_us = Some(self.alarms.next_us.map_or(due_us, |next_us| next_us.min(due_us)));
+        Ok(freed + ALARM_BYTES + (name.len() + payload.len()) as i64)
+    }
+
+    pub(crate) fn remove_alarm(&mut self, conn: &Connection, name: &str) -> Result<i64, MachineFault> {
+        if self.alarms.count == 0 {
+            return Ok(0);
+        }
+        sql("alarms", || {
+            let mut delete =
+                conn.prepare_cached("DELETE FROM _telegraft_alarms WHERE name = ?1 RETURNING due_us, length(payload)")?;
+            let found =
+                delete.query_row([name], |row| Ok((row.get::<_, i64>(0)?, row.get::<_, i64>(1)?))).optional()?;
+            let Some((due_us, payload_bytes)) = found else { return Ok(0) };
+            self.alarms.count -= 1;
+            self.alarms.parked = self.alarms.parked.saturating_sub(u64::from(due_us == PARKED));
+            if self.alarms.next_us == Some(due_us as u64) {
+                self.alarms.next_us = next_us(conn)?;
+            }
+            Ok(-(ALARM_BYTES + name.len() as i64 + payload_bytes))
+        })
+    }
+
+    /// Records that an attempt has failed. Returns whether the alarm is parked now.
+    pub(crate) fn postpone(
+        &mut self,
+        conn: &Connection,
+        alarm: &Alarm,
+        now_us: u64,
+        why: &str,
+    ) -> Result<bool, MachineFault> {
+        let failures = alarm.failures.saturating_add(1);
+        let is_parked = failures >= ALARM_ATTEMPTS_MAX;
+        let due_us = if is_parked { PARKED } else { due(now_us.saturating_add(FIRST_PAUSE_US << alarm.failures)) };
+        self.alarms.parked += u64::from(is_parked);
+        self.alarms.next_us = sql("alarms", || {
+            conn.prepare_cached(
+                "UPDATE _telegraft_alarms SET due_us = ?2, failures = ?3, failure = ?4 WHERE name = ?1",
+            )?
+            .execute(params![alarm.name, due_us, failures, cut(why, FAILURE_BYTES_MAX)])?;
+            next_us(conn)
+        })?;
+        Ok(is_parked)
+    }
+
+    /// Makes a parked alarm due at this time, with all attempts. Returns whether there was one of this name.
+    pub(crate) fn resume(&mut self, conn: &Connection, name: &str, now_us: u64) -> Result<bool, MachineFault> {
+        if self.alarms.parked == 0 {
+            return Ok(false);
+        }
+        sql("alarms", || {
+            let changed = conn
+                .prepare_cached(
+                    "UPDATE _telegraft_alarms SET due_us = ?2, failures = 0 WHERE name = ?1 AND due_us = ?3",
+                )?
+                .execute(params![name, due(now_us), PARKED])?;
+            self.alarms.parked -= changed.min(1) as u64;
+            self.alarms.next_us = next_us(conn)?;
+            Ok(changed > 0)
+        })
+    }
+
+    /// Replaces all alarms by those of the database `kept`.
+    pub(crate) fn replace_alarms(&mut self, conn: &Connection, kept: &Connection) -> Result<(), MachineFault> {
+        if !self.has_tables {
+            return Ok(());
+        }
+        self.alarms = Live::read(kept)?.alarms;
+        sql("alarms", || {
+            conn.execute_batch("DELETE FROM _telegraft_alarms")?;
+            if !has_live_tables(kept)? {
+                return Ok(());
+            }
+            let mut insert = conn.prepare("INSERT INTO _telegraft_alarms VALUES (?1, ?2, ?3, ?4, ?5, ?6)")?;
+            let mut select = kept.prepare("SELECT * FROM _telegraft_alarms")?;
+            let mut rows = select.query([])?;
+            while let Some(row) = rows.next()? {
+                let values = (0..6).map(|column| row.get::<_, rusqlite::types::Value>(column));
+                insert.execute(rusqlite::params_from_iter(values.collect::<rusqlite::Result<Vec<_>>>()?))?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Lists at most `limit` alarms in the order in which they are due, the parked ones last.
+    pub(crate) fn list_alarms(
+        &self,
+        conn: &Connection,
+        after: &AlarmKey,
+        limit: usize,
+    ) -> Result<Vec<Alarm>, MachineFault> {
+        if self.alarms.count == 0 {
+            return Ok(Vec::new());
+        }
+        let select = format!(
+            "SELECT {COLUMNS} FROM _telegraft_alarms WHERE (due_us, name) > (?1, ?2) ORDER BY due_us, name LIMIT ?3"
+        );
+        let due_us = after.due_us.map_or(PARKED, due);
+        let limit = i64::try_from(limit).unwrap_or(i64::MAX);
+        sql("alarms", || conn.prepare_cached(&select)?.query_map(params![due_us, after.name, limit], alarm)?.collect())
+    }
+}
+
+/// A place in the list of alarms.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AlarmKey {
+    /// When the alarm is due; `None` if it is parked.
+    pub due_us: Option<u64>,
+    /// Its name.
+    pub name: String,
+}
+
+impl AlarmKey {
+    /// The place before all alarms.
+    pub const FIRST: Self = Self { due_us: Some(0), name: String::new() };
+    /// The place before the parked alarms.
+    pub const FIRST_PARKED: Self = Self { due_us: None, name: String::new() };
+
+    /// The place of a listed alarm.
+    #[must_use]
+    pub fn of(alarm: &Alarm) -> Self {
+        Self { due_us: Some(alarm.due_us).filter(|due_us| *due_us > 0), name: alarm.name.clone() }
+    }
+}

@@ -1,0 +1,133 @@
+//! The table `_telegraft_events`: one row for each entry that has events, appended at its end and removed at its beginning.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message as _;
+use rusqlite::{Connection, params};
+use telegraft_ports::{FaultKind, MachineFault};
+use telegraft_proto::internal::{StoredEvent, StoredEvents};
+use telegraft_raft::Index;
+
+use super::Live;
+use crate::state::schema::sql;
+
+/// Bytes that a row counts in addition to its events.
+const ROW_BYTES: u64 = 16;
+/// A window that is exceeded is shortened by a further 1/16, so that few entries have to do it.
+const SLACK_DIVISOR: u64 = 16;
+/// Maximum of that part, in bytes.
+const SLACK_BYTES_MAX: u64 = 256 << 10;
+/// Maximum number of rows that one entry removes. The next entries continue.
+const REMOVED_MAX: usize = 4_096;
+
+/// The events of one entry. The number of each is its place in the list.
+#[derive(Clone, Debug, PartialEq)]
+pub struct EntryEvents {
+    /// The entry's index.
+    pub index: Index,
+    /// The entry's time, in microseconds since the Unix epoch.
+    pub time_us: u64,
+    /// Its events.
+    pub events: Vec<StoredEvent>,
+}
+
+/// A part of the log, with all events that it has.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct EventRange {
+    /// The entry before the first one of this part.
+    pub after: Index,
+    /// The last entry of this part.
+    pub through: Index,
+    /// The entries that have events, in their order.
+    pub entries: Vec<Arc<EntryEvents>>,
+}
+
+impl Live {
+    /// Stores the events of an entry.
+    pub(crate) fn append(
+        &mut self,
+        conn: &Connection,
+        (index, time_us): (Index, u64),
+        events: Vec<StoredEvent>,
+    ) -> Result<EntryEvents, MachineFault> {
+        let stored = StoredEvents { events };
+        let body = stored.encode_to_vec();
+        sql("events", || {
+            let mut insert = conn.prepare_cached("INSERT OR REPLACE INTO _telegraft_events VALUES (?1, ?2, ?3)")?;
+            insert.execute(params![index as i64, time_us as i64, body])
+        })?;
+        self.bytes_used = self.bytes_used.saturating_add(ROW_BYTES + body.len() as u64);
+        self.oldest_us.get_or_insert(time_us);
+        Ok(EntryEvents { index, time_us, events: stored.events })
+    }
+
+    /// Whether events are to be removed at this time.
+    pub(crate) fn exceeds_window(&self, now_us: u64) -> bool {
+        let age_max_us = self.window.age_us + self.window.age_us / SLACK_DIVISOR;
+        self.oldest_us
+            .is_some_and(|time| self.bytes_used > self.window.bytes || now_us.saturating_sub(time) > age_max_us)
+    }
+
+    /// Removes the oldest events, until the others fit into the window.
+    pub(crate) fn trim(&mut self, conn: &Connection, now_us: u64) -> Result<(), MachineFault> {
+        let bytes_max = self.window.bytes - (self.window.bytes / SLACK_DIVISOR).min(SLACK_BYTES_MAX);
+        sql("events", || {
+            let mut oldest =
+                conn.prepare_cached("SELECT at, time_us, length(body) FROM _telegraft_events ORDER BY at")?;
+            let mut rows = oldest.query([])?;
+            for count in 0.. {
+                let row = rows.next()?;
+                self.oldest_us = row.map(|row| row.get::<_, i64>(1)).transpose()?.map(|time| time as u64);
+                let (Some(row), Some(time_us)) = (row, self.oldest_us) else { break };
+                let fits = self.bytes_used <= bytes_max && now_us.saturating_sub(time_us) <= self.window.age_us;
+                if fits || count == REMOVED_MAX {
+                    break;
+                }
+                self.removed = row.get::<_, i64>(0)? as u64;
+                self.bytes_used = self.bytes_used.saturating_sub(ROW_BYTES + row.get::<_, i64>(2)?.unsigned_abs());
+            }
+            drop(rows);
+            conn.prepare_cached("DELETE FROM _telegraft_events WHERE at <= ?1")?
+                .execute([self.removed as i64])
+                .map(drop)
+        })
+    }
+}
+
+/// Reads the events after an entry, in a state that has applied the entry `applied`. Ends with the entry at which they reach
+/// `bytes_max`.
+pub(crate) fn read(
+    conn: &Connection,
+    after: Index,
+    applied: Index,
+    bytes_max: usize,
+) -> Result<EventRange, MachineFault> {
+    let mut range = EventRange { after, through: applied.max(after), entries: Vec::new() };
+    let rows = sql("events", || {
+        let mut select =
+            conn.prepare_cached("SELECT at, time_us, body FROM _telegraft_events WHERE at > ?1 ORDER BY at")?;
+        let mut rows = select.query([i64::try_from(after).unwrap_or(i64::MAX)])?;
+        let (mut found, mut bytes) = (Vec::new(), 0);
+        while let Some(row) = rows.next()? {
+            let (index, time_us, body) = (row.get::<_, i64>(0)?, row.get::<_, i64>(1)?, row.get::<_, Vec<u8>>(2)?);
+            bytes += body.len();
+            found.push((index as u64, time_us as u64, Bytes::from(body)));
+            if bytes >= bytes_max {
+                range.through = index as u64;
+                break;
+            }
+        }
+        Ok(found)
+    })?;
+    for (index, time_us, body) in rows {
+        let damaged = |error| {
+            MachineFault::new(format!("the events of entry {index} are damaged"))
+                .of_kind(FaultKind::Damaged)
+                .caused_by(error)
+        };
+        let events = StoredEvents::decode(body).map_err(damaged)?.events;
+        range.entries.push(Arc::new(EntryEvents { index, time_us, events }));
+    }
+    Ok(range)
+}
