@@ -10,7 +10,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use telegraft_directory::State;
 use telegraft_raft::{Index, Message, NodeId};
 use tokio::sync::{mpsc, watch};
 use tonic::transport::Channel;
@@ -20,6 +19,7 @@ use super::{
     clock::{HostClock, Origin},
     connections::Ports,
     damage::Damage,
+    directory::DirectoryCopy,
     identity::{Id, Membership},
     refusal::{Cause, Refusal},
     space::Space,
@@ -142,7 +142,7 @@ pub struct HostState {
     pub started: Instant,
     /// The newest state of the directory that this host has applied. Empty until the host has applied as much as the
     /// hosts that admitted it had.
-    pub directory: watch::Sender<Arc<State>>,
+    pub directory: DirectoryCopy,
     /// The other hosts. Only `peers::roster` changes them.
     pub peers: RwLock<Arc<Peers>>,
     /// The host's ports and their connections.
@@ -178,7 +178,7 @@ impl HostState {
             member,
             address,
             started: Instant::now(),
-            directory: watch::Sender::default(),
+            directory: DirectoryCopy::default(),
             peers: RwLock::default(),
             ports,
             space: Space::default(),

@@ -1,0 +1,43 @@
+//! This host's copy of the directory's state, which its own task replaces and all others read.
+
+use std::sync::Arc;
+
+use telegraft_directory::State;
+use tokio::sync::watch;
+
+/// The newest state of the directory.
+///
+/// It hands out the state, never a guard of its lock. A thread that took that lock twice would wait forever if the state was
+/// to be replaced in between, and an I/O thread that waits stops the whole host.
+#[derive(Default)]
+pub struct DirectoryCopy(watch::Sender<Arc<State>>);
+
+impl DirectoryCopy {
+    /// The current state.
+    pub fn borrow(&self) -> Arc<State> {
+        self.0.borrow().clone()
+    }
+
+    /// A receiver that hears of each new state.
+    pub fn subscribe(&self) -> watch::Receiver<Arc<State>> {
+        self.0.subscribe()
+    }
+
+    /// Replaces the state.
+    pub fn send_replace(&self, state: Arc<State>) {
+        self.0.send_replace(state);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reader_that_keeps_the_state_holds_up_nobody() {
+        let copy = DirectoryCopy::default();
+        let kept = copy.borrow();
+        copy.send_replace(Arc::new(State { index: 7, ..State::default() }));
+        assert_eq!((kept.index, copy.borrow().index), (0, 7));
+    }
+}
