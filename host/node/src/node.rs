@@ -304,7 +304,10 @@ impl<S: Storage, R: Responder> Node<S, R> {
                     }
                 }
             }
-            Input::Unreachable(peer) => self.raft.report_unreachable(peer),
+            Input::Unreachable(peer) => {
+                self.quiescence.lose_peer();
+                self.raft.report_unreachable(peer);
+            }
             Input::SnapshotSent { to, arrived } => self.raft.report_snapshot(to, arrived),
             Input::Tick if self.quiescence.holds() => {}
             Input::Tick => {
@@ -361,7 +364,7 @@ impl<S: Storage, R: Responder> Node<S, R> {
         let all_have_it = others().chain(learners).all(|(_, peer)| peer.match_index == last);
         // All live nodes have responded within two election timeouts: the core restarts its count after each.
         let may_be_gone = self.quiescence.is_due(2 * self.config.election_ticks);
-        if !may_be_gone && others().count() + 1 < status.progress.len() {
+        if !may_be_gone && (self.quiescence.has_lost_peer() || others().count() + 1 < status.progress.len()) {
             return;
         }
         if status.lead_transferee != 0 || !all_have_it || !self.raft.configuration().has_quorum(is_there) {

@@ -22,11 +22,13 @@ pub(crate) struct Quiescence {
     after_ticks: Option<u32>,
     idle_ticks: u32,
     quiescent: bool,
+    /// Whether a peer was reported unreachable since the node was last quiescent. The core may still count it as active.
+    has_lost_peer: bool,
 }
 
 impl Quiescence {
     pub(crate) fn new(after_ticks: Option<u32>) -> Self {
-        Quiescence { after_ticks, idle_ticks: 0, quiescent: false }
+        Quiescence { after_ticks, idle_ticks: 0, quiescent: false, has_lost_peer: false }
     }
 
     pub(crate) fn holds(&self) -> bool {
@@ -34,7 +36,15 @@ impl Quiescence {
     }
 
     pub(crate) fn begin(&mut self) {
-        self.quiescent = true;
+        (self.quiescent, self.has_lost_peer) = (true, false);
+    }
+
+    pub(crate) fn lose_peer(&mut self) {
+        self.has_lost_peer = true;
+    }
+
+    pub(crate) fn has_lost_peer(&self) -> bool {
+        self.has_lost_peer
     }
 
     /// Wakes the node, and restarts the count of idle ticks.

@@ -177,13 +177,12 @@ async fn break_hosts(cluster: &mut Cluster, prometheus: &mut Prometheus) -> Resu
     };
     prometheus.fires(&["MachineHalted"], tamper).await?;
 
-    // If host 1 leads, it notices only at the next write that it has lost its majority.
-    let lose_majority = async || {
-        [2, 3].into_iter().try_for_each(|id| cluster.kill(id))?;
+    prometheus.fires(&["NoLeader"], async || [2, 3].into_iter().try_for_each(|id| cluster.kill(id))).await?;
+    let write = async || {
         for _ in 0..3 {
             ensure!(put_with(cluster.client(1)?, &[("grpc-timeout", "1S")]).await.is_err());
         }
         Ok(())
     };
-    prometheus.fires(&["WritesFailing", "NoLeader"], lose_majority).await
+    prometheus.fires(&["WritesFailing"], write).await
 }

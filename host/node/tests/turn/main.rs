@@ -1,6 +1,8 @@
 //! The node's guarantees, on three whole nodes whose messages, logs and machines are driven by hand: nothing is
 //! answered before it is durable on a majority and applied, and every write gets exactly one answer, the true one.
 
+mod quiescence;
+
 use std::{
     cell::RefCell,
     collections::{BTreeMap, VecDeque},
@@ -527,71 +529,4 @@ fn a_snapshot_is_in_the_machine_before_it_is_in_the_log() {
     assert_eq!(node.raft().applied_index(), 10);
     let acknowledged = asked.messages.iter().filter(|m| m.kind == MessageKind::AppendResponse).map(|m| m.index).max();
     assert_eq!(acknowledged, Some(11));
-}
-
-#[test]
-fn an_idle_group_is_quiescent_until_a_write() {
-    let mut world = World::new(100);
-    let leader = world.elect(&[1, 2, 3]);
-    world.tick(20);
-    assert_eq!(world.quiescent(), [1, 2, 3]);
-    // Ticks have no effect any more: no node sends a message or campaigns.
-    [1, 2, 3].into_iter().for_each(|id| (0..100).for_each(|_| world.give(id, Input::Tick)));
-    assert!(!world.settle_once());
-    world.write(leader, 7);
-    world.settle();
-    assert_eq!(world.answers().len(), 1);
-    assert_eq!(world.quiescent(), []);
-    world.tick(20);
-    assert_eq!((world.quiescent(), world.elect(&[1, 2, 3])), (vec![1, 2, 3], leader));
-}
-
-#[test]
-fn a_node_that_is_awake_among_quiescent_ones_joins_them_without_an_election() {
-    let mut world = World::new(100);
-    let leader = world.elect(&[1, 2, 3]);
-    let term = world.nodes[&leader].0.raft().term();
-    let follower = leader % 3 + 1;
-    // The node misses the last heartbeat, and is told that its leader may be gone.
-    world.tick(3);
-    world.cut_off = Some(follower);
-    world.tick(20);
-    assert!(!world.quiescent().contains(&follower));
-    world.cut_off = None;
-    world.tick(60);
-    assert_eq!(world.quiescent(), [1, 2, 3]);
-    assert_eq!((world.nodes[&follower].0.raft().leader(), world.nodes[&leader].0.raft().term()), (leader, term));
-}
-
-#[test]
-fn quiescent_nodes_that_hear_of_a_lost_peer_elect_another_leader_or_step_down() {
-    let mut world = World::new(100);
-    let leader = world.elect(&[1, 2, 3]);
-    world.tick(20);
-    world.cut_off = Some(leader);
-    let others: Vec<_> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
-    for id in &others {
-        world.give(*id, Input::Unreachable(leader));
-        world.give(leader, Input::Unreachable(*id));
-    }
-    assert!(others.contains(&world.elect(&others)));
-    world.tick(60);
-    assert_eq!(world.nodes[&leader].0.raft().role(), Role::PreCandidate, "without a quorum it stays awake");
-    assert_eq!(world.quiescent(), others, "and these are quiescent, although one is gone");
-}
-
-#[test]
-fn a_leader_stays_awake_until_a_silent_learner_has_the_log() {
-    let mut world = World::new(100);
-    let leader = world.elect(&[1, 2, 3]);
-    let learner = leader % 3 + 1;
-    world.cut_off = Some(learner);
-    let changes = vec![ConfChangeSingle { kind: ConfChangeKind::AddLearnerNode, node: learner }];
-    let change = ConfChangeV2 { changes, ..ConfChangeV2::default() };
-    world.give(leader, Input::ChangeMembers { change, responder: Client(1, world.answers.clone()) });
-    world.tick(60);
-    assert_eq!(world.quiescent(), []);
-    world.cut_off = None;
-    world.tick(60);
-    assert_eq!(world.quiescent(), [1, 2, 3]);
 }
