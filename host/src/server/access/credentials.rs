@@ -193,6 +193,12 @@ impl Authenticator {
         }))
     }
 
+    /// Whether [`Self::identify`] would have to verify a signature, which takes up to a millisecond.
+    pub fn must_verify(&self, credentials: &Credentials) -> bool {
+        let (Some(keys), Some(token)) = (&self.jwt_keys, credentials.token()) else { return false };
+        token.contains('.') && !keys.current.load().1.knows(&hash(token))
+    }
+
     /// `None` if the token is of no kind that this host accepts.
     fn identify_token(&self, token: &str, records: &Access) -> Result<Option<Arc<Identity>>, String> {
         let hash = hash(token);

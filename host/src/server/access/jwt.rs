@@ -87,6 +87,11 @@ impl Keys {
         Ok(identity)
     }
 
+    /// Whether the JWT whose SHA-256 is `hash` has been verified.
+    pub fn knows(&self, hash: &[u8; 32]) -> bool {
+        self.verified().contains_key(hash)
+    }
+
     fn verified(&self) -> MutexGuard<'_, HashMap<[u8; 32], Arc<Identity>>> {
         self.verified.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -3,7 +3,7 @@
 //! It authenticates the caller, and refuses one that lacks the method's permission for every machine, before the request is
 //! read. A method about one machine checks again when it has read the machine's name.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::{
     extract::{self, Request},
@@ -15,7 +15,10 @@ use telegraft_directory::{
     State,
 };
 use telegraft_proto::MACHINE_METADATA;
-use tokio::sync::watch;
+use tokio::{
+    sync::{Semaphore, watch},
+    task::spawn_blocking,
+};
 use tonic::Status;
 
 use super::own;
@@ -127,7 +130,11 @@ impl Guard {
                 return Ok(());
             }
             let address = remote.map(Remote::address);
-            let who = match self.identify(&credentials, address) {
+            let identified = match self.authenticator.must_verify(&credentials) {
+                true => Box::pin(self.identify_aside(credentials.clone(), address)).await,
+                false => self.identify(&credentials, address),
+            };
+            let who = match identified {
                 Ok(who) => who,
                 Err(refusal) => {
                     let hash = credentials.created_token().ok_or(refusal)?;
@@ -155,10 +162,22 @@ impl Guard {
         if is_permitted { Ok(()) } else { Err(who.refusal(permission, scope)) }
     }
 
-    fn identify(&self, credentials: &Credentials, address: Option<std::net::SocketAddr>) -> Result<Who, Refusal> {
+    fn identify(&self, credentials: &Credentials, address: Option<SocketAddr>) -> Result<Who, Refusal> {
         // A JWT is verified without holding the directory's lock.
         let directory = self.directory.borrow().clone();
         Ok(Who::Client { identity: self.authenticator.identify(credentials, &directory.access)?, address })
+    }
+
+    /// Verifies a JWT on another thread, one at a time: anybody can send one, and the I/O threads also carry Raft.
+    async fn identify_aside(&self, credentials: Credentials, address: Option<SocketAddr>) -> Result<Who, Refusal> {
+        static TURN: Semaphore = Semaphore::const_new(1);
+        let (turn, guard) = (TURN.acquire().await, self.clone());
+        let identify = move || {
+            let _turn = turn;
+            guard.identify(&credentials, address)
+        };
+        let panicked = |_| Refusal::defect("the check of a JWT panicked: this is a bug in Telegraft; please report it");
+        spawn_blocking(identify).await.map_err(panicked)?
     }
 
     async fn until_known(&self, hash: [u8; 32]) {
