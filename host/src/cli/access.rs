@@ -10,6 +10,7 @@ use telegraft_proto::v1::{
 };
 
 use super::{
+    call::to_hex,
     connect::{Connection, Target},
     failure::Failure,
     output::Output,
@@ -266,7 +267,7 @@ pub async fn print_list(connection: &Connection, kind: Kind, output: Output) -> 
                         .map(Cell::new),
                 );
             }
-            Kind::Signer => row.push(Cell::new(hexadecimal(&entry.public_key))),
+            Kind::Signer => row.push(Cell::new(to_hex(&entry.public_key))),
             Kind::Certificate | Kind::Unspecified => row.push(Cell::new(listed(&entry.grants))),
         }
         table.add_row(row);
@@ -283,13 +284,9 @@ fn entry_json(entry: &AccessEntry) -> Value {
             json!({ "name": name, "grants": grants, "expires": expires })
         }
         Kind::Role => json!({ "name": name, "permissions": permissions, "built_in": built_in }),
-        Kind::Signer => json!({ "name": name, "public_key": hexadecimal(&entry.public_key) }),
+        Kind::Signer => json!({ "name": name, "public_key": to_hex(&entry.public_key) }),
         Kind::Certificate | Kind::Unspecified => json!({ "name": name, "grants": grants }),
     }
-}
-
-fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn listed(names: &[String]) -> String {

@@ -8,6 +8,7 @@ mod refused;
 use std::{
     fs::{self, File},
     io::{self, Read, Seek as _, Write},
+    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
     sync::Arc,
     time::SystemTime,
@@ -171,7 +172,9 @@ impl Location {
                 let path = folder.join(draft);
                 // The folder may be on a server that does not answer.
                 let open = move || {
-                    let opened = File::options().read(true).write(true).create(true).truncate(true).open(&path);
+                    // A backup has all data of its machine, so only its owner may read it.
+                    let opened =
+                        File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(&path);
                     opened.with_context(|| format!("cannot write {}", path.display()))
                 };
                 (spawn_blocking(open).await??, None)
