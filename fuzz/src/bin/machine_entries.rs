@@ -12,8 +12,8 @@ use telegraft_fuzz::{NEWER, machine, probe::PROBE};
 use telegraft_machine::engine_name;
 use telegraft_ports::{Digest, Machine as _, Outcome};
 use telegraft_proto::internal::{
-    Activate, Call, Caller, Checkpoint, Command, DigestReport, EndReuse, Limits, ModuleChunk, Remove, Rollback,
-    SetEngine, SetLimits, command::Body,
+    Activate, Call, Caller, ChangeAlarms, Checkpoint, Command, DigestReport, EndReuse, FireAlarm, Limits, ModuleChunk,
+    Remove, Rollback, SetEngine, SetEvents, SetLimits, command::Body,
 };
 use telegraft_raft::{Entry, EntryKind, Index};
 
@@ -50,7 +50,7 @@ fn caller(u: &mut Unstructured<'_>) -> Result<Caller> {
 }
 
 fn body(u: &mut Unstructured<'_>) -> Result<Body> {
-    Ok(match u.int_in_range(0..=14)? {
+    Ok(match u.int_in_range(0..=17)? {
         0 => {
             let data: Bytes = u.arbitrary::<Vec<u8>>()?.into();
             let digest = if u.ratio(7, 8)? { Bytes::copy_from_slice(&Digest::of(&data).0) } else { digest(u)? };
@@ -79,6 +79,14 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
             Body::Remove(Remove { digest: digest(u)?, keep, rollbacks, name: text(u, &["", "probe"])? })
         }
         10 => Body::SetEngine(SetEngine { engine: engine(u)? }),
+        11 => Body::FireAlarm(FireAlarm {}),
+        12 => Body::ChangeAlarms(ChangeAlarms { name: text(u, &["", "a"])?, cancel: u.arbitrary()? }),
+        13 => Body::SetEvents(SetEvents {
+            events_bytes: u.arbitrary()?,
+            events_age_us: u.arbitrary()?,
+            add_tables: vec![text(u, &["t", "u"])?],
+            remove_tables: vec![text(u, &["t", "u"])?],
+        }),
         _ => {
             let method = text(u, &["e", "q", "i", "f", "t", "s", "2", "d", "m"])?;
             let sql = [

@@ -5,15 +5,13 @@ use rusqlite::{Connection, OptionalExtension as _, Row, params};
 use telegraft_ports::{MachineFault, cut};
 use telegraft_proto::v1::Alarm;
 
-use super::Live;
+use super::{Live, PARKED, next_us};
 use crate::state::schema::{has_live_tables, sql};
 
 /// Number of failed attempts after which an alarm is parked.
 pub const ALARM_ATTEMPTS_MAX: u32 = 10;
 /// The pause after the first failed attempt, in microseconds of the machine's time. It doubles with each further one.
 const FIRST_PAUSE_US: u64 = 1_000_000;
-/// `due_us` of a parked alarm.
-const PARKED: i64 = i64::MAX;
 /// Logical bytes of an alarm in addition to its name and its payload.
 const ALARM_BYTES: i64 = 32;
 /// Maximum size of the text that says why an attempt failed, in bytes.
@@ -36,13 +34,6 @@ fn alarm(row: &Row<'_>) -> rusqlite::Result<Alarm> {
         due_us: if due_us == PARKED { 0 } else { due_us as u64 },
         failure: row.get(5)?,
     })
-}
-
-/// When the earliest alarm is due.
-pub(super) fn next_us(conn: &Connection) -> rusqlite::Result<Option<u64>> {
-    let next: Option<i64> =
-        conn.prepare_cached("SELECT min(due_us) FROM _telegraft_alarms")?.query_row([], |row| row.get(0))?;
-    Ok(next.filter(|due_us| *due_us != PARKED).map(|due_us| due_us as u64))
 }
 
 /// The methods that change alarms return by how many logical bytes the machine's data has grown.

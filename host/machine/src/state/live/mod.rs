@@ -47,6 +47,16 @@ impl Default for Window {
 /// Maximum number of tables whose changes become events.
 pub const WATCHED_TABLES_MAX: usize = 64;
 
+/// `due_us` of a parked alarm.
+const PARKED: i64 = i64::MAX;
+
+/// When the earliest alarm is due.
+fn next_us(conn: &Connection) -> rusqlite::Result<Option<u64>> {
+    let next: Option<i64> =
+        conn.prepare_cached("SELECT min(due_us) FROM _telegraft_alarms")?.query_row([], |row| row.get(0))?;
+    Ok(next.filter(|due_us| *due_us != PARKED).map(|due_us| due_us as u64))
+}
+
 /// A summary of a machine's alarms.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AlarmSummary {
@@ -91,7 +101,7 @@ impl Live {
             if !has_live_tables(conn)? {
                 return Ok(Self::default());
             }
-            let next_us = alarms::next_us(conn)?;
+            let next_us = next_us(conn)?;
             conn.prepare_cached(SQL)?.query_row([], |row| {
                 let number = |column: usize| row.get::<_, i64>(column).map(|value| value as u64);
                 let watched: Arc<[String]> = row.get::<_, String>(2)?.lines().map(str::to_owned).collect();
