@@ -120,14 +120,15 @@ impl Live {
 
     pub(crate) fn write(&self, conn: &Connection) -> Result<(), MachineFault> {
         let watched = self.watched.as_deref().unwrap_or_default().join("\n");
+        let AlarmSummary { count, parked, .. } = self.alarms;
         let values = params![
             self.window.bytes as i64,
             self.window.age_us as i64,
             watched,
             self.bytes_used as i64,
             self.removed as i64,
-            self.alarms.count as i64,
-            self.alarms.parked as i64,
+            count as i64,
+            parked as i64,
         ];
         const SQL: &str = "INSERT OR REPLACE INTO _telegraft_live VALUES (1, ?1, ?2, ?3, ?4, ?5, ?6, ?7)";
         sql("the settings of events", || conn.prepare_cached(SQL)?.execute(values)).map(drop)
