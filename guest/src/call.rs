@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use crate::{
     Caller, Context, Failure, FromRow, FromValue, Ids, OutOfRange, Param, Random, Rows, Store, StoreError,
-    rows::read_all,
+    output::Output, rows::read_all,
 };
 
 /// Defines the methods that return the rows of a statement. Both [`Query`] and [`Command`] have them; each runs the
@@ -129,8 +129,8 @@ impl<'a> Query<'a> {
     }
 }
 
-/// The argument of a write: has everything that a [`Query`] has, and can also write, and create ids and random numbers.
-/// All changes are rolled back if the method returns a [`Failure`].
+/// The argument of a write: has everything that a [`Query`] has, and can also write, emit events, set alarms, and
+/// create ids and random numbers. All changes are rolled back if the method returns a [`Failure`].
 ///
 /// Its functions for rows also accept statements that write, with `RETURNING`.
 pub struct Command<'a> {
@@ -164,6 +164,15 @@ impl<'a> Command<'a> {
 
     fn run(&self, sql: &str, params: &[Param<'_>]) -> Result<Rows, StoreError> {
         self.query.store.query(sql, params)
+    }
+
+    /// Passes an output to the host, or in a native test to the store.
+    #[inline(always)]
+    pub(crate) fn output(&self, output: Output<'_>) {
+        #[cfg(target_family = "wasm")]
+        output.send();
+        #[cfg(not(target_family = "wasm"))]
+        self.query.store.record(output);
     }
 
     /// Creates an id: a UUIDv7 (RFC 9562) with the entry's time, unique, and the same on every replica.

@@ -5,18 +5,21 @@
 // The generated code uses this crate's external name, both in this crate and in modules.
 extern crate self as telegraft_guest;
 
+mod alarms;
 pub mod bindings;
 mod call;
 mod caller;
 mod collections;
 mod context;
 mod dispatch;
+mod events;
 mod failure;
 #[cfg(any(test, all(target_family = "wasm", feature = "arena")))]
 mod heap;
 mod log;
 mod migrations;
 mod module;
+mod output;
 mod page;
 mod params;
 mod random;
@@ -28,6 +31,7 @@ mod store;
 #[cfg(feature = "sqlite")]
 mod testing;
 
+pub use alarms::{Alarm, ON_ALARM};
 pub use bindings::telegraft::machine::{
     store::{Error as StoreError, ValueParam as Param, ValueResult as Value},
     types::{Caller, CallerKind, Context, Failure, FailureCode},
@@ -36,6 +40,7 @@ pub use call::{Command, Query};
 pub use collections::{HashMap, HashSet};
 pub use context::{Ids, parse_id};
 pub use dispatch::{answer, unknown_method};
+pub use events::{Selection, Stream};
 pub use log::{Level, log};
 #[doc(hidden)]
 pub use migrations::schema_of;
@@ -59,5 +64,5 @@ pub use service::{check_label, check_services};
 pub use sqlite::MemoryStore;
 pub use store::{Rows, Store};
 #[cfg(feature = "sqlite")]
-pub use testing::TestMachine;
+pub use testing::{Event, PendingAlarm, Subscriber, TestMachine};
 pub use uuid::Uuid;

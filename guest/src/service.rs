@@ -60,6 +60,7 @@ macro_rules! include_proto {
 /// | `version` | optional; by default the package's version |
 /// | `migrations` | a constant list of [`Migration`](crate::Migration); its length is the schema version |
 /// | `services` | the generated types, of every service in the .proto files; all from one run of `telegraft-guest-build` |
+/// | `on_alarm` | optional; runs as a write when an alarm fires; `fn(&Command, Alarm) -> Result<(), Failure>` |
 /// | `downgrade` | optional; without it the module cannot migrate its data back; `fn(&Command, to_schema: u32) -> Result<(), Failure>`, usually `\|command, to_schema\| telegraft_guest::downgrade(command, to_schema, MIGRATIONS)` |
 #[macro_export]
 macro_rules! module {
@@ -68,6 +69,7 @@ macro_rules! module {
         $(version: $version:expr,)?
         migrations: $migrations:expr,
         services: [$first:ty $(, $service:ty)* $(,)?]
+        $(, on_alarm: $on_alarm:expr)?
         $(, downgrade: $downgrade:expr)? $(,)?
     }) => {
         const _: () = $crate::check_label(<$module as $crate::Module>::NAME);
@@ -98,6 +100,10 @@ macro_rules! module {
                 command: &[u8],
             ) -> ::core::result::Result<::std::vec::Vec<u8>, $crate::Failure> {
                 let call = $crate::Command::new(store, context);
+                $(if method == $crate::ON_ALARM {
+                    let on_alarm: fn(&$crate::Command<'_>, $crate::Alarm) -> ::core::result::Result<(), $crate::Failure> = $on_alarm;
+                    return $crate::answer(command, |alarm| on_alarm(&call, alarm));
+                })?
                 <$first as $crate::Service<Self>>::apply(&call, method, command)
                     $(.or_else(|| <$service as $crate::Service<Self>>::apply(&call, method, command)))*
                     .unwrap_or_else(|| ::core::result::Result::Err($crate::unknown_method(Self::NAME, "commands", method)))

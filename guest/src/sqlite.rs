@@ -7,9 +7,13 @@
 
 mod functions;
 mod math;
+pub(crate) mod outputs;
 mod references;
 
-use std::{cell::Cell, sync::Arc};
+use std::{
+    cell::{Cell, RefCell},
+    sync::Arc,
+};
 
 use rusqlite::{
     Connection, Statement,
@@ -17,8 +21,8 @@ use rusqlite::{
     types::{ToSqlOutput, ValueRef},
 };
 
-use self::{functions::Rules, references::KeysOff};
-use crate::{Context, Failure, Param, Rows, Store, StoreError, Value};
+use self::{functions::Rules, outputs::Outputs, references::KeysOff};
+use crate::{Context, Failure, Param, Rows, Store, StoreError, Value, output::Output};
 
 /// Why [`Store::select`] refuses a statement, in the host's words.
 const SELECT_WRITES: &str = "a query cannot write; a command can, with `execute`, or with `query` for RETURNING";
@@ -29,6 +33,8 @@ pub struct MemoryStore {
     rules: Arc<Rules>,
     /// Whether the entry has dropped a table without foreign keys. Then all foreign keys are checked when it ends.
     keys_unchecked: Cell<bool>,
+    /// The events and alarms of the newest call.
+    outputs: RefCell<Outputs>,
 }
 
 impl MemoryStore {
@@ -45,7 +51,7 @@ impl MemoryStore {
         }
         math::install(&connection).map_err(store_error)?;
         let rules = Rules::install(&mut connection).map_err(store_error)?;
-        Ok(Self { connection, rules, keys_unchecked: Cell::new(false) })
+        Ok(Self { connection, rules, keys_unchecked: Cell::new(false), outputs: RefCell::default() })
     }
 
     /// Sets the entry from which SQL functions take their time and random numbers.
@@ -61,7 +67,10 @@ impl MemoryStore {
     pub fn entry<T>(&self, call: impl FnOnce(&dyn Store) -> Result<T, Failure>) -> Result<T, Failure> {
         self.as_host("SAVEPOINT entry")?;
         self.keys_unchecked.set(false);
-        let outcome = call(self).and_then(|reply| self.check_references().map(|()| reply));
+        self.take_outputs();
+        let outcome = call(self);
+        let outcome = self.outputs.borrow_mut().check_write().and(outcome);
+        let outcome = outcome.and_then(|reply| self.check_references().map(|()| reply));
         let outcome = outcome.and_then(|reply| match self.as_host("RELEASE entry") {
             // SQLite checks deferred foreign keys here. The savepoint is still open if one is violated.
             Err(StoreError::Constraint(_)) => {
@@ -74,6 +83,11 @@ impl MemoryStore {
             self.as_host("RELEASE entry")?;
         }
         outcome
+    }
+
+    /// Returns the events and alarms of the newest call.
+    pub(crate) fn take_outputs(&self) -> Outputs {
+        self.outputs.take()
     }
 
     /// Checks all foreign keys if the entry has dropped a table without them.
@@ -92,9 +106,10 @@ impl MemoryStore {
     /// The call's failure.
     pub fn read<T>(&self, call: impl FnOnce(&dyn Store) -> Result<T, Failure>) -> Result<T, Failure> {
         self.as_host("PRAGMA query_only = 1")?;
+        self.take_outputs();
         let outcome = call(self);
         self.as_host("PRAGMA query_only = 0")?;
-        outcome
+        self.take_outputs().check_read().and(outcome)
     }
 
     /// Returns SQLite's plan for a statement, one line per step. Tests can check with it that a SQL query uses an
@@ -147,6 +162,10 @@ impl MemoryStore {
 }
 
 impl Store for MemoryStore {
+    fn record(&self, output: Output<'_>) {
+        self.outputs.borrow_mut().push(output);
+    }
+
     fn execute(&self, sql: &str, params: &[Param<'_>]) -> Result<u64, StoreError> {
         self.run(sql, |statement| {
             let changed = statement.execute(rusqlite::params_from_iter(params.iter().map(Bound)));

@@ -25,6 +25,11 @@ pub trait Store {
     ///
     /// See [`StoreError`]; `Denied` for a statement that writes.
     fn select(&self, sql: &str, params: &[Param<'_>]) -> Result<Rows, StoreError>;
+
+    /// Takes an event or a change of an alarm, in a native test.
+    #[cfg(not(target_family = "wasm"))]
+    #[doc(hidden)]
+    fn record(&self, _: crate::output::Output<'_>) {}
 }
 
 impl dyn Store + '_ {

@@ -1,19 +1,26 @@
 //! [`TestMachine`], a machine for a module's native tests. It runs on in-memory SQLite, and applies entries like a
 //! host.
 
+mod live;
+
 use std::{marker::PhantomData, time::Duration};
 
 use prost::Message;
 
-use crate::{Caller, Command, Context, Downgrade, Failure, MemoryStore, Module, Query, random::mix};
+use self::live::Live;
+pub use self::live::{Event, PendingAlarm, Subscriber};
+use crate::{Caller, Command, Context, Downgrade, Failure, MemoryStore, Module, ON_ALARM, Query, Stream, random::mix};
 
 /// The time of the first entry: 2023-11-14 22:13:20 UTC.
 const START_US: u64 = 1_700_000_000_000_000;
 /// Time between two entries, in microseconds, unless a test advances it.
 const STEP_US: u64 = 1_000;
+/// Maximum number of alarms that fire in one call of `advance`. It ends a test whose alarm sets itself for the past.
+const FIRINGS_MAX: usize = 1_000_000;
 
 /// A machine for native tests of a module. It numbers entries, advances time, generates entropy, rolls back failed
-/// writes, and refuses statements that write in reads. Two machines give the same answers to the same calls.
+/// writes, refuses statements that write in reads, keeps events, and fires alarms. Two machines give the same answers to
+/// the same calls.
 ///
 /// ```
 /// use telegraft_guest::{Context, Failure, FailureCode, Module, Store, TestMachine, answer, unknown_method};
@@ -71,6 +78,7 @@ pub struct TestMachine<M> {
     context: Context,
     /// Time of the next entry, in microseconds since the Unix epoch.
     next_us: u64,
+    live: Live,
     module: PhantomData<M>,
 }
 
@@ -88,7 +96,7 @@ impl<M: Module> TestMachine<M> {
             Err(error) => panic!("cannot open an in-memory store: {error:?}"),
         };
         let context = Context { index: 0, time_us: START_US, entropy: (0, 0), caller: None };
-        let mut machine = Self { store, context, next_us: START_US, module: PhantomData };
+        let mut machine = Self { store, context, next_us: START_US, live: Live::default(), module: PhantomData };
         if let Err(failure) = machine.entry(|store, context| M::init(store, context, None)) {
             panic!("the init of module {} failed on an empty store: {failure:?}", M::NAME);
         }
@@ -160,7 +168,7 @@ impl<M: Module> TestMachine<M> {
     pub fn upgrade<Newer: Module>(self) -> Result<TestMachine<Newer>, Failure> {
         let mut machine = self.with_module::<Newer>();
         if Newer::SCHEMA != M::SCHEMA {
-            machine.migration(|store, context| Newer::init(store, context, Some(M::SCHEMA)))?;
+            machine.without_caller(|store, context| Newer::init(store, context, Some(M::SCHEMA)))?;
         }
         Ok(machine)
     }
@@ -175,7 +183,7 @@ impl<M: Module> TestMachine<M> {
         M: Downgrade,
     {
         if Older::SCHEMA != M::SCHEMA {
-            self.migration(|store, context| M::downgrade(store, context, Older::SCHEMA))?;
+            self.without_caller(|store, context| M::downgrade(store, context, Older::SCHEMA))?;
         }
         Ok(self.with_module())
     }
@@ -187,9 +195,67 @@ impl<M: Module> TestMachine<M> {
         self
     }
 
-    /// Advances the time of the next entry.
+    /// Advances the time of the next entry, and fires the alarms that become due, each in an entry at its time. Alarms
+    /// fire only here. One that fails is tried again after growing pauses and then parked, as on a host;
+    /// [`TestMachine::alarms`] shows its failure.
+    ///
+    /// # Panics
+    ///
+    /// If a million alarms fire, and more are due.
+    #[track_caller]
     pub fn advance(&mut self, time: Duration) {
-        self.next_us = self.next_us.saturating_add(u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
+        let until_us = self.next_us.saturating_add(u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
+        let mut firings = 0;
+        while let Some((due_us, alarm)) = self.live.take_due(until_us) {
+            firings += 1;
+            assert!(firings <= FIRINGS_MAX, "alarms keep firing; the last one is {:?}", alarm.name);
+            self.next_us = self.next_us.max(due_us);
+            let command = alarm.encode_to_vec();
+            if let Err(failure) = self.without_caller(|store, context| M::apply(store, context, ON_ALARM, &command)) {
+                self.live.postpone(alarm, self.context.time_us, failure);
+            }
+        }
+        self.next_us = self.next_us.max(until_us);
+    }
+
+    /// The alarms that have not fired: the earliest first, the parked ones last.
+    #[must_use]
+    pub fn alarms(&self) -> Vec<PendingAlarm> {
+        self.live.alarms()
+    }
+
+    /// The events of all writes that have succeeded, in their order.
+    #[must_use]
+    pub fn events(&self) -> Vec<Event> {
+        self.live.events()
+    }
+
+    /// Calls a streaming method: `machine.subscribe(&PollsService::WATCH, &request)`. The subscription begins after
+    /// the position in the request's field `after`; if that is empty, after the newest entry.
+    ///
+    /// # Errors
+    ///
+    /// The method's failure, and INVALID_ARGUMENT if `after` is not a position.
+    pub fn subscribe<Request: Message, Item: Message>(
+        &self,
+        stream: &Stream<Request, Item>,
+        request: &Request,
+    ) -> Result<Subscriber<Item>, Failure> {
+        let selection = self.query(stream.method(), request)?;
+        self.live.subscribe(stream, &request.encode_to_vec(), &selection, self.context.index)
+    }
+
+    /// Returns the messages that a subscriber has not had yet, each with its `position`.
+    ///
+    /// # Panics
+    ///
+    /// If the payload of a selected event is not a message of the stream.
+    #[track_caller]
+    pub fn receive<Item: Message + Default>(&self, subscriber: &mut Subscriber<Item>) -> Vec<Item> {
+        match self.live.receive(subscriber) {
+            Ok(items) => items,
+            Err(error) => panic!("the payload of an event is not a message of its stream: {error}"),
+        }
     }
 
     /// The newest entry: its index, time and entropy.
@@ -211,23 +277,25 @@ impl<M: Module> TestMachine<M> {
         self.context = Context { index, time_us: self.next_us, entropy: (mix(index), mix(!index)), caller };
         self.next_us = self.next_us.saturating_add(STEP_US);
         self.store.begin(&self.context);
-        self.store.entry(|store| run(store, &self.context))
+        let reply = self.store.entry(|store| run(store, &self.context))?;
+        self.live.commit(index, self.store.take_outputs());
+        Ok(reply)
     }
 
-    /// Runs an entry that has no caller, as on a host.
-    fn migration(
+    /// Runs an entry that has no caller on a host: a migration, or an alarm.
+    fn without_caller<T>(
         &mut self,
-        run: impl FnOnce(&dyn crate::Store, &Context) -> Result<(), Failure>,
-    ) -> Result<(), Failure> {
+        run: impl FnOnce(&dyn crate::Store, &Context) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
         let caller = self.context.caller.take();
-        let migrated = self.entry(run);
+        let outcome = self.entry(run);
         self.context.caller = caller;
-        migrated
+        outcome
     }
 
     fn with_module<Other>(self) -> TestMachine<Other> {
-        let Self { store, context, next_us, module: PhantomData } = self;
-        TestMachine { store, context, next_us, module: PhantomData }
+        let Self { store, context, next_us, live, module: PhantomData } = self;
+        TestMachine { store, context, next_us, live, module: PhantomData }
     }
 }
 

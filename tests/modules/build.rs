@@ -5,7 +5,8 @@ use std::{path::Path, process::ExitCode};
 use telegraft_components::Guests;
 
 /// The package of each guest, and the name of its component.
-const GUESTS: [(&str, &str); 5] = [
+const GUESTS: [(&str, &str); 6] = [
+    ("guest-beacon", "beacon"),
     ("guest-chat", "chat"),
     ("guest-greetings", "greetings"),
     ("guest-kv", "kv"),
@@ -27,6 +28,9 @@ const SOURCES: &[&str] = &[
     "guest-chat/src",
     "proto",
     "rust-toolchain.toml",
+    "tests/modules/beacon/Cargo.toml",
+    "tests/modules/beacon/build.rs",
+    "tests/modules/beacon/src",
     "tests/modules/greetings/Cargo.toml",
     "tests/modules/greetings/build.rs",
     "tests/modules/greetings/proto",

@@ -3,11 +3,11 @@
 //! All names have full paths, because a message may be called `Option` or `Result`. The type parameter has a name that
 //! no service can have.
 
-use std::fmt::Write as _;
+use std::{collections::BTreeMap, fmt::Write as _};
 
 use prost_build::{Method, Service, ServiceGenerator};
 
-use crate::service::{dispatcher, is_query};
+use crate::service::{StreamFields, dispatcher, is_query};
 
 /// File name of the module's descriptors, next to the Rust code.
 pub(crate) const DESCRIPTORS_FILE: &str = "telegraft-descriptors.bin";
@@ -15,12 +15,15 @@ pub(crate) const DESCRIPTORS_FILE: &str = "telegraft-descriptors.bin";
 pub(crate) struct Generator {
     /// Number of the module's services.
     pub services: usize,
+    /// The streaming methods, by their full names.
+    pub streams: BTreeMap<String, StreamFields>,
 }
 
 impl ServiceGenerator for Generator {
     fn generate(&mut self, service: Service, buf: &mut String) {
         write_trait(&service, buf);
         write_dispatch(&service, self.services, buf);
+        write_streams(&service, &self.streams, buf);
     }
 
     /// Called by prost-build for packages with services.
@@ -41,7 +44,8 @@ fn write_trait(service: &Service, buf: &mut String) {
     push(buf, format_args!("pub trait {} {{\n", service.name));
     for method in &service.methods {
         method.comments.append_with_indent(1, buf);
-        let (name, request, reply) = (&method.name, &method.input_type, &method.output_type);
+        let (name, request) = (&method.name, &method.input_type);
+        let reply = if method.server_streaming { "::telegraft_guest::Selection" } else { &method.output_type };
         let (call, context) = if is_read(method) { ("query", "Query") } else { ("command", "Command") };
         push(
             buf,
@@ -71,6 +75,25 @@ fn write_dispatch(service: &Service, services: usize, buf: &mut String) {
     buf.push_str("}\n");
 }
 
+/// Writes a constant for each streaming method.
+fn write_streams(service: &Service, streams: &BTreeMap<String, StreamFields>, buf: &mut String) {
+    for method in &service.methods {
+        let path = full_name(service, method);
+        let Some(StreamFields { after, position }) = streams.get(&path) else { continue };
+        let (dispatcher, request, item) = (dispatcher(&service.name), &method.input_type, &method.output_type);
+        let name = method.name.trim_start_matches("r#").to_ascii_uppercase();
+        push(
+            buf,
+            format_args!(
+                "impl {dispatcher} {{\n    \
+                 /// Emits the messages of `{path}`.\n    \
+                 pub const {name}: ::telegraft_guest::Stream<{request}, {item}> = \
+                 ::telegraft_guest::Stream::new(\"{path}\", {after}, {position});\n}}\n"
+            ),
+        );
+    }
+}
+
 fn write_function(
     service: &Service,
     buf: &mut String,
@@ -95,7 +118,7 @@ fn write_function(
     }
     buf.push_str("        ::core::option::Option::Some(match method {\n");
     for method in methods {
-        let path = format!("{}.{}/{}", service.package, service.proto_name, method.proto_name);
+        let path = full_name(service, method);
         push(
             buf,
             format_args!(
@@ -107,8 +130,12 @@ fn write_function(
     buf.push_str("            _ => return ::core::option::Option::None,\n        })\n    }\n");
 }
 
+fn full_name(service: &Service, method: &Method) -> String {
+    format!("{}.{}/{}", service.package, service.proto_name, method.proto_name)
+}
+
 fn is_read(method: &Method) -> bool {
-    is_query(Some(&method.options))
+    method.server_streaming || is_query(Some(&method.options))
 }
 
 /// Appends a line. Writing into a string cannot fail.

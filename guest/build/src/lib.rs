@@ -16,7 +16,9 @@
 //! - for each service, say `Polls`, a trait `Polls` with a function for each rpc, and a type `PollsService` that
 //!   dispatches by the method's full name. An rpc marked `option idempotency_level = NO_SIDE_EFFECTS;` is a read, and
 //!   its function gets a `telegraft_guest::Query`. Every other rpc is a write, and its function gets a
-//!   `telegraft_guest::Command`.
+//!   `telegraft_guest::Command`;
+//! - for an rpc that streams its replies, say `Watch`, a function that gets a `telegraft_guest::Query` and returns a
+//!   `telegraft_guest::Selection`, and a `telegraft_guest::Stream` named `PollsService::WATCH` that emits its messages.
 //!
 //! Services of imported files do not belong to the module. If a module's own services are in several files, it must
 //! compile these in one call of [`Builder::compile`]. If they have several packages, it includes one of them, and finds
@@ -145,7 +147,7 @@ impl Builder {
         let mut config = prost_build::Config::new();
         config.prost_path("::telegraft_guest::prost").prost_types_path("::telegraft_guest::prost_types");
         let services = descriptors.files.file.iter().map(|file| file.service.len()).sum();
-        config.service_generator(Box::new(Generator { services }));
+        config.service_generator(Box::new(Generator { services, streams: service::streams(&descriptors.files) }));
         packages::order_maps(&mut config, &descriptors.files);
         let packages = packages::generate(&mut config, descriptors.files)
             .map_err(|error| Error::Protobuf { what: error.to_string() })?;

@@ -1,8 +1,12 @@
 //! The requirements for a service that a module can implement.
 
+use std::collections::BTreeMap;
+
 use prost_types::{
     DescriptorProto, FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet, MethodDescriptorProto,
-    ServiceDescriptorProto, method_options::IdempotencyLevel,
+    ServiceDescriptorProto,
+    field_descriptor_proto::{Label, Type},
+    method_options::IdempotencyLevel,
 };
 
 use crate::{Error, descriptors::Descriptors};
@@ -22,7 +26,7 @@ pub(crate) fn check(descriptors: &Descriptors) -> Result<(), Error> {
     let mut found = false;
     for (file, service) in services(&descriptors.files) {
         found = true;
-        check_methods(service, &full_name(file, service)).map_err(|what| wrong(file, what))?;
+        check_methods(&descriptors.files, service, &full_name(file, service)).map_err(|what| wrong(file, what))?;
     }
     if found {
         return Ok(());
@@ -88,24 +92,71 @@ fn full_name(file: &FileDescriptorProto, service: &ServiceDescriptorProto) -> St
     }
 }
 
-fn check_methods(service: &ServiceDescriptorProto, name: &str) -> Result<(), String> {
+fn check_methods(files: &FileDescriptorSet, service: &ServiceDescriptorProto, name: &str) -> Result<(), String> {
     if service.method.is_empty() {
         return Err(format!("the service {name} has no rpc: add at least one"));
     }
     for method in &service.method {
-        let streams = match (method.client_streaming(), method.server_streaming()) {
-            (false, false) => continue,
-            (true, false) => "streams its requests",
-            (false, true) => "streams its replies",
-            (true, true) => "streams both ways",
-        };
-        return Err(format!(
-            "the method {name}/{} {streams}: a module answers one request with one reply; leave out `stream`, and give a \
-             long listing pages",
-            method.name()
-        ));
+        stream_fields(files, method).map_err(|what| format!("the method {name}/{} {what}", method.name()))?;
     }
     Ok(())
+}
+
+/// The numbers of the fields that the host uses in a subscription: one of the request, and one of the stream's message.
+pub(crate) struct StreamFields {
+    pub after: i32,
+    pub position: i32,
+}
+
+/// The streaming methods of services that have passed [`check`], by their full names.
+pub(crate) fn streams(files: &FileDescriptorSet) -> BTreeMap<String, StreamFields> {
+    let mut streams = BTreeMap::new();
+    for (file, service) in services(files) {
+        for method in &service.method {
+            if let Ok(Some(fields)) = stream_fields(files, method) {
+                streams.insert(format!("{}/{}", full_name(file, service), method.name()), fields);
+            }
+        }
+    }
+    streams
+}
+
+/// `None` for a unary method. The error says what is wrong with a method that streams.
+fn stream_fields(files: &FileDescriptorSet, method: &MethodDescriptorProto) -> Result<Option<StreamFields>, String> {
+    if method.client_streaming() {
+        return Err("streams its requests: only replies can be streamed; leave out `stream` before the request".into());
+    }
+    if !method.server_streaming() {
+        return Ok(None);
+    }
+    let number = |message: &str, name: &str, purpose: &str| {
+        let message = message.trim_start_matches('.');
+        let is_wanted = |field: &&FieldDescriptorProto| {
+            field.name() == name && field.r#type() == Type::String && field.label() != Label::Repeated
+        };
+        let field = find_message(files, message).and_then(|message| message.field.iter().find(is_wanted));
+        field.map(FieldDescriptorProto::number).ok_or_else(|| {
+            format!("streams its replies, so it is a subscription: add a field `string {name}` to {message}, {purpose}")
+        })
+    };
+    Ok(Some(StreamFields {
+        after: number(method.input_type(), "after", "for the position after which a client resumes")?,
+        position: number(method.output_type(), "position", "which the host fills in")?,
+    }))
+}
+
+/// The message with this full name.
+fn find_message<'a>(files: &'a FileDescriptorSet, name: &str) -> Option<&'a DescriptorProto> {
+    files.file.iter().find_map(|file| {
+        let path =
+            if file.package().is_empty() { name } else { name.strip_prefix(file.package())?.strip_prefix('.')? };
+        let mut found: Option<&DescriptorProto> = None;
+        for part in path.split('.') {
+            let level = found.map_or(&file.message_type, |outer| &outer.nested_type);
+            found = Some(level.iter().find(|message| message.name() == part)?);
+        }
+        found
+    })
 }
 
 fn check_names(

@@ -180,14 +180,37 @@ fn editions_are_refused_with_what_to_write() {
 }
 
 #[test]
-fn streaming_methods_are_refused_by_name() {
-    for (signature, how) in [
-        ("(stream Ask) returns (Reply)", "streams its requests"),
-        ("(Ask) returns (stream Reply)", "streams its replies"),
-        ("(stream Ask) returns (stream Reply)", "streams both ways"),
+fn a_streaming_method_is_told_what_it_lacks() {
+    let messages =
+        "message From { string after = 1; } message Many { repeated string after = 1; uint64 position = 2; }";
+    let subscription = "streams its replies, so it is a subscription: add a field";
+    for (signature, what) in [
+        ("(stream Ask) returns (Reply)", "streams its requests: ".to_owned()),
+        ("(stream From) returns (stream Reply)", "streams its requests: ".to_owned()),
+        ("(Ask) returns (stream Reply)", format!("{subscription} `string after` to test.v1.Ask, ")),
+        ("(Many) returns (stream Reply)", format!("{subscription} `string after` to test.v1.Many, ")),
+        ("(From) returns (stream Many)", format!("{subscription} `string position` to test.v1.Many, ")),
     ] {
-        let text = error(&format!("{HEAD} service Tests {{ rpc Good(Ask) returns (Reply); rpc Watch{signature}; }}"));
-        assert!(text.contains(&format!("test.proto: the method test.v1.Tests/Watch {how}: ")), "{text}");
+        let text = error(&format!("{HEAD} {messages} service Tests {{ rpc Watch{signature}; }}"));
+        assert!(text.contains(&format!("test.proto: the method test.v1.Tests/Watch {what}")), "{text}");
+    }
+}
+
+#[test]
+fn a_streaming_method_becomes_a_read_that_selects_and_a_constant_that_emits() {
+    let rust = generate(&format!(
+        "{HEAD} message From {{ string after = 3; message Item {{ string position = 7; }} }}
+        service Tests {{ rpc WatchAll(From) returns (stream From.Item); }}"
+    ))
+    .unwrap();
+    let rust: String = rust.split_whitespace().collect();
+    for part in [
+        "fnwatch_all(query:&::telegraft_guest::Query<'_>,request:From)->::core::result::Result<::telegraft_guest::Selection,",
+        "pubconstWATCH_ALL:::telegraft_guest::Stream<From,from::Item>=",
+        "Stream::new(\"test.v1.Tests/WatchAll\",3,7)",
+        "M_::watch_all(query,request)",
+    ] {
+        assert!(rust.contains(part), "{part} is not in:\n{rust}");
     }
 }
 

@@ -21,9 +21,13 @@ pub const GREETINGS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/greetings
 /// `telegraft:machine/state-machine`. Only tests use it, so it is not in [`ALL`].
 pub const MIRROR: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/mirror.wasm"));
 
+/// The module for tests of events and alarms (`beacon.v1.Beacon`), a component for the world
+/// `telegraft:machine/state-machine`.
+pub const BEACON: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/beacon.wasm"));
+
 /// The chat module as it was built for version 0.1 of the contract; see `contract-0.1/README.md`.
 pub const CHAT_0_1: &[u8] = include_bytes!("../contract-0.1/chat.wasm");
 
 /// All modules that can be written as files, with the names of these.
-pub const ALL: [(&str, &[u8]); 4] =
-    [("chat.wasm", CHAT), ("greetings.wasm", GREETINGS), ("kv.wasm", KV), ("poll.wasm", POLL)];
+pub const ALL: [(&str, &[u8]); 5] =
+    [("beacon.wasm", BEACON), ("chat.wasm", CHAT), ("greetings.wasm", GREETINGS), ("kv.wasm", KV), ("poll.wasm", POLL)];

@@ -31,16 +31,20 @@ fn interfaces<'a>(
 }
 
 #[test]
-fn modules_import_the_store_and_the_log_and_nothing_else() {
+fn modules_import_the_store_and_the_log_and_events_and_alarms_only_if_they_use_them() {
     for (name, component) in telegraft_modules::ALL {
         let (resolve, world) = world(component);
         let imports = interfaces(&resolve, resolve.worlds[world].imports.iter());
-        // The third interface has only types, so nothing can be called through it.
-        let offered: [(&str, &[&str]); 3] = [
+        // The last interface has only types, so nothing can be called through it.
+        let mut offered: Vec<(&str, &[&str])> = vec![
             ("telegraft:machine/log@0.2.0", &["write"]),
             ("telegraft:machine/store@0.2.0", &["execute", "query", "select"]),
             ("telegraft:machine/types@0.2.0", &[]),
         ];
+        if ["beacon.wasm"].contains(&name) {
+            offered.insert(0, ("telegraft:machine/alarms@0.2.0", &["set", "cancel"]));
+            offered.insert(1, ("telegraft:machine/events@0.2.0", &["emit", "follow", "unfollow"]));
+        }
         assert_eq!(imports.len(), offered.len(), "{name}: {imports:?}");
         for ((interface, functions), (expected, known)) in imports.iter().zip(offered) {
             assert_eq!(interface, expected, "{name}");

@@ -109,7 +109,10 @@ fn modules_that_describe_themselves_badly_are_refused() {
         (Probe { name: "a-name-of-more-than-sixty-four-bytes-is-no-good-for-a-table-of-modules", ..PROBE }, "64 bytes"),
         (Probe { service: b"\xff\xff".to_vec(), ..PROBE }, "no complete FileDescriptorSet"),
         (Probe { service: service(Some("missing.proto"), false), ..PROBE }, "missing.proto"),
-        (Probe { service: service(None, true), ..PROBE }, "p.v1.P/Write streams"),
+        (
+            Probe { service: service(None, true), ..PROBE },
+            "p.v1.P/Write is a subscription, so p.v1.M needs a field `string after`",
+        ),
         (Probe { describe: "(unreachable)", ..PROBE }, "trapped"),
         (Probe { describe: "(loop $l (br $l))", ..PROBE }, "units of fuel"),
         (Probe { describe: "(drop (memory.grow (i32.const 20000)))", ..PROBE }, "memory limit"),

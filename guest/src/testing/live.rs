@@ -1,0 +1,203 @@
+//! What a [`TestMachine`](super::TestMachine) keeps of events and alarms, and how a subscriber finds its messages.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    marker::PhantomData,
+};
+
+use prost::{
+    Message,
+    encoding::{DecodeContext, decode_key, skip_field, string},
+};
+
+use crate::{
+    Alarm, Failure, Selection, Stream,
+    sqlite::outputs::{Emitted, Outputs},
+};
+
+/// As on a host: the pause after an alarm's first failure, which doubles with each further one, and the number of
+/// failures after which the alarm is parked.
+const FIRST_PAUSE_US: u64 = 1_000_000;
+const ATTEMPTS_MAX: u32 = 10;
+
+/// The index of an entry, and the number of an event in it; `u32::MAX` for the entry's end.
+type Position = (u64, u32);
+
+/// An event that a write has emitted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Event {
+    /// The index of its entry, and its number within that: "12.0".
+    pub position: String,
+    /// Its full topic.
+    pub topic: String,
+    /// Its payload; for a streaming method, an encoded message.
+    pub payload: Vec<u8>,
+}
+
+/// An alarm that has not fired, or only with failures.
+#[derive(Clone, Debug)]
+pub struct PendingAlarm {
+    /// The alarm, as `on_alarm` will get it.
+    pub alarm: Alarm,
+    /// The time of the next attempt; `None` if the alarm is parked.
+    pub due_us: Option<u64>,
+    /// Why the last attempt failed.
+    pub failure: Option<Failure>,
+}
+
+/// A subscription to a streaming method whose messages are `Item`s, for
+/// [`TestMachine::receive`](super::TestMachine::receive).
+#[derive(Debug)]
+pub struct Subscriber<Item> {
+    position: Position,
+    position_field: u32,
+    topics: BTreeSet<String>,
+    prefixes: Vec<String>,
+    item: PhantomData<Item>,
+}
+
+impl<Item> Subscriber<Item> {
+    fn selects(&self, topic: &str) -> bool {
+        self.topics.contains(topic) || self.prefixes.iter().any(|prefix| topic.starts_with(prefix))
+    }
+
+    fn link(&mut self, other: &str, is_followed: bool) {
+        if is_followed {
+            self.topics.insert(other.to_owned());
+        } else {
+            self.topics.remove(other);
+        }
+    }
+}
+
+/// All events since the first entry, and the alarms by their names.
+#[derive(Default)]
+pub(super) struct Live {
+    emitted: Vec<(Position, Emitted)>,
+    alarms: BTreeMap<String, PendingAlarm>,
+}
+
+impl Live {
+    /// Keeps the outputs of an entry that has succeeded.
+    pub(super) fn commit(&mut self, index: u64, outputs: Outputs) {
+        self.emitted.extend((0..).map(|number| (index, number)).zip(outputs.emitted));
+        for (name, alarm) in outputs.alarms {
+            match alarm {
+                Some(alarm) => {
+                    self.alarms.insert(name, PendingAlarm { due_us: Some(alarm.at_us), alarm, failure: None })
+                }
+                None => self.alarms.remove(&name),
+            };
+        }
+    }
+
+    pub(super) fn events(&self) -> Vec<Event> {
+        let event = |(position, emitted): &(Position, Emitted)| match emitted.clone() {
+            Emitted::Message { topic, payload } => Some(Event { position: text(*position), topic, payload }),
+            Emitted::Link { .. } => None,
+        };
+        self.emitted.iter().filter_map(event).collect()
+    }
+
+    /// Creates the subscriber that has `selection` at the end of the entry `index`, and moves it back to the position
+    /// in its encoded request.
+    pub(super) fn subscribe<Request, Item: Message>(
+        &self,
+        stream: &Stream<Request, Item>,
+        request: &[u8],
+        selection: &Selection,
+        index: u64,
+    ) -> Result<Subscriber<Item>, Failure> {
+        let (after_field, position_field) = stream.fields;
+        let after = text_field(request, after_field).unwrap_or_default();
+        let position = if after.is_empty() { Some((index, u32::MAX)) } else { parse(&after) };
+        let mut subscriber = Subscriber {
+            position: position.ok_or_else(|| Failure::invalid_argument(format!("{after:?} is not a position")))?,
+            position_field,
+            topics: selection.keys.iter().map(|key| stream.topic(key)).collect(),
+            prefixes: selection.prefixes.iter().map(|prefix| stream.topic(prefix)).collect(),
+            item: PhantomData,
+        };
+        for (_, emitted) in self.after(subscriber.position).iter().rev() {
+            if let Emitted::Link { topic, other, is_followed } = emitted
+                && subscriber.selects(topic)
+            {
+                subscriber.link(other, !is_followed);
+            }
+        }
+        Ok(subscriber)
+    }
+
+    pub(super) fn receive<Item: Message + Default>(
+        &self,
+        subscriber: &mut Subscriber<Item>,
+    ) -> Result<Vec<Item>, prost::DecodeError> {
+        let mut items = Vec::new();
+        for (position, emitted) in self.after(subscriber.position) {
+            subscriber.position = *position;
+            match emitted {
+                Emitted::Message { topic, payload } if subscriber.selects(topic) => {
+                    let mut encoded = payload.clone();
+                    string::encode(subscriber.position_field, &text(*position), &mut encoded);
+                    items.push(Item::decode(encoded.as_slice())?);
+                }
+                Emitted::Link { topic, other, is_followed } if subscriber.selects(topic) => {
+                    subscriber.link(other, *is_followed);
+                }
+                _ => {}
+            }
+        }
+        Ok(items)
+    }
+
+    fn after(&self, after: Position) -> &[(Position, Emitted)] {
+        &self.emitted[self.emitted.partition_point(|(position, _)| *position <= after)..]
+    }
+
+    /// The alarms in the order in which they are due, the parked ones last.
+    pub(super) fn alarms(&self) -> Vec<PendingAlarm> {
+        let mut alarms: Vec<PendingAlarm> = self.alarms.values().cloned().collect();
+        alarms.sort_by_key(|pending| (pending.due_us.is_none(), pending.due_us));
+        alarms
+    }
+
+    /// Removes the earliest alarm that is due at `time_us`, and returns it with the time at which it is due.
+    pub(super) fn take_due(&mut self, time_us: u64) -> Option<(u64, Alarm)> {
+        let (due_us, name) = self.alarms.iter().filter_map(|(name, pending)| Some((pending.due_us?, name))).min()?;
+        let name = (due_us <= time_us).then(|| name.clone())?;
+        Some((due_us, self.alarms.remove(&name)?.alarm))
+    }
+
+    /// Puts back an alarm whose entry at `time_us` has failed.
+    pub(super) fn postpone(&mut self, mut alarm: Alarm, time_us: u64, failure: Failure) {
+        let due_us = time_us.saturating_add(FIRST_PAUSE_US << alarm.failures);
+        alarm.failures += 1;
+        let due_us = (alarm.failures < ATTEMPTS_MAX).then_some(due_us);
+        self.alarms.insert(alarm.name.clone(), PendingAlarm { alarm, due_us, failure: Some(failure) });
+    }
+}
+
+fn text((index, number): Position) -> String {
+    format!("{index}.{number}")
+}
+
+fn parse(position: &str) -> Option<Position> {
+    match position.split_once('.') {
+        Some((index, number)) => Some((index.parse().ok()?, number.parse().ok()?)),
+        None => Some((position.parse().ok()?, u32::MAX)),
+    }
+}
+
+/// The value of a text field in an encoded message.
+fn text_field(mut message: &[u8], field: u32) -> Result<String, prost::DecodeError> {
+    let mut value = String::new();
+    while !message.is_empty() {
+        let (number, wire_type) = decode_key(&mut message)?;
+        if number == field {
+            string::merge(wire_type, &mut value, &mut message, DecodeContext::default())?;
+        } else {
+            skip_field(wire_type, number, &mut message, DecodeContext::default())?;
+        }
+    }
+    Ok(value)
+}
