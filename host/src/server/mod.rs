@@ -23,6 +23,7 @@
 //! | `listen` | sockets, TLS handshakes and the transport's settings |
 //! | `peers` | connections to the other hosts, Raft messages, decoding of other hosts' refusals |
 //! | `calls` | writes to the leader and back, reads |
+//! | `events` | subscriptions to the events of machines |
 //! | `operations` | changes of the cluster's hosts, members of groups, leadership transfers, checkpoints, trials |
 //! | `machines` | the machines that run here, as the directory says |
 //! | `http` | metrics and health, without gRPC |
@@ -36,6 +37,7 @@
 mod access;
 mod api;
 mod calls;
+mod events;
 mod group;
 mod http;
 mod joining;
@@ -355,6 +357,7 @@ impl Host {
         let led = fault.is_none() && hand_over(machines).await;
         // Calls under way may end. They need the connections to the peers, whose streams never end by themselves.
         drop(stop);
+        machines.all().iter().for_each(|machine| machine.events.close("this host is stopping"));
         let ended = async {
             futures::future::join_all(servers).await;
             if led {

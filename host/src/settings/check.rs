@@ -50,6 +50,7 @@ pub(super) fn check(settings: &Settings) -> Vec<Finding> {
     for (keys, message) in settings.overload.mistakes(settings.requests.payload_bytes_max) {
         findings.push(&keys, message);
     }
+    settings.events.mistakes().into_iter().for_each(|(key, message)| findings.push(&[key], message));
     disk(&settings.disk, &mut findings);
     clock(settings.clock.max_offset, &mut findings);
     settings.web.mistakes().into_iter().for_each(|(key, message)| findings.push(&[key], message));

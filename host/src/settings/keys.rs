@@ -114,6 +114,11 @@ keys! {
     "overload.transfer_time", overload.transfer_time, duration, "TIME", "Time for a client to send a request or to read a reply, plus 1s for each 64KiB";
     "overload.queue_time_max", overload.queue_time_max, duration, "TIME", "Expected time in a machine's queue above which calls of busy connections are refused";
     "overload.urgent_threads", overload.urgent_threads, boolean, "BOOL", "The threads of consensus ask for a short time slice, and for normal priority if the host's is lower";
+    "events.subscribers_max", events.subscribers_max, count, "N", "Subscribers of all machines on this host";
+    "events.topics_max", events.topics_max, count, "N", "Topics and prefixes of one subscription";
+    "events.subscriber_bytes_max", events.subscriber_bytes_max, size, "SIZE", "Bytes of events in one subscriber's queue, beyond which it reads them from the database";
+    "events.memory_max", events.memory_max, size, "SIZE", "Bytes of the queues and topics of all subscribers";
+    "events.slow_time", events.slow_time, duration, "TIME", "Time for which a subscriber may take no events while some wait; then it is disconnected";
     "machine.fuel", machine.fuel, count, "N", "Initial limit of a new machine (change it with telegraft machine limits): Wasm fuel of one call";
     "machine.memory_bytes", machine.memory_bytes, size, "SIZE", "Initial limit of a new machine: linear memory of one instance";
     "machine.sql_steps", machine.sql_steps, count, "N", "Initial limit of a new machine: SQLite virtual machine steps of one call";

@@ -7,6 +7,7 @@
 
 mod access;
 mod check;
+mod events;
 mod keys;
 mod load;
 mod overload;
@@ -22,6 +23,7 @@ use telegraft_machine::Limits;
 use telegraft_wasm::CompilerProcess;
 
 pub use access::AccessSettings;
+pub use events::EventSettings;
 pub use keys::{KEYS, Key};
 pub use load::{Loaded, Mistake, Mistakes, Origin, Sources, load};
 pub use overload::OverloadSettings;
@@ -65,6 +67,8 @@ pub struct Settings {
     pub requests: RequestSettings,
     /// Bounds of what clients can make this host hold.
     pub overload: OverloadSettings,
+    /// Bounds of the subscribers of events.
+    pub events: EventSettings,
     /// Initial limits of a new machine, and this host's own limits.
     pub machine: MachineSettings,
     /// Snapshots of the machines.
@@ -414,24 +418,8 @@ impl Default for Settings {
                 pending_max: 16_384,
             },
             overload: OverloadSettings::default(),
-            machine: MachineSettings {
-                fuel: Limits::DEFAULT.fuel,
-                memory_bytes: Limits::DEFAULT.memory_bytes,
-                sql_steps: Limits::DEFAULT.sql_steps,
-                rows: Limits::DEFAULT.rows,
-                result_bytes: Limits::DEFAULT.result_bytes,
-                reply_bytes: Limits::DEFAULT.reply_bytes,
-                value_bytes: Limits::DEFAULT.value_bytes,
-                database_bytes: Limits::DEFAULT.database_bytes,
-                module_bytes_max: 32 * MIB,
-                // A Python module of 20 MB takes a minute on a slow core.
-                compile_memory_max: 4096 * MIB,
-                compile_time_max: Duration::from_secs(300),
-                digest_interval: Duration::from_secs(10),
-                open_max: 1_000,
-                query_threads: 2,
-                query_time_max: Duration::from_secs(60),
-            },
+            events: EventSettings::default(),
+            machine: MachineSettings::default(),
             snapshots: SnapshotSettings { entries: 100_000, log_bytes: 256 * MIB, send_rate_max: 100 * MIB },
             backups: BackupSettings {
                 folder: PathBuf::new(),
@@ -444,6 +432,29 @@ impl Default for Settings {
             web: WebSettings::default(),
             telemetry: TelemetrySettings::default(),
             hosts: Vec::new(),
+        }
+    }
+}
+
+impl Default for MachineSettings {
+    fn default() -> Self {
+        Self {
+            fuel: Limits::DEFAULT.fuel,
+            memory_bytes: Limits::DEFAULT.memory_bytes,
+            sql_steps: Limits::DEFAULT.sql_steps,
+            rows: Limits::DEFAULT.rows,
+            result_bytes: Limits::DEFAULT.result_bytes,
+            reply_bytes: Limits::DEFAULT.reply_bytes,
+            value_bytes: Limits::DEFAULT.value_bytes,
+            database_bytes: Limits::DEFAULT.database_bytes,
+            module_bytes_max: 32 * MIB,
+            // A Python module of 20 MB takes a minute on a slow core.
+            compile_memory_max: 4096 * MIB,
+            compile_time_max: Duration::from_secs(300),
+            digest_interval: Duration::from_secs(10),
+            open_max: 1_000,
+            query_threads: 2,
+            query_time_max: Duration::from_secs(60),
         }
     }
 }

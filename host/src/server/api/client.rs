@@ -91,6 +91,32 @@ impl Calls {
         timeout: Option<Duration>,
         weight: Weight,
     ) -> Result<CallReply, Refusal> {
+        if self.is_subscription(&call.method) {
+            return Err(Refusal::bad_call(format!(
+                "`{}` is a subscription: call it as a gRPC stream, or with telegraft.v1.Events/Watch or `telegraft watch`",
+                call.method
+            )));
+        }
+        self.query(call, caller, timeout, weight).await
+    }
+
+    /// Whether a method of the active module streams its replies.
+    pub fn is_subscription(&self, method: &str) -> bool {
+        self.reader.active().is_some_and(|active| active.service.method(method).is_some_and(|one| one.stream.is_some()))
+    }
+
+    /// Like [`Self::read`], for any method that the module's `query` answers.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the client.
+    pub async fn query(
+        &self,
+        call: ReadCall,
+        caller: Option<Caller>,
+        timeout: Option<Duration>,
+        weight: Weight,
+    ) -> Result<CallReply, Refusal> {
         let deadline = self.writes.deadline(timeout);
         self.check(&call.method, call.payload.len())?;
         let consistency = Consistency::try_from(call.consistency)

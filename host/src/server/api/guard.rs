@@ -11,6 +11,7 @@ use axum::{
     response::Response,
 };
 use telegraft_directory::{
+    Grant,
     Permission::{self, Access, Audit, Backup, Describe, Hosts, Inspect, Machines, Modules, Read, Restore, Sql, Write},
     State,
 };
@@ -24,15 +25,19 @@ use tonic::Status;
 use super::own;
 use crate::server::{
     access::{
-        credentials::{Authenticator, Credentials},
+        credentials::{Authenticator, Credentials, now_us},
         who::{Scope, Who},
     },
+    events::ended,
     listen::Remote,
     state::refusal::{Cause, Refusal},
 };
 
 /// How long a token that this host does not know is waited for: another host may have just created it.
 const NEW_TOKEN_PATIENCE: Duration = Duration::from_millis(500);
+
+/// Interval at which the credentials of a subscription are examined, for changes of the files with tokens and keys.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What a method needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,6 +52,8 @@ enum Need {
     OfModule,
     /// Like [`Self::Call`], for each call of a stream.
     Stream,
+    /// `Read` or `Sql` for the machine, depending on the request.
+    Watch,
     /// A permission for the machines that the request names, or that the reply shows.
     OfMachine(Permission),
     /// A permission for the whole cluster.
@@ -76,6 +83,9 @@ fn need_of_own(method: &str) -> Option<Need> {
         ("Cluster", "Init" | "ChangeHost" | "Balance") => OfCluster(Hosts),
         ("Monitor", "Logs") => OfMachine(Inspect),
         ("Monitor", "Activity" | "Diagnose") => OfCluster(Inspect),
+        ("Events", "Watch") => Need::Watch,
+        ("Events", "Settings") => OfMachine(Inspect),
+        ("Events", "Configure") => OfMachine(Machines),
         ("Access", "WhoAmI") => Need::Valid,
         ("Access", "CreateToken" | "Set" | "Remove" | "List") => OfCluster(Access),
         ("Access", "Audit") => OfCluster(Audit),
@@ -94,6 +104,12 @@ fn need(path: &str) -> Need {
     }
 }
 
+/// The credentials of a call that may be a subscription, and who they have proven its caller to be.
+pub struct Proven {
+    credentials: Credentials,
+    who: Who,
+}
+
 /// Checks calls. Cheap to clone.
 #[derive(Clone)]
 pub struct Guard {
@@ -107,16 +123,17 @@ impl Guard {
         Self { authenticator, directory }
     }
 
-    /// Checks a call, and adds [`Who`] has made it to its extensions.
+    /// Checks a call, and adds [`Who`] has made it to its extensions. Returns what this host has verified, if anything.
     ///
     /// # Errors
     ///
     /// Returns the refusal to send to the client.
-    pub async fn admit(&self, request: &mut Request) -> Result<(), Refusal> {
+    pub async fn admit(&self, request: &mut Request) -> Result<Option<Proven>, Refusal> {
         let (need, settings) = (need(request.uri().path()), &self.authenticator.settings);
         if need == Need::Public {
-            return Ok(());
+            return Ok(None);
         }
+        let mut proven = None;
         // Only the peer port adds this before the guard sees a call.
         let who = if let Some(forwarded) = request.extensions().get::<Who>() {
             forwarded.clone()
@@ -125,16 +142,12 @@ impl Guard {
             let credentials = Credentials::of(request.headers(), remote.and_then(Remote::certificate_name));
             if !settings.required
                 && credentials.is_empty()
-                && matches!(need, Need::Call(_) | Need::OfModule | Need::Stream)
+                && matches!(need, Need::Call(_) | Need::OfModule | Need::Stream | Need::Watch)
             {
-                return Ok(());
+                return Ok(None);
             }
             let address = remote.map(Remote::address);
-            let identified = match self.authenticator.must_verify(&credentials) {
-                true => Box::pin(self.identify_aside(credentials.clone(), address)).await,
-                false => self.identify(&credentials, address),
-            };
-            let who = match identified {
+            let who = match self.verify(&credentials, address).await {
                 Ok(who) => who,
                 Err(refusal) => {
                     let hash = credentials.created_token().ok_or(refusal)?;
@@ -144,28 +157,67 @@ impl Guard {
             };
             if need == Need::Stream {
                 request.extensions_mut().insert(Renewal { guard: self.clone(), credentials });
+            } else if matches!(need, Need::OfModule | Need::Watch) {
+                proven = Some(Proven { credentials, who: who.clone() });
             }
             request.extensions_mut().insert(who.clone());
             who
         };
         let (permission, scope) = match need {
-            Need::Public | Need::Valid => return Ok(()),
+            Need::Public | Need::Valid => return Ok(None),
             Need::OfModule => {
                 let machine = request.headers().get(MACHINE_METADATA).and_then(|name| name.to_str().ok());
                 (Describe, Scope::Machine(machine.unwrap_or_default()))
             }
-            Need::Stream => (Describe, Scope::Any),
+            Need::Stream | Need::Watch => (Describe, Scope::Any),
             Need::Call(permission) | Need::OfMachine(permission) => (permission, Scope::Any),
             Need::OfCluster(permission) => (permission, Scope::Cluster),
         };
         let is_permitted = who.has((settings, &self.directory.borrow().access), permission, scope);
-        if is_permitted { Ok(()) } else { Err(who.refusal(permission, scope)) }
+        if is_permitted { Ok(proven) } else { Err(who.refusal(permission, scope)) }
+    }
+
+    /// Waits until the credentials of a subscription are no longer valid, or its caller's roles have changed.
+    pub fn until_changed(&self, Proven { credentials, who }: Proven) -> impl Future<Output = Refusal> + use<> {
+        let mut guard = self.clone();
+        let allowed = guard.allowed(&who);
+        async move {
+            loop {
+                guard.directory.mark_unchanged();
+                match guard.verify(&credentials, None).await {
+                    Ok(now) if now.identity() == who.identity() && guard.allowed(&now) == allowed => {}
+                    Ok(_) => return ended(Cause::Resume, "its caller's roles have changed"),
+                    Err(refusal) => return refusal,
+                }
+                let expires_us = who.identity().map(|identity| identity.expires_us).filter(|at| *at > 0);
+                let left = expires_us.map(|at| Duration::from_micros(at.saturating_sub(now_us())));
+                let pause = left.unwrap_or(RENEWAL_INTERVAL).min(RENEWAL_INTERVAL);
+                if let Ok(Err(_)) = tokio::time::timeout(pause, guard.directory.changed()).await {
+                    return ended(Cause::Stopping, "this host is stopping");
+                }
+            }
+        }
+    }
+
+    /// For each grant of a caller, whether it gives the permissions that subscriptions need.
+    fn allowed(&self, who: &Who) -> Vec<[bool; 2]> {
+        let directory = self.directory.borrow().clone();
+        let gives = |grant: &String| [Read, Sql].map(|needed| directory.access.gives(Grant::of(grant), needed));
+        who.grants(&self.authenticator.settings).map(gives).collect()
     }
 
     fn identify(&self, credentials: &Credentials, address: Option<SocketAddr>) -> Result<Who, Refusal> {
         // A JWT is verified without holding the directory's lock.
         let directory = self.directory.borrow().clone();
         Ok(Who::Client { identity: self.authenticator.identify(credentials, &directory.access)?, address })
+    }
+
+    /// Like [`Self::identify`], on another thread if that takes long.
+    async fn verify(&self, credentials: &Credentials, address: Option<SocketAddr>) -> Result<Who, Refusal> {
+        match self.authenticator.must_verify(credentials) {
+            true => Box::pin(self.identify_aside(credentials.clone(), address)).await,
+            false => self.identify(credentials, address),
+        }
     }
 
     /// Verifies a JWT on another thread, one at a time: anybody can send one, and the I/O threads also carry Raft.
@@ -196,7 +248,7 @@ pub async fn without_cluster(
     let guard = Guard::new(authenticator, watch::channel(Arc::default()).1);
     let has_token = Credentials::of(request.headers(), None).created_token().is_some();
     let refusal = match guard.admit(&mut request).await {
-        Ok(()) => return next.run(request).await,
+        Ok(_) => return next.run(request).await,
         Err(_) if !guard.authenticator.settings.required => return next.run(request).await,
         // Its holder must not conclude that the token is wrong.
         Err(_) if has_token => Refusal::new(

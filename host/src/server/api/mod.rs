@@ -8,6 +8,7 @@
 //! | `modules`, `upload`, `trial_report` | modules: upload, activation, rollback, trials |
 //! | `machines`, `replacing`, `backup`, `select`, `cluster` | machines, their limits, history, backups and data; status, hosts and leadership |
 //! | `guard`, `access`, `audit` | the permission that each method needs; tokens, roles and signers; actions in the audit log |
+//! | `events`, `subscriptions`, `lasting` | subscriptions: their service and settings; their messages; their end with the caller's credentials, and those from other hosts |
 //! | `health`, `reflection` | gRPC's standard services |
 //! | `web` | Connect and gRPC-Web, as gRPC calls |
 //! | `frames`, `compression`, `aside` | messages in bodies, their compression, and the threads for work on large ones |
@@ -27,10 +28,12 @@ mod backup;
 mod client;
 mod cluster;
 mod compression;
+mod events;
 mod forwarded;
 mod frames;
 pub mod guard;
 mod health;
+mod lasting;
 mod machines;
 mod modules;
 mod monitor;
@@ -48,6 +51,7 @@ mod select;
 mod snapshot;
 mod status;
 mod stream;
+mod subscriptions;
 mod telegraft;
 mod trial_report;
 mod upload;
@@ -59,8 +63,9 @@ use std::sync::Arc;
 use telegraft_proto::{
     internal::peer_server::PeerServer,
     v1::{
-        access_server::AccessServer, cluster_server::ClusterServer, machines_server::MachinesServer,
-        modules_server::ModulesServer, monitor_server::MonitorServer, telegraft_server::TelegraftServer,
+        access_server::AccessServer, cluster_server::ClusterServer, events_server::EventsServer,
+        machines_server::MachinesServer, modules_server::ModulesServer, monitor_server::MonitorServer,
+        telegraft_server::TelegraftServer,
     },
 };
 use telegraft_wasm::Compiler;
@@ -69,9 +74,9 @@ use tonic_health::pb::health_server::HealthServer;
 
 pub use self::relay::ForOthers;
 use self::{
-    access::AccessService, cluster::ClusterService, guard::Guard, machines::MachinesService, modules::ModulesService,
-    monitor::MonitorService, native::NativeService, observed::Observe, peer::PeerService, reflection::Reflection,
-    request::taking_compressed, telegraft::ClientService,
+    access::AccessService, cluster::ClusterService, events::EventsService, guard::Guard, machines::MachinesService,
+    modules::ModulesService, monitor::MonitorService, native::NativeService, observed::Observe, peer::PeerService,
+    reflection::Reflection, request::taking_compressed, telegraft::ClientService,
 };
 use super::{
     calls::writes::Writes,
@@ -129,6 +134,8 @@ impl Services {
         let cluster = ClusterService { host: self.host.clone(), machines: machines.clone(), hosts: self.hosts.clone() };
         let machines_service = MachinesService { machines: machines.clone(), directory: self.directory.clone() };
         let access = AccessService { host: self.host.clone(), directory: self.directory.clone() };
+        let events = EventsService { machines: machines.clone(), directory: self.directory.clone() };
+        let edge = Arc::new((self.guard.clone(), machines.clone(), stopped.clone()));
         let own = Routes::new(
             taking_compressed!(TelegraftServer::new(ClientService { machines: machines.clone(), stopped }))
                 .max_decoding_message_size(request::message_bytes_max(&self.host.settings))
@@ -136,6 +143,7 @@ impl Services {
         )
         .add_service(taking_compressed!(ModulesServer::new(modules)))
         .add_service(taking_compressed!(MachinesServer::new(machines_service)))
+        .add_service(taking_compressed!(EventsServer::new(events)))
         .add_service(taking_compressed!(ClusterServer::new(cluster)))
         .add_service(taking_compressed!(MonitorServer::new(MonitorService { machines: machines.clone() })))
         .add_service(taking_compressed!(AccessServer::new(access)).max_decoding_message_size(access::REQUEST_BYTES_MAX))
@@ -146,8 +154,7 @@ impl Services {
         .add_service(Reflection::<true>::new(machines.clone()));
         let router = own.into_axum_router().fallback_service(NativeService { machines: machines.clone() });
         let router = router.layer(axum::middleware::map_response(request::explain_oversize));
-        let forward =
-            axum::middleware::from_fn_with_state(Arc::new((self.guard.clone(), machines.clone())), relay::forward);
+        let forward = axum::middleware::from_fn_with_state(edge, relay::forward);
         let inflated = request::message_bytes_max(&self.host.settings) as u64;
         let admit = axum::middleware::from_fn_with_state(inflated, admission::admit);
         let routes = Routes::from(router.layer(forward).layer(admit).layer(Observe::new(machines.clone()))).prepare();

@@ -83,7 +83,8 @@ impl Modules for ModulesService {
         let bytes = upload::module(&of, first, stream).await?;
         let signer = if is_host { None } else { block_in_place(|| check_signature(&of.host, &bytes))? };
         let inspection = self.inspect(bytes.clone()).await?;
-        check_contract(inspection.contract, of.host.directory.borrow().level)?;
+        let streams = inspection.methods.iter().any(|method| method.stream.is_some());
+        check_contract(inspection.contract, streams, of.host.directory.borrow().level)?;
         let mut uploaded = UploadedModule {
             digest: inspection.digest.to_string(),
             size: inspection.size,
@@ -275,14 +276,16 @@ fn chunks_of(bytes: &Bytes) -> impl Iterator<Item = (u64, Bytes)> {
 
 /// Refuses a module that some hosts of a cluster with this feature level cannot run. They would reject its activation while
 /// the others apply it. The level never falls, so a module that was accepted can be activated at any later time.
-fn check_contract(contract: Contract, level: u32) -> Result<(), Refusal> {
-    if contract == Contract::V0_1 || level >= ACCESS_LEVEL {
+fn check_contract(contract: Contract, streams: bool, level: u32) -> Result<(), Refusal> {
+    if (contract == Contract::V0_1 && !streams) || level >= ACCESS_LEVEL {
         return Ok(());
     }
+    let what = match contract {
+        Contract::V0_1 => "has a streaming method".to_owned(),
+        _ => format!("is built for {}", contract.world()),
+    };
     let message = format!(
-        "the module is built for {}, which not all hosts of the cluster can run yet: upgrade the remaining hosts, and upload \
-         it again",
-        contract.world()
+        "the module {what}, which not all hosts of the cluster can run yet: upgrade the remaining hosts, and upload it again"
     );
     Err(Refusal::new(Cause::BadModule, message))
 }
@@ -510,8 +513,9 @@ mod tests {
 
     #[test]
     fn a_module_is_refused_until_all_hosts_know_its_contract() {
-        assert!(check_contract(Contract::V0_1, 1).is_ok() && check_contract(Contract::V0_2, ACCESS_LEVEL).is_ok());
-        let refusal = Status::from(check_contract(Contract::V0_2, ACCESS_LEVEL - 1).unwrap_err());
+        assert!(check_contract(Contract::V0_1, false, 1).is_ok() && check_contract(Contract::V0_1, true, 1).is_err());
+        assert!(check_contract(Contract::V0_2, true, ACCESS_LEVEL).is_ok());
+        let refusal = Status::from(check_contract(Contract::V0_2, false, ACCESS_LEVEL - 1).unwrap_err());
         assert!(refusal.message().contains("upgrade the remaining hosts"), "{refusal}");
     }
 }

@@ -1,5 +1,5 @@
 //! The module's own gRPC service: an unmodified client calls `chat.v1.Chat/SendMessage` on any host. Methods marked
-//! `idempotency_level = NO_SIDE_EFFECTS` are reads, the others writes.
+//! `idempotency_level = NO_SIDE_EFFECTS` are reads, those that stream are subscriptions, and the others are writes.
 
 use std::{
     convert::Infallible,
@@ -8,6 +8,7 @@ use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
+    time::Instant,
 };
 
 use bytes::{Buf, BufMut, Bytes};
@@ -29,6 +30,7 @@ use super::{
     client::Calls,
     compression::{Compression, compress_replies},
     request::{message_bytes_max, taking_compressed, timeout},
+    subscriptions::{OfMethod, POSITION_METADATA, respond},
 };
 use crate::server::{
     access::who::Who,
@@ -79,7 +81,7 @@ where
                 .max_decoding_message_size(limit)
                 .max_encoding_message_size(usize::MAX);
             let response = grpc.unary(call, request).await;
-            Ok(match compression {
+            Ok(match compression.filter(|_| !response.headers().contains_key(POSITION_METADATA)) {
                 Some((compression, account)) => compress_replies(response, compression, account),
                 None => response,
             })
@@ -112,6 +114,12 @@ impl NativeService {
         let calls = Calls(self.machines.named_for_calls(machine).await?);
         let is_query = is_query(&calls, &method)?;
         let caller = who.calling(host, if is_query { Permission::Read } else { Permission::Write }, machine)?;
+        if is_query && calls.is_subscription(&method) {
+            let end = timeout.and_then(|time| Instant::now().checked_add(time));
+            let call = OfMethod { method, request: request.into_inner(), after: None, caller };
+            let (subscriber, form) = Box::pin(call.subscribe(&calls, timeout, weight)).await?;
+            return Ok(respond(host, subscriber, form, end));
+        }
         let reply = if is_query {
             let (consistency, min_index) = consistency(request.metadata())?;
             let call = ReadCall {
@@ -121,7 +129,7 @@ impl NativeService {
                 consistency: consistency.into(),
                 min_index,
             };
-            calls.read(call, caller, timeout, weight).await?
+            calls.query(call, caller, timeout, weight).await?
         } else {
             let (client_id, request_id) = session(request.metadata())?;
             let (expires_index, payload) = (expires_index(request.metadata())?, request.into_inner());

@@ -116,7 +116,8 @@ impl Call {
     fn begin(machines: &Machines, name: &str, headers: &HeaderMap) -> Self {
         let method = METHODS.get(name, || {
             let machine = headers.get(MACHINE_METADATA).and_then(|name| name.to_str().ok()).unwrap_or_default();
-            machines.running_as(machine)?.reader.active()?.is_query(name).map(|_| Streams::default())
+            let active = machines.running_as(machine)?.reader.active()?;
+            active.service.method(name).map(|method| Streams { client: false, server: method.stream.is_some() })
         });
         method.started.fetch_add(1, Relaxed);
         let id = RequestId::of(headers);

@@ -32,9 +32,10 @@ use telegraft_proto::MACHINE_METADATA;
 use tonic::{ConnectError, Status, TimeoutExpired, metadata::MetadataMap, service::Routes};
 use tower::Service as _;
 
-use super::guard::Guard;
+use super::{guard::Guard, lasting};
 use crate::server::{
     access::who::Who,
+    listen::Stopped,
     machines::Machines,
     peers::{
         dial::Callee,
@@ -64,6 +65,7 @@ const OF_MACHINES: &[&str] = &[
     "/telegraft.v1.Machines/Backup",
     "/telegraft.v1.Machines/Snapshot",
     "/telegraft.v1.Machines/Select",
+    "/telegraft.v1.Events/",
     "/telegraft.v1.Cluster/TransferLeader",
     "/telegraft.v1.Monitor/Logs",
 ];
@@ -83,11 +85,21 @@ const DIRECTORY_PATIENCE: Duration = Duration::from_secs(2);
 
 /// Forwards a call that the guard admits, if this host does not answer those of its machine. A call that another host has
 /// forwarded is forwarded at most once more, to the leader.
-pub async fn forward(State(state): State<Arc<(Guard, Arc<Machines>)>>, mut request: Request, next: Next) -> Response {
-    let (guard, machines) = &*state;
-    if let Err(refusal) = guard.admit(&mut request).await {
-        return Status::from(refusal).into_http();
-    }
+pub async fn forward(
+    State(state): State<Arc<(Guard, Arc<Machines>, Stopped)>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let (guard, machines, stopped) = &*state;
+    let proven = match guard.admit(&mut request).await {
+        Ok(proven) => proven,
+        Err(refusal) => return Status::from(refusal).into_http(),
+    };
+    let response = answer(machines, request, next).await;
+    lasting::complete(response, &machines.shared().host, || proven.map(|proven| guard.until_changed(proven)), stopped)
+}
+
+async fn answer(machines: &Machines, request: Request, next: Next) -> Response {
     let headers = request.headers();
     if !machines.some_are_elsewhere() && !is_introduced(headers) || headers.contains_key(AGAIN) {
         return next.run(request).await;

@@ -1,7 +1,23 @@
 //! The metrics of the bounds against overload (docs/overload.md).
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use super::page::{Page, labels};
-use crate::server::state::bounds::Bounds;
+use crate::server::state::{bounds::Bounds, subscribers::Subscribers};
+
+/// Adds the metrics of subscribers (docs/events.md) to a page.
+pub fn render_subscribers(all: &Subscribers, text: &mut String) {
+    let bytes = all.queued_bytes.load(Relaxed) + all.selected_bytes.load(Relaxed);
+    for (name, help, value) in [
+        ("subscribers", "Subscribers of events on this host.", all.count.load(Relaxed)),
+        ("subscribers_max", "The setting events.subscribers_max.", all.settings.subscribers_max),
+        ("subscriber_bytes", "Size of the queues and topics of all subscribers.", bytes),
+        ("events_sent_total", "Events that this host has sent to subscribers.", all.sent.load(Relaxed)),
+        ("event_reads_total", "Reads of earlier events from databases, for subscribers.", all.reads.load(Relaxed)),
+    ] {
+        Page(text).one(&format!("telegraft_{name}"), help, value);
+    }
+}
 
 /// Adds the metrics to a page.
 pub fn render(bounds: &Bounds, text: &mut String) {

@@ -62,6 +62,7 @@ pub fn render(all: &Machines) -> String {
     render_ports(host, &mut text);
     super::tls::render(&host.ports, &mut text);
     super::bounds::render(&host.ports.bounds, &mut text);
+    super::bounds::render_subscribers(&host.subscribers, &mut text);
     text
 }
 

@@ -38,6 +38,7 @@ use self::{
 };
 use super::{
     calls::reads::{ReadThreads, Reads},
+    events::Events,
     group::{
         inbox::NodeHandle,
         start::{self, DIRECTORY_FOLDER, MACHINES_FOLDER},
@@ -85,6 +86,8 @@ pub struct Machine {
     pub writes: Writes,
     /// Answers reads.
     pub reads: Reads,
+    /// Begins subscriptions.
+    pub events: Events,
     /// The machine's snapshots on this host.
     pub snapshots: SnapshotFolder,
     /// Sends inputs to the group's node.
@@ -245,10 +248,12 @@ impl Machines {
         let replica = Replica::start(&self.shared, record.group, begins, log.clone(), Box::new(machine))?;
         let (group, node, writes) = (replica.group.clone(), replica.node.clone(), replica.writes.clone());
         let queries = Arc::new(reader.clone());
+        let reads = Reads::new(host.clone(), group.clone(), node.clone(), queries, self.read_threads.clone());
         let machine = Machine {
             host: host.clone(),
             group: group.clone(),
-            reads: Reads::new(host.clone(), group.clone(), node.clone(), queries, self.read_threads.clone()),
+            events: Events::new(host.clone(), group.clone(), node.clone(), reader.clone(), reads.clone()),
+            reads,
             snapshots: SnapshotFolder::of(&folder),
             node,
             log: Arc::new(log.clone()),
@@ -289,7 +294,8 @@ impl Machines {
         self.shared.groups.forget(group);
         let running = self.running.write().unwrap_or_else(PoisonError::into_inner).remove(&group);
         self.failed.lock().unwrap_or_else(PoisonError::into_inner).remove(&group);
-        if let Some(Running { replica, .. }) = running {
+        if let Some(Running { replica, machine }) = running {
+            machine.inspect(|machine| machine.events.close("the machine has stopped on this host"));
             self.shared.groups.remove(group);
             self.trial_room.forget(group);
             replica.stop();

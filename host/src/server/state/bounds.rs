@@ -48,10 +48,14 @@ pub enum Bound {
     PeerSnapshot,
     /// A peer's command is of a kind or a size that hosts do not forward.
     PeerCommand,
+    /// `events.subscribers_max`, `events.topics_max`, or the part of `events.memory_max` for topics.
+    Subscribers,
+    /// `events.slow_time`.
+    SlowSubscriber,
 }
 
 /// All bounds, with their names in metrics.
-const NAMES: [(Bound, &str); 12] = [
+const NAMES: [(Bound, &str); 14] = [
     (Bound::Memory, "memory"),
     (Bound::ConnectionMemory, "connection_memory"),
     (Bound::QueueTime, "queue_time"),
@@ -64,6 +68,8 @@ const NAMES: [(Bound, &str); 12] = [
     (Bound::PeerTerm, "peer_term"),
     (Bound::PeerSnapshot, "peer_snapshot"),
     (Bound::PeerCommand, "peer_command"),
+    (Bound::Subscribers, "subscribers"),
+    (Bound::SlowSubscriber, "slow_subscriber"),
 ];
 
 /// The refusals of one bound.

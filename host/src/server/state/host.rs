@@ -23,6 +23,7 @@ use super::{
     identity::{Id, Membership},
     refusal::{Cause, Refusal},
     space::Space,
+    subscribers::Subscribers,
 };
 use crate::settings::{HostAddress, Settings};
 
@@ -147,6 +148,8 @@ pub struct HostState {
     pub peers: RwLock<Arc<Peers>>,
     /// The host's ports and their connections.
     pub ports: Arc<Ports>,
+    /// What the subscribers of events hold.
+    pub subscribers: Arc<Subscribers>,
     /// The free disk space.
     pub space: Space,
     /// This host's clock.
@@ -173,6 +176,7 @@ impl HostState {
         ports: Arc<Ports>,
     ) -> Arc<Self> {
         Arc::new(Self {
+            subscribers: Subscribers::new(&settings),
             settings,
             folder_id,
             member,

@@ -29,6 +29,7 @@ pub mod simulated;
 pub mod snapshots;
 pub mod space;
 pub mod stop;
+pub mod subscribers;
 pub mod systemd;
 pub mod telemetry;
 pub mod tls;

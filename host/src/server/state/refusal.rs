@@ -29,6 +29,12 @@ pub const CAUSE_KEY: &str = "cause";
 /// Key of the leader's commit index in the metadata of the `ErrorInfo` of [`Cause::WriteExpired`].
 pub const INDEX_KEY: &str = "index";
 
+/// Key of the oldest position after which a stream can begin, in the metadata of [`Cause::PositionTooOld`].
+pub const OLDEST_KEY: &str = "oldest";
+
+/// Key of the position up to which a stream has had all its events, in the metadata of the refusal that ends it.
+pub const POSITION_KEY: &str = "position";
+
 /// Value of [`CAUSE_KEY`] for a rollback without an earlier module.
 pub const ROLLBACK_NOTHING_BEFORE: &str = "ROLLBACK_NOTHING_BEFORE";
 
@@ -149,6 +155,14 @@ pub enum Cause {
     Halted,
     /// Replicas differ, and no digest has a majority.
     Unsettled,
+    /// Events after a subscriber's position have left the machine's window.
+    PositionTooOld,
+    /// A subscriber's position is beyond the machine's log.
+    PositionAhead,
+    /// A subscriber has let its events wait for too long.
+    SubscriberTooSlow,
+    /// A subscription must begin again, because its module, its machine's name or its caller's roles have changed.
+    Resume,
     /// A bug in Telegraft.
     Defect,
     /// A refusal by another host that this version has no cause for.
@@ -197,6 +211,10 @@ const ON_THE_WIRE: &[(Cause, Code, &str)] = &[
     (Cause::NoCluster, Code::Unavailable, "NO_CLUSTER"),
     (Cause::Halted, Code::Unavailable, "HALTED"),
     (Cause::Unsettled, Code::Unavailable, "REPLICAS_DIFFER"),
+    (Cause::PositionTooOld, Code::OutOfRange, "POSITION_TOO_OLD"),
+    (Cause::PositionAhead, Code::OutOfRange, "POSITION_AHEAD"),
+    (Cause::SubscriberTooSlow, Code::ResourceExhausted, "SUBSCRIBER_TOO_SLOW"),
+    (Cause::Resume, Code::Unavailable, "RESUME"),
 ];
 
 /// The reason of [`Cause::Rejected`].
@@ -295,6 +313,12 @@ impl Refusal {
     /// Sets [`CAUSE_KEY`] in the metadata.
     pub fn because(mut self, name: &str) -> Self {
         self.metadata.insert(CAUSE_KEY.to_owned(), name.to_owned());
+        self
+    }
+
+    /// Adds a value to the metadata.
+    pub fn with_metadata(mut self, key: &str, value: impl std::fmt::Display) -> Self {
+        self.metadata.insert(key.to_owned(), value.to_string());
         self
     }
 

@@ -27,6 +27,7 @@ use crate::server::{
         admission::account_of,
         aside,
         frames::{COMPRESSED, END_OF_STREAM, Frames, PLAIN, framed, too_long},
+        subscriptions::POSITION_METADATA,
     },
     state::{
         memory::Account,
@@ -59,11 +60,20 @@ pub async fn answer(inside: Inside, methods: Arc<Methods>, request: Request<Body
             };
             // A stream may be idle for long, if HTTP/2 probes its connection.
             let body = if is_stream && request.version == Version::HTTP_2 { body } else { inside.timed(body) };
-            let body = if is_stream { call.requests(body) } else { call.request(body, methods, machine) };
+            let body =
+                if is_stream { call.requests(body, methods, machine) } else { call.request(body, methods, machine) };
             inside.call(request, body).await
         }
     };
     let (answered, body) = answered.into_parts();
+    // The form of a call to a module may be checked only now.
+    let wrong_form = match answered.headers.contains_key(POSITION_METADATA) {
+        true => call.check_form(true).err(),
+        false => call.failure.get().filter(|failure| failure.is_of_form()).cloned(),
+    };
+    if let Some(failure) = wrong_form {
+        return failure.into_response();
+    }
     let mut replies = Replies { call, frames: Frames::new(body, usize::MAX), deadline };
     // A call that fails at once has its status among the headers.
     if answered.headers.contains_key(Status::GRPC_STATUS) {
@@ -148,17 +158,22 @@ impl Call {
     }
 
     /// The gRPC body for a stream of requests.
-    fn requests(self: &Arc<Self>, body: Body) -> Body {
-        let next = |(call, mut frames): (Arc<Self>, Frames)| async move {
+    fn requests(self: &Arc<Self>, body: Body, methods: Arc<Methods>, machine: Option<String>) -> Body {
+        type Unfound = Option<(String, Arc<Methods>)>;
+        let next = |(call, mut frames, unfound): (Arc<Self>, Frames, Unfound)| async move {
+            if let Some((machine, methods)) = unfound {
+                call.set_method(methods.here(&machine, &call.head.method).await?)?;
+            }
             let Some((flags, message)) = frames.next().await? else { return Ok(None) };
             if flags != PLAIN && (flags != COMPRESSED || call.head.compression.is_none()) {
                 let message = format!("a message has the flags {flags}: use 0, or 1 with `connect-content-encoding`");
                 return Err(Failure::from(Refusal::bad_call(message)));
             }
             let message = call.for_grpc(message, flags == COMPRESSED).await?;
-            Ok(Some((message, (call, frames))))
+            Ok(Some((message, (call, frames, None))))
         };
-        self.body(stream::try_unfold((self.clone(), Frames::new(body, self.bytes_max)), next))
+        let unfound = machine.map(|machine| (machine, methods));
+        self.body(stream::try_unfold((self.clone(), Frames::new(body, self.bytes_max), unfound), next))
     }
 
     fn body(self: &Arc<Self>, messages: impl Stream<Item = Result<Bytes, Failure>> + Send + 'static) -> Body {

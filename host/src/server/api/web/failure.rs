@@ -63,6 +63,11 @@ impl Failure {
         Self { status: Refusal::bad_call(message).into(), http }
     }
 
+    /// Whether the request's content type does not fit its method.
+    pub fn is_of_form(&self) -> bool {
+        self.http == StatusCode::UNSUPPORTED_MEDIA_TYPE
+    }
+
     /// The error as JSON. Each detail is there as bytes for programs, and under `debug` for people.
     pub fn to_json(&self) -> Value {
         let details = tonic_types::pb::Status::decode(self.status.details()).unwrap_or_default().details;

@@ -1,4 +1,4 @@
-//! Finds the descriptor of a method, which JSON and GET need.
+//! Finds the descriptor of a method, which JSON, streams and GET need.
 //!
 //! A caller learns nothing about a module from this that the services would not tell it. A module on this host is looked at
 //! only when a service reads the request, so after the call was admitted. A module on other hosts is described by a call
@@ -81,7 +81,7 @@ impl Methods {
         if own::POOL.get_service_by_name(service).is_some() {
             return Ok(Found::Method(method_in(&own::POOL, &head.method)?));
         }
-        if head.form.is_stream || (!head.form.is_json && head.in_url.is_none()) {
+        if !head.form.is_stream && !head.form.is_json && head.in_url.is_none() {
             return Ok(Found::NotNeeded);
         }
         let machine = request.headers.get(MACHINE_METADATA).and_then(|name| name.to_str().ok()).unwrap_or_default();
