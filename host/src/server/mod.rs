@@ -400,6 +400,7 @@ fn start_telemetry(host: &Arc<HostState>, faults: &Faults) -> anyhow::Result<()>
     slow::set_threshold(host.settings.telemetry.slow_time);
     guests::name_by(host.directory.subscribe());
     spawn_task("round trips", faults.clone(), round_trips::measure(host.clone()));
+    spawn_task("samples", faults.clone(), http::samples::take(host.clone()));
     if let Some(export) = traces::start(host)? {
         spawn_task("traces", faults.clone(), export);
     }

@@ -58,19 +58,7 @@ impl Cluster for ClusterService {
             let digest = if request.get_ref().digest { Some(state_digest(&machine).await?) } else { None };
             machines.push(self.machine_status(&machine, digest));
         }
-        Ok(Response::new(HostStatus {
-            cluster: host.member.cluster.clone(),
-            cluster_id: host.member.cluster_id.to_string(),
-            host_id: host.id(),
-            client_address: host.address.client.clone(),
-            version: env!("CARGO_PKG_VERSION").into(),
-            uptime_ms: u64::try_from(host.started.elapsed().as_millis()).unwrap_or(u64::MAX),
-            machines,
-            waiting: String::new(),
-            disk_free_bytes: host.space.free_bytes(),
-            // They may name any machine.
-            alarms: if who.may_everywhere(host, Permission::Inspect) { alarms(host) } else { Vec::new() },
-        }))
+        Ok(Response::new(self.host_status(&who, machines)))
     }
 
     async fn transfer_leader(
@@ -158,7 +146,26 @@ impl Cluster for ClusterService {
 }
 
 impl ClusterService {
-    fn machine_status(&self, machine: &Machine, digest: Option<(Index, String)>) -> MachineStatus {
+    /// The status of this host, as `who` may see it.
+    pub fn host_status(&self, who: &Who, machines: Vec<MachineStatus>) -> HostStatus {
+        let host = &self.host;
+        HostStatus {
+            cluster: host.member.cluster.clone(),
+            cluster_id: host.member.cluster_id.to_string(),
+            host_id: host.id(),
+            client_address: host.address.client.clone(),
+            version: env!("CARGO_PKG_VERSION").into(),
+            uptime_ms: u64::try_from(host.started.elapsed().as_millis()).unwrap_or(u64::MAX),
+            machines,
+            waiting: String::new(),
+            disk_free_bytes: host.space.free_bytes(),
+            // They may name any machine.
+            alarms: if who.may_everywhere(host, Permission::Inspect) { alarms(host) } else { Vec::new() },
+        }
+    }
+
+    /// The status of a machine. `digest` is its state digest with the index at which it holds, if it was asked for.
+    pub fn machine_status(&self, machine: &Machine, digest: Option<(Index, String)>) -> MachineStatus {
         let (group, reader) = (&machine.group, &machine.reader);
         let leadership = *group.leadership.borrow();
         // The two indexes are equal unless entries were applied between the two reads. A digest means nothing without

@@ -12,7 +12,7 @@
 //! | `health`, `reflection` | gRPC's standard services |
 //! | `web` | Connect and gRPC-Web, as gRPC calls |
 //! | `frames`, `compression`, `aside` | messages in bodies, their compression, and the threads for work on large ones |
-//! | `monitor`, `observed` | guests' lines, activity and debug bundles; the request id, metrics and span of each call |
+//! | `monitor`, `entries`, `observed` | guests' lines, activity and debug bundles; log entries for people; the request id, metrics and span of each call |
 //! | `own` | descriptors of the services that every host has |
 //! | `peer`, `peer_certificate`, `forwarded`, `snapshot` | calls from other hosts |
 //! | `relay` | calls to machines that have no replica on this host |
@@ -28,6 +28,7 @@ mod backup;
 mod client;
 mod cluster;
 mod compression;
+mod entries;
 mod events;
 mod forwarded;
 mod frames;
@@ -132,6 +133,7 @@ impl Services {
             compiler: self.compiler.clone(),
         };
         let cluster = ClusterService { host: self.host.clone(), machines: machines.clone(), hosts: self.hosts.clone() };
+        let monitor = MonitorService { machines: machines.clone(), cluster: cluster.clone() };
         let machines_service = MachinesService { machines: machines.clone(), directory: self.directory.clone() };
         let access = AccessService { host: self.host.clone(), directory: self.directory.clone() };
         let events = EventsService { machines: machines.clone(), directory: self.directory.clone() };
@@ -145,7 +147,7 @@ impl Services {
         .add_service(taking_compressed!(MachinesServer::new(machines_service)))
         .add_service(taking_compressed!(EventsServer::new(events)))
         .add_service(taking_compressed!(ClusterServer::new(cluster)))
-        .add_service(taking_compressed!(MonitorServer::new(MonitorService { machines: machines.clone() })))
+        .add_service(taking_compressed!(MonitorServer::new(monitor)))
         .add_service(taking_compressed!(AccessServer::new(access)).max_decoding_message_size(access::REQUEST_BYTES_MAX))
         .add_service(
             taking_compressed!(HealthServer::new(health)).max_decoding_message_size(own::HEALTH_MESSAGE_BYTES_MAX),

@@ -1,5 +1,5 @@
-//! `telegraft.v1.Monitor`: what this host tells `telegraft logs`, `top` and `debug bundle`. Owns which files a bundle gets, and
-//! that the settings in it have no secrets.
+//! `telegraft.v1.Monitor`: what this host tells `telegraft logs`, `top`, `debug bundle` and the console. Owns which files a
+//! bundle gets, and that the settings in it have no secrets.
 
 use std::{
     collections::HashMap,
@@ -9,13 +9,15 @@ use std::{
 
 use telegraft_directory::Permission;
 use telegraft_proto::v1::{
-    Diagnosis, GetActivity, GetDiagnosis, GetLogs, HostActivity, LogLines, MachineActivity, monitor_server::Monitor,
+    Diagnosis, GetActivity, GetDiagnosis, GetEntries, GetLogs, GetReplicas, GetSamples, HostActivity, HostSamples,
+    LogEntries, LogLines, MachineActivity, ReplicaList, monitor_server::Monitor,
 };
 use tonic::{Request, Response, Status};
 
+use super::{cluster::ClusterService, entries};
 use crate::server::{
     access::who::Who,
-    http::{metrics, process, ready},
+    http::{metrics, process, ready, samples},
     machines::{Machine, Machines},
     state::{
         refusal::Refusal,
@@ -33,6 +35,8 @@ const LINES_DEFAULT: usize = 100;
 const LINES_MAX: usize = 1_000;
 /// Maximum number of machines in a reply.
 const MACHINES_MAX: usize = 1_000;
+/// Maximum number of machines that a request may name: a page of a list.
+const NAMES_MAX: usize = 100;
 /// Files of the system that a bundle gets. None has the environment or the command line, which may have secrets.
 const SYSTEM_FILES: [&str; 8] = [
     "/proc/version",
@@ -53,6 +57,8 @@ const REMOVED: &str = "(removed)";
 pub struct MonitorService {
     /// The machines that run on this host.
     pub machines: Arc<Machines>,
+    /// Tells their status.
+    pub cluster: ClusterService,
 }
 
 #[tonic::async_trait]
@@ -85,6 +91,32 @@ impl Monitor for MonitorService {
         let mut files = self.aside(files).await?;
         files.insert("ready.txt".to_owned(), ready);
         Ok(Response::new(Diagnosis { host_id: self.machines.shared().host.id(), files }))
+    }
+
+    async fn replicas(&self, request: Request<GetReplicas>) -> Result<Response<ReplicaList>, Status> {
+        let (who, names) = (Who::of(request.extensions()), &request.get_ref().machines);
+        if names.len() > NAMES_MAX {
+            let message = format!("`machines` has {} names, at most {NAMES_MAX} are allowed", names.len());
+            return Err(Refusal::bad_call(message).into());
+        }
+        let permitted = names.iter().filter(|name| who.may(&self.cluster.host, Permission::Inspect, name));
+        let machines: Vec<_> = permitted.filter_map(|name| self.machines.running_as(name)).collect();
+        futures::future::join_all(machines.iter().map(|machine| machine.group.refresh())).await;
+        let status = machines.iter().map(|machine| self.cluster.machine_status(machine, None)).collect();
+        Ok(Response::new(ReplicaList {
+            status: Some(self.cluster.host_status(&who, status)),
+            activity: machines.iter().map(|machine| of_machine(machine)).collect(),
+        }))
+    }
+
+    async fn entries(&self, request: Request<GetEntries>) -> Result<Response<LogEntries>, Status> {
+        Who::of(request.extensions()).permit(&self.cluster.host, Permission::Sql, &request.get_ref().machine)?;
+        let GetEntries { machine, before, limit } = request.into_inner();
+        Ok(Response::new(entries::read(self.machines.named(&machine).await?, before, limit).await?))
+    }
+
+    async fn samples(&self, request: Request<GetSamples>) -> Result<Response<HostSamples>, Status> {
+        Ok(Response::new(HostSamples { samples: samples::after(request.get_ref().after_us) }))
     }
 }
 

@@ -68,6 +68,7 @@ const OF_MACHINES: &[&str] = &[
     "/telegraft.v1.Events/",
     "/telegraft.v1.Cluster/TransferLeader",
     "/telegraft.v1.Monitor/Logs",
+    "/telegraft.v1.Monitor/Entries",
 ];
 /// Metadata of a call that was forwarded twice.
 const AGAIN: &str = "telegraft-forwarded-again";

@@ -6,6 +6,7 @@ pub mod metrics;
 mod page;
 pub mod process;
 pub mod ready;
+pub mod samples;
 mod tls;
 
 use std::sync::Arc;
