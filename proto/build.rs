@@ -6,7 +6,15 @@ use std::{env, error::Error, fs, path::PathBuf};
 use prost::Message;
 
 const PACKAGES: &[(&str, &[&str])] = &[
-    ("telegraft", &["telegraft/v1/telegraft.proto", "telegraft/v1/monitor.proto", "telegraft/v1/events.proto"]),
+    (
+        "telegraft",
+        &[
+            "telegraft/v1/telegraft.proto",
+            "telegraft/v1/monitor.proto",
+            "telegraft/v1/events.proto",
+            "telegraft/v1/webhooks.proto",
+        ],
+    ),
     (
         "internal",
         &[

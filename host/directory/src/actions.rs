@@ -65,7 +65,16 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
             let verb = if remove.kind() == AccessKind::Token { "revoke" } else { "remove" };
             return Some((format!("{}.{verb}", kind_name(remove.kind())), remove.name, String::new()));
         }
-        Body::StoreModule(_) | Body::RemoveModule(_) | Body::BeginAction(_) | Body::EndAction(_) => return None,
+        Body::CreateWebhook(webhook) => {
+            let machine = &after.machines.get(&webhook.group)?.name;
+            ("webhook.create", webhook.name, format!("from {machine} to {}", webhook.shown_url))
+        }
+        Body::DropWebhook(dropped) => ("webhook.remove", dropped.name, String::new()),
+        Body::StoreModule(_)
+        | Body::RemoveModule(_)
+        | Body::ReportWebhooks(_)
+        | Body::BeginAction(_)
+        | Body::EndAction(_) => return None,
     };
     Some((action.to_owned(), target, detail))
 }

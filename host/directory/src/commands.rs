@@ -14,6 +14,7 @@ use crate::{
     certificates::name_to_record,
     placement::{PLACEMENT_LEVEL, balance, place_all, place_one},
     state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, State, StoredModule},
+    webhooks,
 };
 
 /// The level of the directory's commands and of log entries that this version understands. A cluster uses only what all
@@ -32,7 +33,7 @@ pub const COMPACTION_LEVEL: u32 = 5;
 pub const BALANCE_LEVEL: u32 = 5;
 /// The feature level from which on a machine can take the place of another one, such as `main`.
 pub const REPLACEMENT_LEVEL: u32 = 6;
-/// The feature level from which on entries name their caller, and the directory has tokens, roles and the audit log.
+/// The feature level from which on entries name their caller, and the directory has tokens, roles, webhooks and the audit log.
 /// Level 7 has no features of its own.
 pub const ACCESS_LEVEL: u32 = 8;
 
@@ -78,6 +79,12 @@ pub(crate) fn apply(state: &mut State, command: DirectoryCommand) -> Option<Outc
         }
         Body::PutAccess(record) => state.access.put(record).map(|()| Bytes::new()),
         Body::RemoveAccess(remove) => state.access.remove(remove.kind(), &remove.name).map(|()| Bytes::new()),
+        Body::CreateWebhook(webhook) => webhooks::create(state, webhook),
+        Body::DropWebhook(dropped) => webhooks::remove(state, &dropped.name),
+        Body::ReportWebhooks(progress) => {
+            webhooks::report(state, progress.reports);
+            Ok(Bytes::new())
+        }
         // These change only the audit log, which sees every command.
         Body::BeginAction(_) | Body::EndAction(_) => Ok(Bytes::new()),
     })

@@ -13,6 +13,7 @@
 //! | `commands` | what each command changes, and why it may be refused |
 //! | `roles` | permissions, built-in roles, and grants |
 //! | `access` | tokens, the grants of certificates, custom roles, and signers |
+//! | `webhooks` | webhooks, and how their positions move |
 //! | `audit`, `actions` | the audit log, and what it records of each command |
 //! | `modules` | the files with the modules' bytes |
 //! | `members` | the next step of a group from its current members to the wanted ones |
@@ -34,6 +35,7 @@ mod modules;
 mod placement;
 mod roles;
 mod state;
+mod webhooks;
 
 pub use access::{Access, GRANTS_MAX, kind_name};
 pub use audit::{AUDIT_RECORDS_MAX, AuditLog, DONE};
@@ -46,3 +48,4 @@ pub use members::{Members, next_change};
 pub use modules::ModuleFiles;
 pub use roles::{ADMIN_ROLE, BUILT_IN_ROLES, Grant, Permission};
 pub use state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, State, StoredModule, has_replica, is_everywhere};
+pub use webhooks::lag_us;

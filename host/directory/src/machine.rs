@@ -36,6 +36,7 @@ const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS writer (id INTEGER PRIMARY KEY CHECK (id = 0), applied INTEGER NOT NULL) STRICT;
     CREATE TABLE IF NOT EXISTS access (id TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
     CREATE TABLE IF NOT EXISTS audit (id INTEGER PRIMARY KEY, record BLOB NOT NULL) STRICT;
+    CREATE TABLE IF NOT EXISTS webhooks (id INTEGER PRIMARY KEY, record BLOB NOT NULL) STRICT;
 ";
 
 /// Bytes of the log that are read at once to find a module.
@@ -126,6 +127,7 @@ impl Directory {
             save_records(&transaction, "machines", [&old.machines, &next.machines], by_number)?;
             save_records(&transaction, "audit", [&old.audit.records, &next.audit.records], by_number)?;
             save_records(&transaction, "access", [&old.access.records, &next.access.records], String::clone)?;
+            save_records(&transaction, "webhooks", [&old.webhooks, &next.webhooks], by_number)?;
             save_modules(&transaction, &self.state, &next)?;
             let head = DirectoryState {
                 cluster_id: next.cluster_id.clone(),
@@ -381,6 +383,7 @@ fn load(file: &Connection) -> rusqlite::Result<(Index, State, Option<SnapshotMet
     state.machines = records::<MachineRecord>(file, "machines")?;
     state.access = records(file, "access")?;
     state.audit = records(file, "audit")?;
+    state.webhooks = records(file, "webhooks")?;
     let state = State { index: applied.cast_unsigned(), modules: modules(file)?, ..state.into() };
     Ok((state.index, state, restored_from.and_then(|bytes| decode_meta(&bytes))))
 }

@@ -27,7 +27,7 @@ pub enum Permission {
     Hosts,
     /// Read the audit log. Only for the whole cluster.
     Audit,
-    /// Change tokens, grants, roles and signers. Only for the whole cluster.
+    /// Change tokens, grants, roles, signers and webhooks. Only for the whole cluster.
     Access,
 }
 

@@ -4,7 +4,9 @@ use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
 use imbl::OrdMap;
 use telegraft_ports::Digest;
-use telegraft_proto::internal::{self, AccessRecord, DirectoryState, HostRecord, HostState, MachineRecord};
+use telegraft_proto::internal::{
+    self, AccessRecord, DirectoryState, HostRecord, HostState, MachineRecord, WebhookRecord,
+};
 use telegraft_raft::{Index, NodeId};
 
 use crate::{access::Access, audit::AuditLog};
@@ -40,6 +42,8 @@ pub struct State {
     pub access: Access,
     /// Who has changed what.
     pub audit: AuditLog,
+    /// The webhooks of all machines, by the index of the entry that created each.
+    pub webhooks: OrdMap<u64, Arc<WebhookRecord>>,
     /// Groups by the name of their machine.
     pub(crate) names: OrdMap<String, u64>,
     /// Number of votes that each host should have.
@@ -151,7 +155,7 @@ impl State {
     }
 
     pub(crate) fn put_machine(&mut self, machine: MachineRecord) {
-        self.drop_machine(machine.group);
+        self.remove_record(machine.group);
         for voter in &machine.voters {
             *self.loads.entry(*voter).or_default() += 1;
         }
@@ -162,6 +166,11 @@ impl State {
     }
 
     pub(crate) fn drop_machine(&mut self, group: u64) {
+        self.remove_record(group);
+        self.drop_webhooks(|webhook| webhook.group == group);
+    }
+
+    fn remove_record(&mut self, group: u64) {
         let Some(old) = self.machines.remove(&group) else { return };
         self.names.remove(&old.name);
         for voter in &old.voters {
@@ -173,13 +182,15 @@ impl State {
 
 impl From<DirectoryState> for State {
     fn from(from: DirectoryState) -> Self {
-        let DirectoryState { cluster_id, name, level, last_group, hosts, machines, modules, access, audit } = from;
+        let DirectoryState { cluster_id, name, level, last_group, hosts, machines, modules, access, audit, webhooks } =
+            from;
         let mut state = Self { cluster_id, name, level, last_group, ..Self::default() };
         hosts.into_iter().for_each(|host| state.put_host(host));
         machines.into_iter().for_each(|machine| state.put_machine(machine));
         state.modules = modules.iter().filter_map(stored_module).collect();
         state.access = access.into_iter().collect();
         state.audit = audit.into_iter().collect();
+        webhooks.into_iter().for_each(|webhook| state.put_webhook(webhook));
         state
     }
 }
@@ -196,6 +207,7 @@ impl From<&State> for DirectoryState {
             modules: state.modules.iter().map(|(digest, module)| module_record(digest, module)).collect(),
             access: state.access.records.values().map(|record| AccessRecord::clone(record)).collect(),
             audit: state.audit.after(0).cloned().collect(),
+            webhooks: state.webhooks.values().map(|webhook| WebhookRecord::clone(webhook)).collect(),
         }
     }
 }

@@ -8,6 +8,7 @@ use telegraft_proto::{
     v1::{
         GetStatus, HostStatus, access_client::AccessClient, cluster_client::ClusterClient,
         machines_client::MachinesClient, modules_client::ModulesClient, telegraft_client::TelegraftClient,
+        webhooks_client::WebhooksClient,
     },
 };
 use tonic::{
@@ -161,6 +162,11 @@ impl Connection {
     /// A client for tokens, roles, signers and the audit log.
     pub fn access(&self) -> AccessClient<Channel> {
         AccessClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+    }
+
+    /// A client for webhooks.
+    pub fn webhooks(&self) -> WebhooksClient<Channel> {
+        WebhooksClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
     }
 
     /// Fetches the host's status; `digest` also requests the digests of its data.

@@ -38,6 +38,7 @@ mod streams;
 pub(crate) mod token;
 mod top;
 mod watch;
+mod webhook;
 
 use std::{ffi::OsString, future::Future, path::PathBuf, process::ExitCode, time::Duration};
 
@@ -182,6 +183,9 @@ Examples:
 The statement may use the SQL of a module's reads (docs/sql.md), and changes nothing. It has 60 s, unless --timeout sets \
 less. If a result has more than 100,000 rows or 16 MiB, the first ones are printed, and the exit code is 1.")]
     Sql(sql::SqlArgs),
+    /// Send a machine's events to HTTP endpoints
+    #[command(subcommand)]
+    Webhook(webhook::WebhookCommand),
     /// Create and revoke certificates for TLS
     #[command(subcommand)]
     Certs(certs::CertsCommand),
@@ -268,6 +272,7 @@ pub fn run() -> ExitCode {
         Command::Grant(command) => block_on(access::grant(target, command, output)),
         Command::Role(command) => block_on(access::role(target, command, output)),
         Command::Signer(command) => block_on(signer::run(target, command, output)),
+        Command::Webhook(command) => block_on(webhook::run(target, command, output)),
         Command::Whoami => block_on(access::whoami(target, output)),
         Command::Audit(args) => block_on(audit::run(target, args, output)),
         Command::Bench(_) if !target.machine.is_empty() => {

@@ -28,6 +28,7 @@
 //! | `machines` | the machines that run here, as the directory says |
 //! | `http` | metrics and health, without gRPC |
 //! | `api` | the gRPC services; the only room that creates gRPC statuses |
+//! | `webhooks` | sends the events of the machines that this host leads to HTTP endpoints |
 //! | `joining` | how a host becomes a member of a cluster |
 //! | `recovery` | makes a cluster of one host whose cluster has lost its majority |
 //!
@@ -47,6 +48,7 @@ mod operations;
 mod peers;
 pub mod recovery;
 mod state;
+mod webhooks;
 
 use std::{
     path::{Path, PathBuf},
@@ -268,6 +270,7 @@ impl Host {
         spawn_task("directory's log", faults.clone(), directory_log::keep_short(machines.clone()));
         let unneeded = unneeded::remove_from_directory(machines.clone(), directory.clone());
         spawn_task("unneeded modules", faults.clone(), unneeded);
+        spawn_task("webhooks", faults.clone(), webhooks::deliver(machines.clone(), directory.clone()));
         let accepting = machines.clone();
         let accept = move |group, info: &SnapshotInfo, files: &[PathBuf]| accepting.accept(group, info, files);
         let fetches = Fetches::new(host.clone(), machines.shared().groups.clone(), Arc::new(accept));

@@ -37,6 +37,7 @@ const PAGE_MAX: u32 = 1_000;
 pub const REQUEST_BYTES_MAX: usize = 16 << 10;
 
 /// The gRPC service `telegraft.v1.Access`.
+#[derive(Clone)]
 pub struct AccessService {
     /// This host.
     pub host: Arc<HostState>,
@@ -46,9 +47,10 @@ pub struct AccessService {
 
 impl AccessService {
     /// Has the directory make a change, and waits until this host has applied it.
-    async fn change(&self, who: &Who, body: Body, timeout: Option<Duration>) -> Result<(), Refusal> {
+    pub(super) async fn change(&self, who: &Who, body: Body, timeout: Option<Duration>) -> Result<(), Refusal> {
         if self.host.directory.borrow().level < ACCESS_LEVEL {
-            let message = "tokens, roles and signers can be changed when all hosts of the cluster run this version";
+            let message =
+                "tokens, roles, signers and webhooks can be changed when all hosts of the cluster run this version";
             return Err(Refusal::new(Cause::NotChanged, message));
         }
         let deadline = self.directory.deadline(timeout);

@@ -89,6 +89,9 @@ fn need_of_own(method: &str) -> Option<Need> {
         ("Monitor", "Activity" | "Diagnose" | "Samples") => OfCluster(Inspect),
         ("Access", "WhoAmI") => Need::Valid,
         ("Access", "CreateToken" | "Set" | "Remove" | "List") => OfCluster(Access),
+        // A webhook has hosts call any address, and sends a machine's events there.
+        ("Webhooks", "Create" | "Remove") => OfCluster(Access),
+        ("Webhooks", "List") => OfCluster(Inspect),
         ("Access", "Audit") => OfCluster(Audit),
         _ => return None,
     })

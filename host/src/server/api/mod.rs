@@ -9,6 +9,7 @@
 //! | `machines`, `replacing`, `backup`, `select`, `cluster` | machines, their limits, history, backups and data; status, hosts and leadership |
 //! | `guard`, `access`, `audit` | the permission that each method needs; tokens, roles and signers; actions in the audit log |
 //! | `events`, `subscriptions`, `lasting` | subscriptions: their service and settings; their messages; their end with the caller's credentials, and those from other hosts |
+//! | `webhooks` | creates, lists and removes webhooks |
 //! | `health`, `reflection` | gRPC's standard services |
 //! | `web` | Connect and gRPC-Web, as gRPC calls |
 //! | `frames`, `compression`, `aside` | messages in bodies, their compression, and the threads for work on large ones |
@@ -40,7 +41,7 @@ mod modules;
 mod monitor;
 mod native;
 mod observed;
-mod own;
+pub mod own;
 mod peer;
 mod peer_certificate;
 mod record;
@@ -58,6 +59,7 @@ mod trial_report;
 mod upload;
 pub mod waiting;
 pub mod web;
+mod webhooks;
 
 use std::sync::Arc;
 
@@ -66,7 +68,7 @@ use telegraft_proto::{
     v1::{
         access_server::AccessServer, cluster_server::ClusterServer, events_server::EventsServer,
         machines_server::MachinesServer, modules_server::ModulesServer, monitor_server::MonitorServer,
-        telegraft_server::TelegraftServer,
+        telegraft_server::TelegraftServer, webhooks_server::WebhooksServer,
     },
 };
 use telegraft_wasm::Compiler;
@@ -77,7 +79,7 @@ pub use self::relay::ForOthers;
 use self::{
     access::AccessService, cluster::ClusterService, events::EventsService, guard::Guard, machines::MachinesService,
     modules::ModulesService, monitor::MonitorService, native::NativeService, observed::Observe, peer::PeerService,
-    reflection::Reflection, request::taking_compressed, telegraft::ClientService,
+    reflection::Reflection, request::taking_compressed, telegraft::ClientService, webhooks::WebhooksService,
 };
 use super::{
     calls::writes::Writes,
@@ -138,6 +140,7 @@ impl Services {
         let access = AccessService { host: self.host.clone(), directory: self.directory.clone() };
         let events = EventsService { machines: machines.clone(), directory: self.directory.clone() };
         let edge = Arc::new((self.guard.clone(), machines.clone(), stopped.clone()));
+        let webhooks = WebhooksServer::new(WebhooksService { machines: machines.clone(), access: access.clone() });
         let own = Routes::new(
             taking_compressed!(TelegraftServer::new(ClientService { machines: machines.clone(), stopped }))
                 .max_decoding_message_size(request::message_bytes_max(&self.host.settings))
@@ -152,6 +155,7 @@ impl Services {
         .add_service(
             taking_compressed!(HealthServer::new(health)).max_decoding_message_size(own::HEALTH_MESSAGE_BYTES_MAX),
         )
+        .add_service(taking_compressed!(webhooks).max_decoding_message_size(access::REQUEST_BYTES_MAX))
         .add_service(Reflection::<false>::new(machines.clone()))
         .add_service(Reflection::<true>::new(machines.clone()));
         let router = own.into_axum_router().fallback_service(NativeService { machines: machines.clone() });

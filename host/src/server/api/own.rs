@@ -170,6 +170,7 @@ mod tests {
                 "telegraft.v1.Monitor",
                 "telegraft.v1.Events",
                 "telegraft.v1.Alarms",
+                "telegraft.v1.Webhooks",
                 "grpc.health.v1.Health",
                 "grpc.reflection.v1.ServerReflection",
                 "grpc.reflection.v1alpha.ServerReflection",

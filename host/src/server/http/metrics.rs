@@ -60,6 +60,7 @@ pub fn render(all: &Machines) -> String {
         let _ = writeln!(text, "telegraft_peer_connected{{peer=\"{id}\"}} {}", u8::from(peer.connected()));
     }
     render_ports(host, &mut text);
+    super::webhooks::render(host, &mut Page(&mut text));
     super::tls::render(&host.ports, &mut text);
     super::bounds::render(&host.ports.bounds, &mut text);
     super::bounds::render_subscribers(&host.subscribers, &mut text);

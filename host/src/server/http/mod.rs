@@ -8,6 +8,7 @@ pub mod process;
 pub mod ready;
 pub mod samples;
 mod tls;
+mod webhooks;
 
 use std::sync::Arc;
 

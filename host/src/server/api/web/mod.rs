@@ -16,7 +16,7 @@ mod connect;
 mod failure;
 mod head;
 mod inside;
-mod json;
+pub mod json;
 mod methods;
 
 use std::{

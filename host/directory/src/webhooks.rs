@@ -1,0 +1,148 @@
+//! The records of webhooks, and the rules by which their positions move.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use telegraft_ports::{Code, Outcome, Rejection, cut};
+use telegraft_proto::internal::{WebhookProgress, WebhookRecord};
+
+use crate::state::{DIRECTORY_GROUP, State};
+
+/// Maximum number of webhooks in a cluster. One host may deliver all of them, each with a batch in memory.
+const WEBHOOKS_MAX: usize = 256;
+/// Maximum length of a webhook's name, in bytes.
+const NAME_BYTES_MAX: usize = 64;
+/// Minimum and maximum length of a secret, in bytes. A shorter one could be guessed from a signature.
+const SECRET_BYTES: (usize, usize) = (16, 256);
+/// Maximum length of a failure's text, in bytes. A longer one is cut.
+const FAILURE_BYTES_MAX: usize = 512;
+
+fn refuse(code: Code, message: impl Into<String>) -> Outcome {
+    Err(Rejection::module(code, message))
+}
+
+/// Age of the oldest event that waits for a webhook's endpoint, in microseconds; 0 if none does.
+#[must_use]
+pub fn lag_us(progress: &WebhookProgress, now_us: u64) -> u64 {
+    if progress.waiting_us == 0 { 0 } else { now_us.saturating_sub(progress.waiting_us) }
+}
+
+impl State {
+    /// Finds a webhook by name.
+    #[must_use]
+    pub fn webhook(&self, name: &str) -> Option<&Arc<WebhookRecord>> {
+        self.webhooks.values().find(|webhook| webhook.name == name)
+    }
+
+    pub(crate) fn put_webhook(&mut self, webhook: WebhookRecord) {
+        // A decoded secret shares its memory with the whole batch of entries.
+        let webhook = WebhookRecord { secret: Bytes::copy_from_slice(&webhook.secret), ..webhook };
+        self.webhooks.insert(webhook.progress.as_ref().map_or(0, |progress| progress.id), Arc::new(webhook));
+    }
+
+    pub(crate) fn drop_webhooks(&mut self, is_dropped: impl Fn(&WebhookRecord) -> bool) {
+        for (id, _) in self.webhooks.clone().iter().filter(|(_, webhook)| is_dropped(webhook)) {
+            self.webhooks.remove(id);
+        }
+    }
+}
+
+pub(crate) fn create(state: &mut State, webhook: WebhookRecord) -> Outcome {
+    let (name, (secret_min, secret_max)) = (&webhook.name, SECRET_BYTES);
+    let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_.".contains(&byte);
+    if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(allowed) {
+        let message = format!("a webhook's name has 1 to {NAME_BYTES_MAX} lowercase letters, digits, '-', '_' or '.'");
+        return refuse(Code::InvalidArgument, message);
+    }
+    if !webhook.secret.is_empty() && !(secret_min..=secret_max).contains(&webhook.secret.len()) {
+        return refuse(Code::InvalidArgument, format!("a webhook's secret has {secret_min} to {secret_max} bytes"));
+    }
+    if webhook.group == DIRECTORY_GROUP || !state.machines.contains_key(&webhook.group) {
+        return refuse(Code::NotFound, "the machine has been dropped");
+    }
+    if state.webhook(name).is_some() {
+        let message = format!("the webhook {name} already exists: choose another name, or remove it first");
+        return refuse(Code::AlreadyExists, message);
+    }
+    if state.webhooks.len() >= WEBHOOKS_MAX {
+        let message = format!("a cluster has at most {WEBHOOKS_MAX} webhooks: remove one first");
+        return refuse(Code::ResourceExhausted, message);
+    }
+    let WebhookProgress { index, number, .. } = webhook.progress.clone().unwrap_or_default();
+    let progress = WebhookProgress { id: state.index, index, number, ..WebhookProgress::default() };
+    state.put_webhook(WebhookRecord { progress: Some(progress), ..webhook });
+    Ok(Bytes::new())
+}
+
+pub(crate) fn remove(state: &mut State, name: &str) -> Outcome {
+    if state.webhook(name).is_none() {
+        return refuse(Code::NotFound, format!("there is no webhook {:?}", cut(name, NAME_BYTES_MAX)));
+    }
+    state.drop_webhooks(|webhook| webhook.name == name);
+    Ok(Bytes::new())
+}
+
+/// Records reports, which may be late. Whichever host has delivered events, the endpoint has them; but only the newest leader
+/// knows whether it fails now.
+pub(crate) fn report(state: &mut State, reports: Vec<WebhookProgress>) {
+    for report in reports {
+        let Some(webhook) = state.webhooks.get_mut(&report.id) else { continue };
+        let known = Arc::make_mut(webhook).progress.get_or_insert_default();
+        let (index, number) = (report.index, report.number).max((known.index, known.number));
+        if report.term >= known.term {
+            *known = WebhookProgress { failure: cut(&report.failure, FAILURE_BYTES_MAX).to_owned(), ..report };
+        }
+        (known.index, known.number) = (index, number);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use telegraft_proto::internal::{DirectoryState, MachineRecord};
+
+    use super::*;
+
+    fn add(state: &mut State, name: &str, group: u64) -> Result<u64, Code> {
+        state.index += 1;
+        let created = create(state, WebhookRecord { name: name.to_owned(), group, ..WebhookRecord::default() });
+        created.map(|_| state.index).map_err(|refused| refused.code())
+    }
+
+    fn with_machines() -> State {
+        let mut state = State::default();
+        (1..=2).for_each(|group| state.put_machine(MachineRecord { group, ..MachineRecord::default() }));
+        state
+    }
+
+    #[test]
+    fn a_late_report_moves_neither_a_position_back_nor_a_webhook_of_the_same_name() {
+        let mut state = with_machines();
+        let tell = |state: &mut State, id, term, index, failure: &str| {
+            report(state, vec![WebhookProgress { id, term, index, failure: failure.into(), ..Default::default() }]);
+            state.webhook("a").and_then(|webhook| webhook.progress.clone()).map(|known| (known.index, known.failure))
+        };
+        let first = add(&mut state, "a", 1).unwrap();
+        assert_eq!(tell(&mut state, first, 2, 50, "503"), Some((50, "503".into())));
+        assert_eq!(tell(&mut state, first, 1, 40, ""), Some((50, "503".into())));
+        assert_eq!(tell(&mut state, first, 1, 60, ""), Some((60, "503".into())));
+        assert_eq!(tell(&mut state, first, 3, 55, ""), Some((60, String::new())));
+        remove(&mut state, "a").unwrap();
+        add(&mut state, "a", 1).unwrap();
+        assert_eq!(tell(&mut state, first, 4, 70, "503"), Some((0, String::new())));
+    }
+
+    #[test]
+    fn webhooks_are_limited_and_last_as_long_as_their_machine() {
+        let mut state = with_machines();
+        add(&mut state, "a", 1).unwrap();
+        assert_eq!(add(&mut state, "a", 2), Err(Code::AlreadyExists));
+        assert_eq!(add(&mut state, "A", 2), Err(Code::InvalidArgument));
+        assert_eq!(add(&mut state, "b", 3), Err(Code::NotFound));
+        (1..WEBHOOKS_MAX).for_each(|number| assert!(add(&mut state, &number.to_string(), 2).is_ok()));
+        assert_eq!(add(&mut state, "b", 1), Err(Code::ResourceExhausted));
+        state.put_machine(MachineRecord { group: 1, name: "renamed".into(), ..MachineRecord::default() });
+        assert_eq!(State::from(DirectoryState::from(&state)).webhooks, state.webhooks);
+        state.drop_machine(2);
+        assert_eq!(state.webhooks.values().map(|webhook| &*webhook.name).collect::<Vec<_>>(), ["a"]);
+    }
+}

@@ -1,0 +1,344 @@
+//! Whole-cluster tests of webhooks, with the module `beacon` and an endpoint that speaks HTTP on loopback.
+
+use std::{
+    convert::Infallible,
+    fs,
+    path::Path,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU16, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, Result, ensure};
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full};
+use hyper::{Request, Response, body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::TokioIo;
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+use telegraft_proto::{
+    beacon::{self, Done, Emit, Script, Step, step::Action},
+    v1::{ConfigureEvents, events_client::EventsClient},
+};
+use telegraft_tests::{
+    client::Session,
+    cluster::{Cluster, Plan},
+    command::{Ran, at, telegraft},
+    http::get,
+    polling::{PATIENCE, until},
+    process,
+};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpListener,
+};
+use tokio_rustls::{
+    TlsAcceptor,
+    rustls::{
+        ServerConfig,
+        crypto::ring,
+        pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
+    },
+};
+
+const SECRET: &str = "the-secret-of-the-tests";
+
+/// A request that the endpoint has answered.
+#[derive(Clone, Debug)]
+struct Seen {
+    path: String,
+    signature: Option<String>,
+    body: Bytes,
+    status: u16,
+    at: Instant,
+}
+
+/// An HTTP server that answers all requests with one status, which the test changes.
+#[derive(Clone)]
+struct Endpoint {
+    url: String,
+    status: Arc<AtomicU16>,
+    seen: Arc<Mutex<Vec<Seen>>>,
+}
+
+impl Endpoint {
+    async fn start(tls: Option<TlsAcceptor>) -> Result<Self> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let url = format!("{}://{}", if tls.is_some() { "https" } else { "http" }, listener.local_addr()?);
+        let endpoint = Self { url, status: Arc::new(AtomicU16::new(204)), seen: Arc::default() };
+        let serving = endpoint.clone();
+        tokio::spawn(async move {
+            while let Ok((socket, _)) = listener.accept().await {
+                let (endpoint, tls) = (serving.clone(), tls.clone());
+                tokio::spawn(async move {
+                    match tls {
+                        Some(tls) => endpoint.serve(tls.accept(socket).await.ok()?).await,
+                        None => endpoint.serve(socket).await,
+                    }
+                });
+            }
+        });
+        Ok(endpoint)
+    }
+
+    async fn serve(&self, socket: impl AsyncRead + AsyncWrite + Unpin) -> Option<()> {
+        let service = service_fn(|request| self.answer(request));
+        http1::Builder::new().serve_connection(TokioIo::new(socket), service).await.ok()
+    }
+
+    async fn answer(&self, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
+        let ((head, body), mut response) = (request.into_parts(), Response::new(Full::default()));
+        let Ok(body) = body.collect().await else { return Ok(response) };
+        let signature =
+            head.headers.get("telegraft-signature").and_then(|value| value.to_str().ok()).map(str::to_owned);
+        let (path, status) = (head.uri.to_string(), self.status.load(Relaxed));
+        self.seen().push(Seen { path, signature, body: body.to_bytes(), status, at: Instant::now() });
+        *response.status_mut() = status.try_into().unwrap_or_default();
+        response.headers_mut().insert("location", http::HeaderValue::from_static("/redirected"));
+        Ok(response)
+    }
+
+    fn seen(&self) -> MutexGuard<'_, Vec<Seen>> {
+        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until it has accepted so many events at a path. Like a real endpoint, it drops those that are not after the newest.
+    async fn events(&self, path: &str, count: usize) -> Result<Vec<Value>> {
+        until(&format!("{count} events at {path}"), 2 * PATIENCE, async || {
+            let (mut events, mut newest) = (Vec::new(), (0, 0));
+            for seen in self.seen().iter().filter(|seen| seen.path == path && seen.status == 204) {
+                let body: Value = serde_json::from_slice(&seen.body)?;
+                for event in body["events"].as_array().context("no events")? {
+                    let (index, number) =
+                        event["position"].as_str().and_then(|at| at.split_once('.')).context("no position")?;
+                    let position: (u64, u32) = (index.parse()?, number.parse()?);
+                    events.extend((position > newest).then(|| event.clone()));
+                    newest = newest.max(position);
+                }
+            }
+            ensure!(events.len() >= count, "only {}", events.len());
+            Ok(events)
+        })
+        .await
+    }
+}
+
+/// RFC 2104 with SHA-256, for a key of at most one block.
+fn hmac(key: &str, body: &[u8]) -> String {
+    let padded = |pad: u8| key.bytes().chain([0; 64]).take(64).map(|byte| byte ^ pad).collect::<Vec<u8>>();
+    let inner = Sha256::digest([&padded(0x36)[..], body].concat());
+    Sha256::digest([&padded(0x5c)[..], &inner[..]].concat()).iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn send(text: &str) -> Step {
+    Step { action: Some(Action::Send(beacon::Send { key: "k".into(), text: text.into() })), repeats: 0 }
+}
+
+fn emit(topic: &str, payload: impl Into<Bytes>) -> Step {
+    Step { action: Some(Action::Emit(Emit { topic: topic.into(), payload: payload.into() })), repeats: 0 }
+}
+
+fn sql(statement: &str) -> Step {
+    Step { action: Some(Action::Sql(statement.into())), repeats: 0 }
+}
+
+async fn write(cluster: &Cluster, steps: impl Into<Vec<Step>>) -> Result<Done> {
+    let (mut session, script) = (Session::new("webhooks"), Script { steps: steps.into() });
+    Ok(session.write(cluster.clients(), 0, "beacon.v1.Beacon/Run", &script, PATIENCE).await?.message)
+}
+
+/// Runs a command against a host. Its arguments are separated by spaces.
+async fn run(cluster: &Cluster, host: u64, line: &str) -> Result<Ran> {
+    at(cluster.client(host)?, &line.split(' ').chain(["--timeout", "30s"]).collect::<Vec<_>>()).await
+}
+
+/// Waits until a host lists a webhook for which `holds` is true.
+async fn listed(cluster: &Cluster, host: u64, name: &str, holds: impl Fn(&Value) -> bool) -> Result<Value> {
+    until(&format!("the state of the webhook {name}"), 2 * PATIENCE, async || {
+        let all = run(cluster, host, "webhook list --json").await?.json()?;
+        let found = all["webhooks"].as_array().into_iter().flatten().find(|one| one["name"] == name && holds(one));
+        found.cloned().with_context(|| all.to_string())
+    })
+    .await
+}
+
+fn fails_with(webhook: &Value, words: &str) -> bool {
+    webhook["failure"].as_str().is_some_and(|failure| failure.contains(words))
+}
+
+fn has_passed(webhook: &Value, index: u64) -> bool {
+    let position = webhook["position"].as_str().and_then(|position| position.parse().ok());
+    position >= Some(index) && webhook["failure"].is_null() && webhook["lag_us"] == 0
+}
+
+/// The newest entry that the directory of a host has applied.
+fn directory_index(cluster: &Cluster, host: u64) -> Result<i64> {
+    let file = cluster.host(host)?.data_dir().join("directory/directory.db");
+    let database = rusqlite::Connection::open_with_flags(file, rusqlite::OpenFlags::SQLITE_OPEN_READ_ONLY)?;
+    Ok(database.query_row("SELECT applied FROM head", [], |row| row.get(0))?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_endpoint_gets_all_events_in_order_while_it_fails_and_the_leader_is_killed() -> Result<()> {
+    let (mut cluster, endpoint) = (Cluster::start().await?, Endpoint::start(None).await?);
+    cluster.install(telegraft_modules::BEACON).await?;
+    let (secret, path) = (cluster.folder()?.join("secret"), "/in?key=hidden");
+    fs::write(&secret, format!("{SECRET}\n"))?;
+    write(&cluster, [send("before")]).await?;
+    let create = format!("webhook create signals {}{path} --prefix beacon.v1.Beacon/Listen/ --json", endpoint.url);
+    run(&cluster, 2, &format!("{create} --secret-file {}", secret.display())).await?.json()?;
+
+    let first = write(&cluster, [send("0"), emit("other", "not selected"), send("1")]).await?;
+    let expected = json!({
+        "position": format!("{}.2", first.index), "time_us": first.time_us, "topic": "beacon.v1.Beacon/Listen/k",
+        "type": "beacon.v1.Signal", "payload": { "key": "k", "text": "1" },
+    });
+    assert_eq!(endpoint.events(path, 2).await?[1], expected);
+    listed(&cluster, 3, "signals", |webhook| has_passed(webhook, first.index)).await?;
+
+    endpoint.status.store(503, Relaxed);
+    let accepted = endpoint.seen().len();
+    for number in 2..6 {
+        write(&cluster, [send(&number.to_string())]).await?;
+    }
+    listed(&cluster, 1, "signals", |webhook| fails_with(webhook, "503") && webhook["lag_us"].as_u64() > Some(0))
+        .await?;
+    // A new leader begins with the shortest pause again.
+    until("three attempts with growing pauses", 2 * PATIENCE, async || {
+        let seen = endpoint.seen();
+        let grows =
+            |three: &[Seen]| three[2].at - three[1].at >= Duration::from_millis(375) && three[1].body == three[2].body;
+        ensure!(seen[accepted..].windows(3).any(grows), "{seen:?}");
+        Ok(())
+    })
+    .await?;
+    let metrics = get(cluster.host(1)?.addresses().http, "/metrics").await?.body;
+    ensure!(metrics.contains("telegraft_webhook_failing{webhook=\"signals\"} 1"), "{metrics}");
+
+    let leader = cluster.wait_for_leader().await?.id;
+    cluster.kill(leader)?;
+    let last = write(&cluster, [send("6")]).await?;
+    endpoint.status.store(204, Relaxed);
+    let texts: Vec<Value> =
+        endpoint.events(path, 7).await?.iter().map(|event| event["payload"]["text"].clone()).collect();
+    assert_eq!(texts, ["0", "1", "2", "3", "4", "5", "6"]);
+    for (number, seen) in endpoint.seen().iter().enumerate() {
+        assert_eq!(seen.signature, Some(format!("sha256={}", hmac(SECRET, &seen.body))));
+        let repeats = String::from_utf8_lossy(&seen.body).contains(&format!("\"{}.0\"", first.index));
+        ensure!(number < accepted || !repeats, "the new leader did not continue after the recorded position");
+    }
+
+    cluster.start_host(leader).await?;
+    listed(&cluster, leader, "signals", |webhook| has_passed(webhook, last.index)).await?;
+    for command in ["webhook list", "webhook list --json", "audit"] {
+        let shown = run(&cluster, leader, command).await?.stdout;
+        ensure!(shown.contains(&endpoint.url) && !shown.contains("hidden") && !shown.contains(SECRET), "{shown}");
+    }
+    cluster.passed()
+}
+
+/// Creates a CA that the hosts of this process trust, and TLS with a certificate for 127.0.0.1.
+async fn trusted_tls(folder: &Path) -> Result<TlsAcceptor> {
+    let create = ["certs", "create", "--json", "--for-host=endpoint=127.0.0.1", "--folder", &folder.to_string_lossy()];
+    telegraft(&create).await?.json()?;
+    process::set_variable("SSL_CERT_FILE", folder.join("client-ca.pem").to_string_lossy());
+    let certificate = CertificateDer::from_pem_file(folder.join("hosts/endpoint/server.pem"))?;
+    let key = PrivateKeyDer::from_pem_file(folder.join("hosts/endpoint/server.key"))?;
+    #[expect(deprecated, reason = "the hosts use this provider too")]
+    let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    let config = config.with_safe_default_protocol_versions()?.with_no_client_auth();
+    Ok(Arc::new(config.with_single_cert(vec![certificate], key)?).into())
+}
+
+async fn one_host() -> Result<Cluster> {
+    let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    cluster.install(telegraft_modules::BEACON).await?;
+    Ok(cluster)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn batches_are_bounded_and_decoded_and_go_only_to_a_verified_endpoint() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let endpoint = Endpoint::start(Some(trusted_tls(&folder.path().join("certs")).await?)).await?;
+    let cluster = one_host().await?;
+    let watch = ConfigureEvents { add_tables: vec!["links".into()], ..ConfigureEvents::default() };
+    let begin = EventsClient::new(cluster.client(1)?.channel()).configure(watch).await?.into_inner().index;
+    write(&cluster, [sql("INSERT INTO links VALUES ('a', 'b')")]).await?;
+    write(&cluster, [emit("beacon.v1.Beacon/Listen/k", &b"\xff"[..])]).await?;
+    let last = write(&cluster, [Step { repeats: 39, ..emit("large", vec![0; 16 << 10]) }]).await?;
+    for (name, url) in [("all", endpoint.url.clone()), ("misnamed", endpoint.url.replace("127.0.0.1", "localhost"))] {
+        run(&cluster, 1, &format!("webhook create {name} {url}/{name} --after {begin} --json")).await?.json()?;
+    }
+
+    let events = endpoint.events("/all", 42).await?;
+    let (change, undecodable) = (&events[0], &events[1]);
+    ensure!(change["type"] == "telegraft.v1.RowChange" && change["payload"]["kind"] == "KIND_INSERT", "{change}");
+    ensure!(undecodable["payload_base64"] == "/w==" && undecodable["payload"].is_null(), "{undecodable}");
+    assert_eq!(events[41]["position"], format!("{}.39", last.index));
+    listed(&cluster, 1, "misnamed", |webhook| fails_with(webhook, "certificate")).await?;
+    ensure!(
+        endpoint
+            .seen()
+            .iter()
+            .all(|seen| seen.path == "/all" && seen.body.len() < 257 << 10 && seen.signature.is_none())
+    );
+
+    // Writes without events do not change the directory.
+    run(&cluster, 1, "webhook remove misnamed --json").await?.json()?;
+    listed(&cluster, 1, "all", |webhook| has_passed(webhook, last.index)).await?;
+    until("a directory that is left alone", 2 * PATIENCE, async || {
+        let before = directory_index(&cluster, 1)?;
+        write(&cluster, []).await?;
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        ensure!(directory_index(&cluster, 1)? == before);
+        Ok(())
+    })
+    .await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_webhook_stops_at_a_gap_and_ends_with_its_machine() -> Result<()> {
+    let (cluster, endpoint) = (one_host().await?, Endpoint::start(None).await?);
+    let create =
+        async |rest: &str| run(&cluster, 1, &format!("webhook create {}", rest.replace("URL", &endpoint.url))).await;
+    let window = ConfigureEvents { events_bytes: 4 << 10, ..ConfigureEvents::default() };
+    EventsClient::new(cluster.client(1)?.channel()).configure(window).await?;
+    endpoint.status.store(307, Relaxed);
+    create("late URL/late --json").await?.json()?;
+    write(&cluster, [send("first")]).await?;
+    listed(&cluster, 1, "late", |webhook| fails_with(webhook, "redirects are not followed")).await?;
+    write(&cluster, [emit("lost", vec![0; 8 << 10])]).await?;
+    write(&cluster, [send("after the gap")]).await?;
+    endpoint.status.store(204, Relaxed);
+    let stopped = listed(&cluster, 1, "late", |webhook| fails_with(webhook, "left the machine's window")).await?;
+    ensure!(endpoint.events("/late", 1).await?.len() == 1 && endpoint.seen().iter().all(|seen| seen.path == "/late"));
+
+    for (rest, words) in [
+        ("late URL", "already exists"),
+        ("Late URL", "lowercase"),
+        ("other file:///etc/passwd", "https://HOST/PATH"),
+        ("other URL --after 1", "window"),
+        ("other URL --after 999999", "beyond"),
+    ] {
+        let ran = create(rest).await?;
+        ensure!(ran.code != 0 && ran.stderr.contains(words), "{rest}: {ran:?}");
+    }
+
+    // The advice works.
+    let oldest = stopped["failure"].as_str().and_then(|text| text.split("--after ").nth(1)?.split(' ').next());
+    run(&cluster, 1, "webhook remove late --json").await?.json()?;
+    create(&format!("late URL/again --json --after {}", oldest.context("no position")?)).await?.json()?;
+    assert_eq!(endpoint.events("/again", 1).await?[0]["payload"]["text"], "after the gap");
+
+    run(&cluster, 1, "machine create other --from main --json").await?.json()?;
+    create("other URL --machine other --json").await?.json()?;
+    run(&cluster, 1, "machine rename other renamed --json").await?.json()?;
+    listed(&cluster, 1, "other", |webhook| webhook["machine"] == "renamed").await?;
+    run(&cluster, 1, "machine drop renamed --yes --json").await?.json()?;
+    let all = run(&cluster, 1, "webhook list --json").await?.json()?;
+    ensure!(all["webhooks"].as_array().is_some_and(|all| all.len() == 1), "{all}");
+    cluster.passed()
+}
