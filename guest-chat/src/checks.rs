@@ -8,6 +8,8 @@ pub const NAME_CHARACTERS_MAX: usize = 64;
 pub const TITLE_CHARACTERS_MAX: usize = 128;
 /// Maximum bytes of a message, in UTF-8.
 pub const CONTENT_BYTES_MAX: usize = 4_096;
+/// Maximum span of a rule or a reminder, so that times stay far within SQLite's integers.
+const DAYS_MAX: u64 = 3_650;
 
 /// Checks a name or title: 1 to `max` characters, no control characters, no white space at either
 /// end (names that look the same must not belong to two users).
@@ -44,4 +46,16 @@ pub fn content(text: &str) -> Result<(), Failure> {
             Err(Failure::invalid_argument(format!("content has {bytes} bytes: it may have 1 to {CONTENT_BYTES_MAX}")))
         }
     }
+}
+
+/// Checks a span of time, which may be 0.
+///
+/// # Errors
+///
+/// INVALID_ARGUMENT if it is longer than [`DAYS_MAX`].
+pub fn span(what: &str, span_us: u64) -> Result<(), Failure> {
+    if span_us <= DAYS_MAX * 86_400_000_000 {
+        return Ok(());
+    }
+    Err(Failure::invalid_argument(format!("{what} is {span_us} microseconds: it may be at most {DAYS_MAX} days")))
 }

@@ -1,11 +1,18 @@
-//! The chat module: `chat.v1.Chat` as a replicated state machine. This file has its writes. They use few statements,
-//! and look for a reason only if a statement wrote nothing.
+//! The chat module: `chat.v1.Chat` as a replicated state machine. This file leads from each method to its code.
+//! Frequent writes use few statements, and look for a reason only if a statement wrote nothing.
 
 #![deny(unsafe_code)]
 
+mod alarms;
 mod checks;
+mod events;
+mod lookup;
+mod members;
+mod messages;
 mod mode;
 mod queries;
+mod reminders;
+mod rules;
 mod schema;
 #[cfg(test)]
 mod tests;
@@ -17,9 +24,9 @@ mod proto {
 }
 
 use proto::*;
-use telegraft_guest::{Command, Failure, Query, Uuid, params, parse_id};
+use telegraft_guest::{Alarm, Command, Failure, Query, Selection, Uuid, params, parse_id};
 
-use crate::checks::{NAME_CHARACTERS_MAX, TITLE_CHARACTERS_MAX};
+use crate::checks::NAME_CHARACTERS_MAX;
 
 /// The chat module.
 pub struct Chat;
@@ -28,7 +35,8 @@ telegraft_guest::module!(Chat {
     name: "chat",
     migrations: schema::MIGRATIONS,
     services: [ChatService],
-    downgrade: mode::downgrade
+    on_alarm: fire,
+    downgrade: schema::downgrade
 });
 
 impl proto::Chat for Chat {
@@ -47,56 +55,67 @@ impl proto::Chat for Chat {
     }
 
     fn create_chat(cx: &Command<'_>, request: CreateChatRequest) -> Result<CreateChatReply, Failure> {
-        let creator = parse_id("creator_id", &request.creator_id)?;
-        checks::label("title", &request.title, TITLE_CHARACTERS_MAX)?;
-        mode::require_self(cx, &creator)?;
-        let id = cx.new_id();
-        cx.execute(
-            "INSERT INTO members (user, chat, name) SELECT id, ?2, name FROM users WHERE id = ?1",
-            params![creator, id],
-        )?;
-        cx.execute("INSERT INTO chats (id, title) VALUES (?1, ?2)", params![id, request.title])?;
-        Ok(CreateChatReply { chat_id: id.to_string() })
+        members::create_chat(cx, request)
     }
 
     fn join_chat(cx: &Command<'_>, request: JoinChatRequest) -> Result<JoinChatReply, Failure> {
-        let user = parse_id("user_id", &request.user_id)?;
-        let chat = parse_id("chat_id", &request.chat_id)?;
-        mode::require_self(cx, &user)?;
-        let joined = cx.execute(
-            "INSERT INTO members (user, chat, name) \
-             SELECT users.id, chats.id, users.name FROM users, chats WHERE users.id = ?1 AND chats.id = ?2 \
-             ON CONFLICT (user, chat) DO NOTHING",
-            params![user, chat],
-        )?;
-        if joined == 0 {
-            require_chat(cx, &chat)?;
-        }
-        Ok(JoinChatReply { joined: joined > 0 })
+        members::join_chat(cx, request)
     }
 
-    /// Usually one statement checks the caller and the membership, and writes.
+    fn leave_chat(cx: &Command<'_>, request: LeaveChatRequest) -> Result<Done, Failure> {
+        members::leave_chat(cx, request)
+    }
+
+    fn set_role(cx: &Command<'_>, request: SetRoleRequest) -> Result<Done, Failure> {
+        members::set_role(cx, request)
+    }
+
+    fn remove_member(cx: &Command<'_>, request: RemoveMemberRequest) -> Result<Done, Failure> {
+        members::remove_member(cx, request)
+    }
+
+    fn set_rules(cx: &Command<'_>, request: SetRulesRequest) -> Result<Done, Failure> {
+        rules::set_rules(cx, request)
+    }
+
     fn send_message(cx: &Command<'_>, request: SendMessageRequest) -> Result<SendMessageReply, Failure> {
-        let user = parse_id("user_id", &request.user_id)?;
-        let chat = parse_id("chat_id", &request.chat_id)?;
-        checks::content(&request.content)?;
-        let id = cx.new_id();
-        let written = cx.execute(
-            "INSERT INTO messages (chat, time_us, entry, id, sender, content) \
-             SELECT chat, ?3, ?4, ?5, user, ?6 FROM members WHERE user = ?1 AND chat = ?2 \
-             AND (name = ?7 OR NOT EXISTS (SELECT 1 FROM self_only))",
-            params![user, chat, cx.now_us(), cx.index(), id, request.content, cx.caller().principal],
-        )?;
-        if written == 0 {
-            mode::require_self(cx, &user)?;
-            require_chat(cx, &chat)?;
-            return Err(Failure::permission_denied(format!("user {user} is not in chat {chat}: JoinChat comes first")));
-        }
-        Ok(SendMessageReply { message_id: id.to_string(), time_us: cx.now_us() })
+        messages::send_message(cx, request)
+    }
+
+    fn edit_message(cx: &Command<'_>, request: EditMessageRequest) -> Result<Done, Failure> {
+        messages::edit_message(cx, request)
+    }
+
+    fn delete_message(cx: &Command<'_>, request: DeleteMessageRequest) -> Result<Done, Failure> {
+        messages::delete_message(cx, request)
+    }
+
+    fn mark_read(cx: &Command<'_>, request: MarkReadRequest) -> Result<Done, Failure> {
+        messages::mark_read(cx, request)
+    }
+
+    fn set_reminder(cx: &Command<'_>, request: SetReminderRequest) -> Result<Reminder, Failure> {
+        reminders::set_reminder(cx, request)
+    }
+
+    fn delete_reminder(cx: &Command<'_>, request: DeleteReminderRequest) -> Result<Done, Failure> {
+        reminders::delete_reminder(cx, request)
+    }
+
+    fn get_reminders(cx: &Query<'_>, request: GetRemindersRequest) -> Result<GetRemindersReply, Failure> {
+        reminders::get_reminders(cx, request)
+    }
+
+    fn subscribe(cx: &Query<'_>, request: SubscribeRequest) -> Result<Selection, Failure> {
+        events::subscribe(cx, request)
     }
 
     fn get_messages(cx: &Query<'_>, request: GetMessagesRequest) -> Result<GetMessagesReply, Failure> {
         queries::get_messages(cx, request)
+    }
+
+    fn get_chat_messages(cx: &Query<'_>, request: GetChatMessagesRequest) -> Result<GetMessagesReply, Failure> {
+        queries::get_chat_messages(cx, request)
     }
 
     fn search_messages(cx: &Query<'_>, request: SearchMessagesRequest) -> Result<SearchMessagesReply, Failure> {
@@ -107,8 +126,30 @@ impl proto::Chat for Chat {
         queries::get_chat_users(cx, request)
     }
 
+    fn get_user(cx: &Query<'_>, request: GetUserRequest) -> Result<GetUserReply, Failure> {
+        lookup::get_user(cx, request)
+    }
+
+    fn get_chats(cx: &Query<'_>, request: GetChatsRequest) -> Result<ChatList, Failure> {
+        lookup::get_chats(cx, request)
+    }
+
+    fn find_chats(cx: &Query<'_>, request: FindChatsRequest) -> Result<ChatList, Failure> {
+        lookup::find_chats(cx, request)
+    }
+
     fn set_mode(cx: &Command<'_>, request: SetModeRequest) -> Result<SetModeReply, Failure> {
         Ok(SetModeReply { changed: mode::set(cx, request.self_only)? })
+    }
+}
+
+/// Handles an alarm. One that another module has left on the machine is dropped.
+fn fire(cx: &Command<'_>, alarm: Alarm) -> Result<(), Failure> {
+    let id = |prefix| parse_id("name", alarm.name.strip_prefix(prefix)?).ok();
+    match (id(alarms::EXPIRE), id(alarms::REMIND), Uuid::from_slice(&alarm.payload)) {
+        (Some(message), _, Ok(chat)) => messages::expire(cx, &chat, &message),
+        (_, Some(reminder), Ok(user)) => reminders::remind(cx, &user, &reminder),
+        _ => Ok(()),
     }
 }
 

@@ -3,7 +3,7 @@
 
 use telegraft_guest::{Command, Failure, Query, Uuid, params};
 
-use crate::{schema::MIGRATIONS, unknown_user};
+use crate::unknown_user;
 
 /// Switches the mode on or off. Returns whether that changed it.
 pub fn set(cx: &Command<'_>, self_only: bool) -> Result<bool, Failure> {
@@ -13,14 +13,14 @@ pub fn set(cx: &Command<'_>, self_only: bool) -> Result<bool, Failure> {
     Ok(cx.execute(sql, params![])? > 0)
 }
 
-fn is_on(cx: &Query<'_>) -> Result<bool, Failure> {
+pub fn is_on(cx: &Query<'_>) -> Result<bool, Failure> {
     Ok(cx.query_value::<i64>("SELECT 1 FROM self_only", params![])?.is_some())
 }
 
-/// Refuses a caller that may not create a user with this name.
+/// Refuses a caller that may not create or find a user with this name.
 pub fn require_name(cx: &Query<'_>, name: &str) -> Result<(), Failure> {
     if name != cx.caller().principal && is_on(cx)? {
-        Err(refused(cx, "cannot create a user with another name"))
+        Err(refused(cx, "cannot create or find a user with another name"))
     } else {
         Ok(())
     }
@@ -45,14 +45,19 @@ pub fn require_member(cx: &Query<'_>, chat: &Uuid) -> Result<(), Failure> {
     }
 }
 
-/// Migrates the data back, unless the mode is on: older versions would let any caller act as any user.
-pub fn downgrade(cx: &Command<'_>, to_schema: u32) -> Result<(), Failure> {
+/// Refuses an anonymous caller while the mode is on.
+pub fn require_known(cx: &Query<'_>) -> Result<(), Failure> {
+    if cx.caller().is_anonymous() && is_on(cx)? { Err(refused(cx, "is not known")) } else { Ok(()) }
+}
+
+/// Refuses a downgrade while the mode is on: versions without it would let any caller act as any user.
+pub fn require_off(cx: &Query<'_>) -> Result<(), Failure> {
     if is_on(cx)? {
         return Err(Failure::failed_precondition(
             "users act only as themselves, which the older version cannot enforce: switch that off with SetMode first",
         ));
     }
-    telegraft_guest::downgrade(cx, to_schema, MIGRATIONS)
+    Ok(())
 }
 
 fn refused(cx: &Query<'_>, why: &str) -> Failure {
@@ -71,6 +76,7 @@ mod tests {
     use crate::{
         Chat,
         proto::{Chat as _, *},
+        schema::downgrade,
     };
 
     /// The failure codes of every method, called as the user ada, who is in `chat`.

@@ -1,12 +1,13 @@
-//! The reads of the chat: listings with pages, and a search.
+//! The reads of messages and members: listings with pages, and a search.
 
 use telegraft_guest::{Failure, Page, Query, Uuid, page_limit, params, parse_id};
 
 use crate::{
+    members::Member,
     mode::{require_member, require_self},
     proto::{
-        ChatMessage, ChatUser, GetChatUsersReply, GetChatUsersRequest, GetMessagesReply, GetMessagesRequest,
-        SearchMessagesReply, SearchMessagesRequest,
+        ChatMessage, ChatUser, GetChatMessagesRequest, GetChatUsersReply, GetChatUsersRequest, GetMessagesReply,
+        GetMessagesRequest, SearchMessagesReply, SearchMessagesRequest,
     },
     require_chat,
     words::Words,
@@ -26,7 +27,8 @@ pub const SEARCHED_PER_PAGE: usize = 1_000;
 macro_rules! messages_of_my_chats {
     ($beyond:literal, $order:literal) => {
         concat!(
-            "SELECT m.id, m.chat, m.sender, users.name, m.content, m.time_us, m.entry FROM members \
+            "SELECT m.id, m.chat, m.sender, users.name, m.content, m.time_us, m.entry, \
+             coalesce(edited_us, 0) AS edited_us, coalesce(expires_us, 0) AS expires_us FROM members \
              JOIN messages AS m ON m.chat = members.chat AND (m.time_us, m.entry) IN ( \
              SELECT time_us, entry FROM messages WHERE chat = members.chat AND (time_us, entry) ",
             $beyond,
@@ -34,7 +36,8 @@ macro_rules! messages_of_my_chats {
             $order,
             ", entry ",
             $order,
-            " LIMIT ?4) JOIN users ON users.id = m.sender WHERE members.user = ?1 ORDER BY m.time_us ",
+            " LIMIT ?4) JOIN users ON users.id = m.sender LEFT JOIN details ON details.id = m.id \
+             WHERE members.user = ?1 ORDER BY m.time_us ",
             $order,
             ", m.entry ",
             $order,
@@ -45,9 +48,13 @@ macro_rules! messages_of_my_chats {
 
 pub const OLDEST_OF_MY_CHATS: &str = messages_of_my_chats!(">", "ASC");
 pub const NEWEST_OF_MY_CHATS: &str = messages_of_my_chats!("<", "DESC");
+pub const NEWEST_OF_CHAT: &str = "SELECT m.id, m.chat, m.sender, users.name, m.content, m.time_us, m.entry, \
+     coalesce(edited_us, 0) AS edited_us, coalesce(expires_us, 0) AS expires_us FROM messages AS m \
+     CROSS JOIN users ON users.id = m.sender LEFT JOIN details ON details.id = m.id \
+     WHERE m.chat = ?1 AND (m.time_us, m.entry) < (?2, ?3) ORDER BY m.time_us DESC, m.entry DESC LIMIT ?4";
 
 telegraft_guest::row! {
-    /// A row of [`OLDEST_OF_MY_CHATS`] and [`NEWEST_OF_MY_CHATS`].
+    /// A row of [`OLDEST_OF_MY_CHATS`], [`NEWEST_OF_MY_CHATS`] and [`NEWEST_OF_CHAT`].
     struct Message {
         id: Uuid,
         chat: Uuid,
@@ -56,6 +63,8 @@ telegraft_guest::row! {
         content: String,
         time_us: u64,
         entry: u64,
+        edited_us: u64,
+        expires_us: u64,
     }
 }
 
@@ -68,11 +77,15 @@ impl From<Message> for ChatMessage {
             sender_name: row.name,
             content: row.content,
             time_us: row.time_us,
+            edited_us: row.edited_us,
+            expires_us: row.expires_us,
         }
     }
 }
 
-pub const MEMBERS_BY_NAME: &str = "SELECT user, name FROM members WHERE chat = ?1 AND name > ?2 ORDER BY name LIMIT ?3";
+pub const MEMBERS_BY_NAME: &str = "SELECT user, name, coalesce(role, 1), coalesce(time_us, 0) FROM members \
+     LEFT JOIN roles USING (chat, user) LEFT JOIN markers USING (chat, user) \
+     WHERE chat = ?1 AND name > ?2 ORDER BY name LIMIT ?3";
 
 /// Lists the messages of all chats of a user after a given time, the oldest first. Messages of the same microsecond are
 /// in the order in which they were written. Every message that existed when the first page was read is on exactly one
@@ -86,19 +99,46 @@ pub fn get_messages(cx: &Query<'_>, request: GetMessagesRequest) -> Result<GetMe
     let limit = page_limit(request.limit)?;
     let page = Page::new(&[b"chat.v1.Chat/GetMessages", user.as_bytes(), &request.after_us.to_be_bytes()]);
     // Begin after all messages of the microsecond `after_us`, or after the last message of the previous page.
-    let mut after = match page.cursor(&request.page_token)? {
+    let after = match page.cursor(&request.page_token)? {
         None => (request.after_us, u64::MAX),
         Some(cursor) => read_position(&cursor)?,
     };
     require_self(cx, &user)?;
+    list_messages(cx, OLDEST_OF_MY_CHATS, &user, after, limit, &page)
+}
 
+/// Lists the messages of one chat, the newest first.
+///
+/// # Errors
+///
+/// INVALID_ARGUMENT for a bad id, limit or token, NOT_FOUND for an unknown user or chat, PERMISSION_DENIED if the user is
+/// not a member.
+pub fn get_chat_messages(cx: &Query<'_>, request: GetChatMessagesRequest) -> Result<GetMessagesReply, Failure> {
+    let limit = page_limit(request.limit)?;
+    let Member { chat, .. } = Member::acting(cx, &request.user_id, &request.chat_id)?;
+    let page = Page::new(&[b"chat.v1.Chat/GetChatMessages", chat.as_bytes()]);
+    let before = match page.cursor(&request.page_token)? {
+        None => (u64::MAX, u64::MAX),
+        Some(cursor) => read_position(&cursor)?,
+    };
+    list_messages(cx, NEWEST_OF_CHAT, &chat, before, limit, &page)
+}
+
+/// Reads one page of the messages that `sql` finds for a user or a chat (`of`), and that come after `after` in its order.
+fn list_messages(
+    cx: &Query<'_>,
+    sql: &str,
+    of: &Uuid,
+    mut after: (u64, u64),
+    limit: usize,
+    page: &Page,
+) -> Result<GetMessagesReply, Failure> {
     let mut messages = Vec::new();
     let mut bytes = 0;
     loop {
         // One more row than the page needs shows whether there is a next page.
         let wanted = (limit + 1 - messages.len()).min(ROWS_PER_QUERY);
-        let rows: Vec<Message> =
-            cx.query_as(OLDEST_OF_MY_CHATS, params![user, stored(after.0), stored(after.1), wanted])?;
+        let rows: Vec<Message> = cx.query_as(sql, params![of, stored(after.0), stored(after.1), wanted])?;
         let exhausted = rows.len() < wanted;
         for row in rows {
             if messages.len() == limit || bytes >= PAGE_BYTES {
@@ -173,14 +213,16 @@ pub fn get_chat_users(cx: &Query<'_>, request: GetChatUsersRequest) -> Result<Ge
     require_chat(cx, &chat)?;
     require_member(cx, &chat)?;
 
-    let mut rows: Vec<(Uuid, String)> = cx.query_as(MEMBERS_BY_NAME, params![chat, after, limit + 1])?;
+    let mut rows: Vec<(Uuid, String, i32, u64)> = cx.query_as(MEMBERS_BY_NAME, params![chat, after, limit + 1])?;
     let more = rows.len() > limit;
     rows.truncate(limit);
     let next_page_token = match rows.last() {
-        Some((_, name)) if more => page.token(name.as_bytes()),
+        Some((_, name, ..)) if more => page.token(name.as_bytes()),
         _ => String::new(),
     };
-    let users = rows.into_iter().map(|(user, name)| ChatUser { user_id: user.to_string(), name }).collect();
+    let listed =
+        |(user, name, role, read_us): (Uuid, _, _, _)| ChatUser { user_id: user.to_string(), name, role, read_us };
+    let users = rows.into_iter().map(listed).collect();
     Ok(GetChatUsersReply { users, next_page_token })
 }
 

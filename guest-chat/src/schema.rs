@@ -2,7 +2,9 @@
 //!
 //! No table has a rowid, so each row is one entry of one B-tree, and SQLite generates no keys.
 
-use telegraft_guest::Migration;
+use telegraft_guest::{Command, Failure, Migration};
+
+use crate::{alarms, mode};
 
 /// One migration for each schema version.
 pub const MIGRATIONS: &[Migration] = &[
@@ -19,11 +21,52 @@ pub const MIGRATIONS: &[Migration] = &[
         // `entry` is the log index of the entry that wrote the message. Time never decreases from one entry to the next, so
         // (time_us, entry) is the order in which messages were written, even within one microsecond. The id cannot replace
         // it, because ids of one microsecond are in random order, and a later message could sort before a page that was
-        // already read. No SQL query selects a message by its id, so the id has no index.
+        // already read. The id has no index: it contains the time, by which `messages.rs` finds the message.
         "CREATE TABLE messages (chat BLOB NOT NULL, time_us INTEGER NOT NULL, entry INTEGER NOT NULL, id BLOB NOT NULL, \
      sender BLOB NOT NULL, content TEXT NOT NULL, PRIMARY KEY (chat, time_us, entry)) WITHOUT ROWID",
     ]),
     // This table has a row while users act only as themselves; see `mode.rs`.
     Migration::new(&["CREATE TABLE self_only (enabled INTEGER NOT NULL PRIMARY KEY) WITHOUT ROWID"])
         .down(&["DROP TABLE self_only"]),
+    // These tables have rows only for what is not the default. The older tables stay as they are, so neither direction of
+    // this migration reads a message, however many there are.
+    Migration::new(&[
+        // For messages that were edited or will expire; 0 means never.
+        "CREATE TABLE details (id BLOB NOT NULL PRIMARY KEY, edited_us INTEGER NOT NULL, expires_us INTEGER NOT NULL) \
+         WITHOUT ROWID",
+        // For owners and moderators, with the numbers of `Role`. The creators of older chats are not known.
+        "CREATE TABLE roles (chat BLOB NOT NULL, user BLOB NOT NULL, role INTEGER NOT NULL, PRIMARY KEY (chat, user)) \
+         WITHOUT ROWID",
+        "CREATE TABLE bans (chat BLOB NOT NULL, user BLOB NOT NULL, PRIMARY KEY (chat, user)) WITHOUT ROWID",
+        // The place of the last message that a member has read.
+        "CREATE TABLE markers (chat BLOB NOT NULL, user BLOB NOT NULL, time_us INTEGER NOT NULL, entry INTEGER NOT NULL, \
+         PRIMARY KEY (chat, user)) WITHOUT ROWID",
+        "CREATE TABLE rules (chat BLOB NOT NULL PRIMARY KEY, rate_messages INTEGER NOT NULL, \
+         rate_window_us INTEGER NOT NULL, expire_after_us INTEGER NOT NULL, is_public INTEGER NOT NULL) WITHOUT ROWID",
+        // The messages that a user has written since the window of the rate limit began. The row stays when the user
+        // leaves, so that joining again does not begin a new window.
+        "CREATE TABLE rates (chat BLOB NOT NULL, user BLOB NOT NULL, since_us INTEGER NOT NULL, written INTEGER NOT NULL, \
+         PRIMARY KEY (chat, user)) WITHOUT ROWID",
+        "CREATE TABLE reminders (user BLOB NOT NULL, id BLOB NOT NULL, at_us INTEGER NOT NULL, is_due INTEGER NOT NULL, \
+         content TEXT NOT NULL, PRIMARY KEY (user, id)) WITHOUT ROWID",
+    ])
+    .down(&[
+        "DROP TABLE details",
+        "DROP TABLE roles",
+        "DROP TABLE bans",
+        "DROP TABLE markers",
+        "DROP TABLE rules",
+        "DROP TABLE rates",
+        "DROP TABLE reminders",
+    ]),
 ];
+
+/// Migrates the data back. Users, chats, members and messages stay, also the messages that were to expire. Roles, bans,
+/// read markers, rules and reminders are lost.
+pub fn downgrade(cx: &Command<'_>, to_schema: u32) -> Result<(), Failure> {
+    if to_schema < 2 {
+        mode::require_off(cx)?;
+    }
+    alarms::cancel_all(cx)?;
+    telegraft_guest::downgrade(cx, to_schema, MIGRATIONS)
+}

@@ -1,5 +1,8 @@
 //! Tests all behavior and all failures of the chat through the host's interface, on an in-memory SQLite database.
 
+mod live;
+mod plans;
+
 use prost::Message;
 use telegraft_guest::{Context, Failure, FailureCode, MemoryStore, Module, Store};
 use telegraft_proto::chat::*;
@@ -133,7 +136,7 @@ fn some_id() -> String {
 #[test]
 fn describes_itself_with_its_service() {
     let files = telegraft_proto::chat::FILE_DESCRIPTOR_SET;
-    assert_eq!((Chat::NAME, Chat::VERSION, Chat::SCHEMA), ("chat", env!("CARGO_PKG_VERSION"), 2));
+    assert_eq!((Chat::NAME, Chat::VERSION, Chat::SCHEMA), ("chat", env!("CARGO_PKG_VERSION"), 3));
     assert_eq!(Chat::SERVICE, files);
     assert!(files.windows(11).any(|name| name == b"SendMessage"));
 }
@@ -141,7 +144,7 @@ fn describes_itself_with_its_service() {
 #[test]
 fn init_refuses_schema_versions_that_it_cannot_migrate() {
     let machine = Machine::new();
-    for from in [0, 2, 3, u32::MAX] {
+    for from in [0, 3, 4, u32::MAX] {
         let again = machine.store.entry(|store| Chat::init(store, &machine.context(), Some(from)));
         refused(again, FailureCode::FailedPrecondition, &format!("schema {from}"));
     }
@@ -206,7 +209,7 @@ fn a_chat_needs_a_known_creator_who_becomes_a_member() {
     let user = machine.user("ada");
     let chat = machine.chat(&user);
     let members = machine.members(&chat, 0, "").unwrap();
-    assert_eq!(members.users, [ChatUser { user_id: user, name: "ada".into() }]);
+    assert_eq!(members.users, [ChatUser { user_id: user, name: "ada".into(), role: Role::Owner.into(), read_us: 0 }]);
     assert!(members.next_page_token.is_empty());
 }
 
@@ -251,6 +254,7 @@ fn only_members_write() {
         sender_name: "bob".into(),
         content: "hi".into(),
         time_us: START_US + 5,
+        ..Default::default()
     };
     assert_eq!(messages, [expected]);
 }
@@ -572,19 +576,4 @@ fn store_errors_become_failures_with_a_code() {
     let request = CreateUserRequest { name: "eve".into() }.encode_to_vec();
     let outcome = machine.store.read(|store| Chat::apply(store, &context, "chat.v1.Chat/CreateUser", &request));
     refused(outcome, FailureCode::Internal, "does not allow");
-}
-
-#[test]
-fn listings_use_their_keys() {
-    let machine = Machine::new();
-    for (sql, beyond) in [(queries::OLDEST_OF_MY_CHATS, ">"), (queries::NEWEST_OF_MY_CHATS, "<")] {
-        let messages = machine.store.plan(sql).unwrap().join("\n");
-        assert!(!messages.contains("SCAN"), "{messages}");
-        assert!(messages.contains("SEARCH members USING PRIMARY KEY (user=?)"), "{messages}");
-        assert!(messages.contains("SEARCH m USING PRIMARY KEY (chat=? AND time_us=? AND entry=?)"), "{messages}");
-        let first = format!("SEARCH messages USING PRIMARY KEY (chat=? AND (time_us,entry){beyond}(?,?))");
-        assert!(messages.contains(&first), "{messages}");
-    }
-    let members = machine.store.plan(queries::MEMBERS_BY_NAME).unwrap().join("\n");
-    assert_eq!(members, "SEARCH members USING COVERING INDEX members_by_name (chat=? AND name>?)");
 }

@@ -201,3 +201,87 @@ fn text_field(mut message: &[u8], field: u32) -> Result<String, prost::DecodeErr
     }
     Ok(value)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use crate::{Alarm, Command, Context, Failure, FailureCode, Module, Store, TestMachine, answer};
+
+    /// Emits an event for each alarm, and then fails if the alarm's name is "bad".
+    struct Ringing;
+
+    impl Module for Ringing {
+        const NAME: &'static str = "ringing";
+        const VERSION: &'static str = "1";
+        const SCHEMA: u32 = 1;
+        const SERVICE: &'static [u8] = &[];
+
+        fn init(_: &dyn Store, _: &Context, _: Option<u32>) -> Result<(), Failure> {
+            Ok(())
+        }
+
+        fn apply(store: &dyn Store, context: &Context, _: &str, command: &[u8]) -> Result<Vec<u8>, Failure> {
+            answer(command, |alarm: Alarm| {
+                assert!(context.time_us >= alarm.at_us && context.caller.is_none());
+                Command::new(store, context).emit(&alarm.name, &alarm.payload);
+                if alarm.name == "bad" { Err(Failure::internal("no")) } else { Ok(()) }
+            })
+        }
+
+        fn query(store: &dyn Store, context: &Context, _: &str, _: &[u8]) -> Result<Vec<u8>, Failure> {
+            Command::new(store, context).emit("read", &[]);
+            Ok(Vec::new())
+        }
+    }
+
+    #[test]
+    fn alarms_fire_once_in_their_order_and_one_that_fails_is_postponed_and_then_parked() {
+        let mut machine = TestMachine::<Ringing>::new();
+        let set = |cx: &Command<'_>| {
+            for (name, in_s) in [("late", 1), ("late", 30), ("early", 20), ("canceled", 1), ("bad", 1)] {
+                cx.set_alarm(name, cx.now_us() + in_s * 1_000_000, &[]);
+            }
+            cx.cancel_alarm("canceled");
+            Ok(())
+        };
+        machine.command(set).unwrap();
+        machine.advance(Duration::from_secs(10));
+        // The attempts were after 1, 2, 4 and 8 seconds.
+        assert_eq!((machine.events(), machine.alarms()[0].alarm.failures), (vec![], 4));
+        machine.advance(Duration::from_secs(3_600));
+        assert_eq!(machine.events().iter().map(|event| &*event.topic).collect::<Vec<_>>(), ["early", "late"]);
+        let [parked] = &machine.alarms()[..] else { panic!("{:?}", machine.alarms()) };
+        assert_eq!((parked.alarm.failures, parked.due_us), (10, None));
+        assert_eq!(parked.failure.as_ref().unwrap().message, "no");
+    }
+
+    #[test]
+    fn a_call_that_breaks_a_bound_fails_and_has_no_outputs() {
+        type Write = fn(&Command<'_>);
+        let (aborted, exhausted) = (Some(FailureCode::Aborted), Some(FailureCode::ResourceExhausted));
+        let writes: [(Write, _); 9] = [
+            (|cx| cx.emit("", &[]), aborted),
+            (|cx| cx.emit(&"x".repeat(257), &[]), aborted),
+            (|cx| cx.follow("x", "changes/users"), aborted),
+            (|cx| cx.cancel_alarm("a\nb"), aborted),
+            (|cx| cx.emit("x", &vec![0; (1 << 20) + 1]), exhausted),
+            (|cx| cx.set_alarm("x", 1, &vec![0; (64 << 10) + 1]), exhausted),
+            (|cx| (0..4).for_each(|_| cx.emit("x", &vec![0; 1 << 20])), exhausted),
+            (|cx| (0..10_000).for_each(|_| cx.emit("x", &[])), exhausted),
+            (|cx| (0..9_999).for_each(|_| cx.emit(&"x".repeat(256), &[])), None),
+        ];
+        for (write, code) in writes {
+            let mut machine = TestMachine::<Ringing>::new();
+            let outcome = machine.command(|cx| {
+                cx.set_alarm("first", 1, &[]);
+                write(cx);
+                Ok(())
+            });
+            assert_eq!(outcome.err().map(|failure| failure.code), code);
+            assert_eq!([machine.events().is_empty(), machine.alarms().is_empty()], [code.is_some(); 2]);
+        }
+        let read = TestMachine::<Ringing>::new().query_bytes("any", &[]).unwrap_err();
+        assert!(read.message.ends_with("only writes and migrations can do that"), "{read:?}");
+    }
+}

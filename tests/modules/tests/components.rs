@@ -41,7 +41,7 @@ fn modules_import_the_store_and_the_log_and_events_and_alarms_only_if_they_use_t
             ("telegraft:machine/store@0.2.0", &["execute", "query", "select"]),
             ("telegraft:machine/types@0.2.0", &[]),
         ];
-        if ["beacon.wasm"].contains(&name) {
+        if ["beacon.wasm", "chat.wasm"].contains(&name) {
             offered.insert(0, ("telegraft:machine/alarms@0.2.0", &["set", "cancel"]));
             offered.insert(1, ("telegraft:machine/events@0.2.0", &["emit", "follow", "unfollow"]));
         }
@@ -75,7 +75,8 @@ fn modules_export_the_machine_and_a_downgrade_only_if_they_have_one() {
 fn modules_are_small_and_contain_no_paths_of_the_build_computer() {
     let home = std::env::var("HOME").unwrap_or_default();
     for (name, component) in telegraft_modules::ALL {
-        assert!(component.len() < 128 * 1024, "{name} has {} bytes", component.len());
+        let kib_max = if name == "chat.wasm" { 288 } else { 128 };
+        assert!(component.len() < kib_max * 1024, "{name} has {} bytes", component.len());
         for path in [env!("CARGO_MANIFEST_DIR"), home.as_str()] {
             let found = path.len() > 1 && component.windows(path.len()).any(|bytes| bytes == path.as_bytes());
             assert!(!found, "{name} contains {path}");

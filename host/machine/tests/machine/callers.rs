@@ -101,6 +101,12 @@ fn a_machine_changes_between_the_contracts_with_its_data() {
     assert_eq!((report.commands, report.differing), (4, 0));
 
     logged.rig.install(CHAT, false);
+    // A message of the old version is found by its id, and the rollback cancels the alarm of a reminder.
+    let old = chat::GetMessagesReply::decode(messages.clone()).unwrap().messages.remove(0);
+    let reminder = chat::SetReminderRequest { user_id: old.sender_id.clone(), content: "x".into(), in_us: 1, at_us: 0 };
+    logged.write_as(&None, "chat.v1.Chat/SetReminder", &reminder).unwrap();
+    let mark = chat::MarkReadRequest { user_id: old.sender_id, chat_id: old.chat_id, message_id: old.message_id };
+    logged.write_as(&None, "chat.v1.Chat/MarkRead", &mark).unwrap();
     let set_mode = |rig: &mut Rig, self_only| {
         let body = call("chat.v1.Chat/SetMode", chat::SetModeRequest { self_only }.encode_to_vec());
         rig.command(Command { caller: named("root", Kind::Token, &["admin"]), ..command(rig.next(), body) }).unwrap();
