@@ -19,8 +19,9 @@ use telegraft_author::{Language, Scaffolded, build, new};
 use telegraft_machine::{MachineReader, SqliteMachine, open};
 use telegraft_ports::{Code, Digest, Machine, Outcome, Queries, chain};
 use telegraft_proto::internal::{
-    Activate, Call, Caller, Claim, Command as Entered, ModuleChunk, Rollback, caller::Kind, command::Body,
+    Activate, Call, Caller, Claim, Command as Entered, FireAlarm, ModuleChunk, Rollback, caller::Kind, command::Body,
 };
+use telegraft_proto::{internal::stored_event, v1::TopicSelection};
 use telegraft_raft::{Entry, EntryKind};
 use telegraft_wasm::{Compiler, CompilerOptions};
 
@@ -62,10 +63,15 @@ const MIRROR_PROTO: [(&str, &str); 2] = [
 ];
 
 /// What modules in Python and JavaScript add to the mirror's service: a method whose message has extensions. It is the
-/// first one, so its message is loaded before the file with the extensions.
+/// first one, so its message is loaded before the file with the extensions. The other two use events and alarms.
 const EXTENDED: [(&str, &str); 2] = [
     ("import \"shop/money.proto\";\n", "import \"extended.proto\";\n"),
-    ("service Users {\n", "  rpc Extend(shop.type.Money) returns (shop.type.Money);\n"),
+    (
+        "service Users {\n",
+        "  rpc Extend(shop.type.Money) returns (shop.type.Money);
+           rpc Ring(shop.extended.Bell) returns (shop.extended.Bell);
+           rpc Hear(shop.extended.Bell) returns (stream shop.extended.Peal);\n",
+    ),
 ];
 
 /// A machine with one module, in its own folder.
@@ -76,6 +82,8 @@ struct Rig {
     pool: DescriptorPool,
     /// Who makes the next calls.
     caller: Option<Caller>,
+    /// Time that has passed in addition to one microsecond for each entry.
+    skipped_us: u64,
     folder: tempfile::TempDir,
 }
 
@@ -85,7 +93,8 @@ impl Rig {
         let folder = tempfile::tempdir()?;
         let compiler = Compiler::new(CompilerOptions::new(folder.path().join("cache")))?;
         let (machine, reader) = open(compiler.clone(), &folder.path().join("machine"))?;
-        let mut rig = Self { compiler, machine, reader, pool: DescriptorPool::new(), caller: None, folder };
+        let mut rig =
+            Self { compiler, machine, reader, pool: DescriptorPool::new(), caller: None, skipped_us: 0, folder };
         rig.install(module)?;
         Ok(rig)
     }
@@ -120,7 +129,7 @@ impl Rig {
     fn enter(&mut self, body: Body) -> Result<Outcome> {
         let index = self.machine.applied_index() + 1;
         let command = Entered {
-            time_us: EPOCH_US + index,
+            time_us: EPOCH_US + index + self.skipped_us,
             entropy_high: index.wrapping_mul(0x9e37_79b9_7f4a_7c15),
             entropy_low: index,
             caller: self.caller.clone(),
@@ -351,6 +360,39 @@ fn visits(rig: &mut Rig) -> Result<Vec<Outcome>> {
     Ok(answers)
 }
 
+/// Checks that a module selects topics, sets and cancels alarms, handles one, and emits events.
+fn check_bell(rig: &mut Rig) -> Result<()> {
+    const HEAR: &str = "Odd_Names.V1.Users/Hear";
+    let message = |name: &str| rig.pool.get_message_by_name(name).with_context(|| format!("no {name}"));
+    let (bell, peal) = (message("shop.extended.Bell")?, message("shop.extended.Peal")?);
+    let bell = json_to_bytes(bell, r#"{"key": "tower"}"#)?;
+    let selection = rig.ask_by_path(HEAR.to_owned(), true, bell.clone())?.map_err(|refusal| anyhow!("{refusal:?}"))?;
+    let expected = TopicSelection { topics: vec!["tower".into()], prefixes: vec!["all/".into()] };
+    ensure!(selection == expected.encode_to_vec(), "{selection:?}");
+
+    let before = rig.machine.applied_index();
+    rig.succeed(Body::Call(Call { method: "Odd_Names.V1.Users/Ring".into(), payload: bell.into() }))?;
+    let alarms = rig.reader.alarm_summary();
+    let at_us = EPOCH_US + before + 1 + 1_000;
+    ensure!((alarms.count, alarms.next_us) == (1, Some(at_us)), "{alarms:?}");
+    rig.skipped_us = 1_000;
+    rig.succeed(Body::FireAlarm(FireAlarm {}))?;
+
+    let range = rig.reader.events(before, usize::MAX)?.map_err(|outside| anyhow!("{outside:?}"))?;
+    let events = range.entries.iter().flat_map(|entry| &entry.events);
+    let found: Vec<_> = events.map(|event| (event.kind(), &*event.topic, &*event.other, &event.payload[..])).collect();
+    let (door, tower) = (&*format!("{HEAR}/door"), &*format!("{HEAR}/tower"));
+    let peal = json_to_bytes(peal, &format!(r#"{{"key": "tower", "atUs": "{at_us}"}}"#))?;
+    let expected: [(_, _, _, &[u8]); 4] = [
+        (stored_event::Kind::Follow, door, tower, &[]),
+        (stored_event::Kind::Message, tower, "", &peal),
+        (stored_event::Kind::Unfollow, door, tower, &[]),
+        (stored_event::Kind::Message, "bell", "", &[]),
+    ];
+    ensure!(found == expected, "{found:?}");
+    Ok(())
+}
+
 /// Changes the project to a module that returns its requests, and checks its replies, services and migrations. The project's
 /// first component had `first_len` bytes. (Each component costs a minute of CPU time, so this one serves for all of it.)
 fn check_mirror(project: &Scaffolded, tests: &[&str], main: &str, first_len: usize) -> Result<()> {
@@ -386,7 +428,8 @@ fn check_mirror(project: &Scaffolded, tests: &[&str], main: &str, first_len: usi
     check_replies(&mut rig, include_str!("mirror/requests.json"))?;
     check_replies(&mut rig, include_str!("mirror/extended.json"))?;
     ensure!(visits(&mut rig)? == visits(&mut Rig::new(telegraft_modules::MIRROR)?)?, "{:#?}", visits(&mut rig)?);
-    run_tests(&project.folder, tests, 1)?;
+    check_bell(&mut rig)?;
+    run_tests(&project.folder, tests, 2)?;
     // The services of imported files do not belong to the module.
     let services: Vec<String> = rig.pool.services().map(|service| service.name().to_owned()).collect();
     ensure!(services == ["Users", "Rooms"], "{services:?}");

@@ -2,7 +2,7 @@
 
 import { create, getExtension, hasExtension, setExtension } from "@bufbuild/protobuf";
 
-import { Module } from "./telegraft/index.js";
+import { Failure, Module } from "./telegraft/index.js";
 
 const schema1 = (store) => store.execute("CREATE TABLE first (n INTEGER) STRICT");
 const schema2 = (store) => store.execute("CREATE TABLE second (n INTEGER) STRICT");
@@ -40,10 +40,30 @@ const look = (_store, context, door) => {
   return { principal, kind, roles, claims: [...claims].map(([name, value]) => `${name}=${value}`) };
 };
 
+const hear = (_store, _context, { key }) => ({ keys: [key], prefixes: ["all/"] });
+
+const ring = (store, context, { key }) => {
+  module.method("Hear").follow(store, "door", key);
+  store.setAlarm("never", context.timeUs);
+  store.cancelAlarm("never");
+  store.setAlarm("bell", context.timeUs + 1_000n, new TextEncoder().encode(key));
+};
+
+const onAlarm = (store, _context, { name, payload, atUs }) => {
+  const key = new TextDecoder().decode(payload);
+  module.method("Hear").emit(store, key, { key, atUs });
+  module.method("Hear").unfollow(store, "door", key);
+  store.emit(name);
+  if (key === "broken") {
+    throw new Failure("ABORTED", "the bell is broken");
+  }
+};
+
 const module = new Module({
   migrations: [schema1, [schema2, backTo1]],
-  commands: { extend, "Users/Create": createUser, "Rooms/Create": answer, import: answer, enter: look },
-  queries: { getURL: answer, look },
+  commands: { extend, "Users/Create": createUser, "Rooms/Create": answer, import: answer, enter: look, ring },
+  queries: { getURL: answer, look, hear },
+  onAlarm,
 });
 
 export default module;

@@ -11,7 +11,7 @@ from google.protobuf import (
     wrappers_pb2,
 )
 
-from telegraft import Module
+from telegraft import Failure, Module
 
 
 def schema_1(store):
@@ -100,3 +100,29 @@ def look(store, context, door):
 @module.command
 def enter(store, context, door):
     return look(store, context, door)
+
+
+HEAR = module.method("Hear")
+
+
+@module.query
+def hear(store, context, bell):
+    return {"keys": [bell.key], "prefixes": ["all/"]}
+
+
+@module.command
+def ring(store, context, bell):
+    HEAR.follow(store, "door", bell.key)
+    store.set_alarm("never", context.time_us)
+    store.cancel_alarm("never")
+    store.set_alarm("bell", context.time_us + 1_000, bell.key.encode())
+
+
+@module.on_alarm
+def peal(store, context, alarm):
+    key = alarm.payload.decode()
+    HEAR.emit(store, key, {"key": key, "at_us": alarm.at_us})
+    HEAR.unfollow(store, "door", key)
+    store.emit(alarm.name)
+    if key == "broken":
+        raise Failure("ABORTED", "the bell is broken")

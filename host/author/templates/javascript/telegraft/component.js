@@ -2,6 +2,8 @@
 // store as a `Store`. Imported only inside the component, where the bindings
 // (`telegraft:machine/…`) exist.
 
+import { cancel, set } from "telegraft:machine/alarms@0.2.0";
+import { emit, follow, unfollow } from "telegraft:machine/events@0.2.0";
 import { write } from "telegraft:machine/log@0.2.0";
 import { execute, query } from "telegraft:machine/store@0.2.0";
 
@@ -44,6 +46,14 @@ function runInStore(run, sql, params) {
   }
 }
 
+/** The payload, which is empty by default. */
+function bytes(payload = new Uint8Array()) {
+  if (!(payload instanceof Uint8Array)) {
+    throw new TypeError(`a payload is ${typeof payload}: want Uint8Array`);
+  }
+  return payload;
+}
+
 class HostStore extends Store {
   execute(sql, ...params) {
     return runInStore(execute, sql, params);
@@ -56,6 +66,29 @@ class HostStore extends Store {
       rows.push(values.slice(at, at + columns.length).map((found) => (found.tag === "null" ? null : found.val)));
     }
     return { columns, rows };
+  }
+
+  emit(topic, payload) {
+    emit(topic, bytes(payload));
+  }
+
+  follow(topic, other) {
+    follow(topic, other);
+  }
+
+  unfollow(topic, other) {
+    unfollow(topic, other);
+  }
+
+  setAlarm(name, atUs, payload) {
+    if (BigInt.asUintN(64, atUs) !== atUs) {
+      throw new RangeError(`the time ${atUs} is not an unsigned integer of 64 bits`);
+    }
+    set(name, atUs, bytes(payload));
+  }
+
+  cancelAlarm(name) {
+    cancel(name);
   }
 }
 

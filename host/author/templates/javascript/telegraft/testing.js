@@ -5,15 +5,24 @@
 import { create, fromBinary, toBinary } from "@bufbuild/protobuf";
 import initSqlJs from "sql.js";
 
-import { Context, Store, StoreError } from "./index.js";
+import { AlarmSchema, Context, Failure, ON_ALARM, Store, StoreError } from "./index.js";
 
 const { Database } = await initSqlJs();
+
+// As on a host: the pause after an alarm's first failure, which doubles with each further one, and the number of failures after
+// which it is parked.
+const FIRST_PAUSE_US = 1_000_000n;
+const ATTEMPTS_MAX = 10;
 
 /** SQLite in memory. */
 export class MemoryStore extends Store {
   constructor() {
     super();
     this.database = new Database();
+    /** What the current entry has emitted: a `topic` with a `payload`, or with `other` and `isFollowed`. */
+    this.emitted = [];
+    /** The alarms by their names; see `Machine.alarms`. */
+    this.alarms = new Map();
   }
 
   #run(sql, params, read) {
@@ -55,14 +64,95 @@ export class MemoryStore extends Store {
       return { columns: statement.getColumnNames(), rows };
     });
   }
+
+  emit(topic, payload = new Uint8Array()) {
+    this.#requireWrite();
+    this.emitted.push({ topic, payload });
+  }
+
+  follow(topic, other) {
+    this.#requireWrite();
+    this.emitted.push({ topic, other, isFollowed: true });
+  }
+
+  unfollow(topic, other) {
+    this.#requireWrite();
+    this.emitted.push({ topic, other, isFollowed: false });
+  }
+
+  setAlarm(name, atUs, payload = new Uint8Array()) {
+    this.#requireWrite();
+    this.alarms.set(name, { name, payload, atUs, dueUs: atUs, failures: 0 });
+  }
+
+  cancelAlarm(name) {
+    this.#requireWrite();
+    this.alarms.delete(name);
+  }
+
+  #requireWrite() {
+    if (this.database.exec("PRAGMA query_only")[0].values[0][0]) {
+      throw new Failure("ABORTED", "only writes and migrations can emit events and change alarms");
+    }
+  }
+}
+
+/** A subscription to a streaming method; see `Machine.subscribe`. */
+class Subscriber {
+  #method;
+  #topics;
+  #prefixes;
+  #emitted;
+  #after;
+
+  constructor(method, { keys, prefixes }, emitted, after) {
+    this.#method = method;
+    this.#topics = new Set(keys.map((key) => method.topic(key)));
+    this.#prefixes = prefixes.map((prefix) => method.topic(prefix));
+    this.#emitted = emitted;
+    this.#after = after;
+    // The selection is the newest one, so undo its changes since the position.
+    for (const { topic, other, isFollowed } of this.#ahead().reverse()) {
+      if (other && this.#selects(topic)) {
+        this.#topics[isFollowed ? "delete" : "add"](other);
+      }
+    }
+  }
+
+  /** The messages that the subscriber has not had yet, each with its `position`. */
+  receive() {
+    const messages = [];
+    for (const { position, topic, payload, other, isFollowed } of this.#ahead()) {
+      this.#after = position;
+      if (this.#selects(topic) && other) {
+        this.#topics[isFollowed ? "add" : "delete"](other);
+      } else if (this.#selects(topic)) {
+        messages.push({ ...fromBinary(this.#method.output, payload), position });
+      }
+    }
+    return messages;
+  }
+
+  #ahead() {
+    const numbers = (position) => position.split(".").map(Number);
+    const [index, number = Infinity] = numbers(this.#after);
+    const isAhead = ([entry, within]) => entry > index || (entry === index && within > number);
+    return this.#emitted.filter(({ position }) => isAhead(numbers(position)));
+  }
+
+  #selects(topic) {
+    return this.#topics.has(topic) || this.#prefixes.some((prefix) => topic.startsWith(prefix));
+  }
 }
 
 /** Applies entries to a module, one after the other. Time and entropy depend only on the entry's index. */
 export class Machine {
+  #emitted = [];
+
   /** A machine at the module's schema. Pass a `store` created by another module to test an upgrade. */
   constructor(module, store) {
     this.module = module;
-    this.index = 1n;
+    this.index = 0n;
     this.timeUs = 1_700_000_000_000_000n;
     this.store = store ?? new MemoryStore();
     if (!store) {
@@ -72,11 +162,13 @@ export class Machine {
 
   /** Activates the module on a store of this schema (undefined: an empty one). */
   upgrade(fromSchema) {
+    this.index += 1n;
     this.#rollingBack(() => this.module.init(this.store, this.#context(), fromSchema));
   }
 
   /** Rolls back to a version of the module with this schema. */
   downgrade(toSchema) {
+    this.index += 1n;
     this.#rollingBack(() => this.module.downgrade(this.store, this.#context(), toSchema));
   }
 
@@ -103,13 +195,61 @@ export class Machine {
     }
   }
 
+  /**
+   * Calls a streaming method, and returns a `Subscriber`. It begins after the position in the field `after`; without one, after
+   * the newest entry. Throws `Failure`.
+   */
+  subscribe(method, fields = {}) {
+    return new Subscriber(this.module.method(method), this.read(method, fields), this.#emitted, fields.after || `${this.index}`);
+  }
+
+  /** The events of the writes that have succeeded, in their order: `{ position, topic, payload }`. */
+  events() {
+    return this.#emitted.filter(({ other }) => !other);
+  }
+
+  /**
+   * The alarms that have not fired, the earliest first, the parked ones last: `{ name, payload, atUs, dueUs, failures, failure }`.
+   * `dueUs` is the time of the next attempt, or undefined if the alarm is parked. `failure` is that of the last attempt.
+   */
+  alarms() {
+    const due = ({ dueUs }) => dueUs ?? 1n << 64n;
+    return [...this.store.alarms.values()].sort((a, b) => Number(due(a) - due(b)) || (a.name < b.name ? -1 : 1));
+  }
+
+  /**
+   * Lets time pass, and fires the alarms that become due, each in an entry at its time. Alarms fire only here. One that fails is
+   * tried again after growing pauses and then parked, as on a host; `alarms` shows its failure.
+   */
+  advance(seconds) {
+    const untilUs = this.timeUs + BigInt(Math.round(seconds * 1_000_000));
+    for (let [next] = this.alarms(); next?.dueUs <= untilUs; [next] = this.alarms()) {
+      this.#fire(next);
+    }
+    this.timeUs = untilUs > this.timeUs ? untilUs : this.timeUs;
+  }
+
+  #fire(alarm) {
+    this.index += 1n;
+    this.timeUs = alarm.dueUs > this.timeUs ? alarm.dueUs : this.timeUs + 1_000n;
+    this.store.alarms.delete(alarm.name);
+    const command = toBinary(AlarmSchema, create(AlarmSchema, alarm));
+    try {
+      this.#rollingBack(() => this.module.apply(this.store, this.#context(), ON_ALARM, command));
+    } catch (failure) {
+      const failures = alarm.failures + 1;
+      const dueUs = failures < ATTEMPTS_MAX ? this.timeUs + (FIRST_PAUSE_US << BigInt(alarm.failures)) : undefined;
+      this.store.alarms.set(alarm.name, { ...alarm, dueUs, failures, failure });
+    }
+  }
+
   #context(caller) {
     const entropy = [BigInt.asUintN(64, this.index * 0x9e3779b97f4a7c15n), this.index];
     return new Context(this.index, this.timeUs, entropy, caller);
   }
 
   #call(answer, name, fields) {
-    const { path, input, output } = this.module.method(name);
+    const { path, input, answer: output } = this.module.method(name);
     const request = toBinary(input, create(input, fields));
     return fromBinary(output, this.module[answer](this.store, this.#context(this.caller), path, request));
   }
@@ -117,9 +257,14 @@ export class Machine {
   /** Rolls back what an entry wrote if it fails, like the host. */
   #rollingBack(run) {
     this.store.database.exec("SAVEPOINT entry");
+    const alarms = new Map(this.store.alarms);
+    this.store.emitted = [];
     try {
-      return run();
+      const reply = run();
+      this.#emitted.push(...this.store.emitted.map((emitted, number) => ({ position: `${this.index}.${number}`, ...emitted })));
+      return reply;
     } catch (error) {
+      this.store.alarms = alarms;
       this.store.database.exec("ROLLBACK TO entry");
       throw error;
     } finally {

@@ -11,6 +11,9 @@ from . import codec
 
 __all__ = ["Caller", "Context", "Failure", "Module", "Store", "StoreError"]
 
+#: The method with which the host applies an alarm that fires. Clients cannot call it.
+ON_ALARM = "on-alarm"
+
 
 class Failure(Exception):
     """A failed call: everything the entry did is rolled back, and the client gets the code and the message."""
@@ -134,7 +137,11 @@ def _mix(bits):
 
 
 class Store:
-    """SQLite. Parameters are None, int, float, str or bytes (and bool, as 0 or 1), in the order of the `?`."""
+    """SQLite. Parameters are None, int, float, str or bytes (and bool, as 0 or 1), in the order of the `?`.
+
+    Writes and migrations can also emit events and set alarms, which are undone like rows. A topic or a name has 1 to 256
+    bytes and no control characters. The host ends a call that breaks a rule; `wit/machine.wit` has all of them.
+    """
 
     def execute(self, sql, *params):
         """Runs one statement, and returns the number of rows it changed. Raises `StoreError`."""
@@ -157,6 +164,27 @@ class Store:
         """The first row as a tuple; None if there is none."""
         rows = self.query(sql, *params)
         return rows[0] if rows else None
+
+    def emit(self, topic, payload=b""):
+        """Emits an event of at most 1 MiB for those who watch `topic`. For a streaming method, use `Method.emit`."""
+        raise NotImplementedError
+
+    def follow(self, topic, other):
+        """Like `Method.follow`, with full topics."""
+        raise NotImplementedError
+
+    def unfollow(self, topic, other):
+        """Like `Method.unfollow`, with full topics."""
+        raise NotImplementedError
+
+    def set_alarm(self, name, at_us, payload=b""):
+        """Sets an alarm for `at_us`, in microseconds since the Unix epoch, or replaces the one with this name. The payload has
+        at most 64 KiB."""
+        raise NotImplementedError
+
+    def cancel_alarm(self, name):
+        """Removes the alarm with this name, if there is one."""
+        raise NotImplementedError
 
 
 class Module:
@@ -182,6 +210,7 @@ class Module:
         self.is_reversible = any(self._downgrades)
         self._methods = codec.methods_of(description.SERVICE)
         self._handlers = {}
+        self._on_alarm = None
         #: Writes a line to the host's log: takes a level ("debug", "info", "warn", "error") and a text.
         self.log = lambda level, message: None
 
@@ -194,8 +223,19 @@ class Module:
 
     def query(self, handler=None, *, method=None):
         """Decorator: the function implements the query of its name, which the .proto must mark with
-        `option idempotency_level = NO_SIDE_EFFECTS`. Like `command`, but the store rejects writes."""
+        `option idempotency_level = NO_SIDE_EFFECTS`. Like `command`, but the store rejects writes.
+
+        A method that streams its replies is a query too. Its function returns what the subscriber gets:
+        `{"keys": […], "prefixes": […]}`."""
         return self._register(handler, method, is_query=True)
+
+    def on_alarm(self, handler):
+        """Decorator: the function runs as a write when an alarm fires. It takes the store, the context and the alarm, which
+        has `name`, `payload`, `at_us` and `failures`. If it raises, the alarm fires again later."""
+        if self._on_alarm:
+            raise LookupError(f"alarms have two functions: {handler.__name__} is the second")
+        self._on_alarm = handler
+        return handler
 
     def _register(self, handler, name, is_query):
         if handler is None:
@@ -209,6 +249,8 @@ class Module:
         if not found:
             raise LookupError(f"the service has no method for {name or handler.__name__}: its methods are {self._listing()}")
         (method,) = found
+        if method.is_stream and not is_query:
+            raise LookupError(f"{handler.__name__} is a command, but {method.short} streams its replies: use @module.query")
         if method.is_query != is_query:
             marked = "marks it" if method.is_query else "does not mark it"
             raise LookupError(f"{handler.__name__} is a {kind}, but the .proto {marked} NO_SIDE_EFFECTS")
@@ -275,6 +317,9 @@ class Module:
             down(store)
 
     def _answer(self, is_query, store, context, path, request):
+        if path == ON_ALARM and self._on_alarm and not is_query:
+            self._on_alarm(store, context, codec.decode(codec.Alarm, request))
+            return b""
         method, handler = self._handlers.get(path, (None, None))
         if method is None or method.is_query != is_query:
             kind = "queries" if is_query else "commands"
@@ -283,7 +328,7 @@ class Module:
             request = codec.decode(method.request, request)
         except codec.Malformed as error:
             raise Failure("INVALID_ARGUMENT", f"the request is malformed: {error}") from None
-        return codec.encode(method.reply, handler(store, context, request) or {})
+        return codec.encode(codec.Selection if method.is_stream else method.reply, handler(store, context, request) or {})
 
     def _guarded(self, run):
         try:

@@ -14,16 +14,61 @@ class Malformed(Exception):
 
 class Method:
     """A method of a service: its name, the same with its service ("Polls/CreatePoll") and with the package ("poll.v1.Polls/CreatePoll"),
-    whether it is a query, and the classes of its messages."""
+    whether it is a query, whether it streams its replies, and the classes of its messages. A method that streams is a query
+    that selects keys; writes emit its messages, each with a key."""
 
     def __init__(self, package, service, descriptor, message_class):
         self.name = descriptor.name
         self.service = service
         self.short = f"{service}/{descriptor.name}"
         self.path = f"{package}.{self.short}" if package else self.short
-        self.is_query = descriptor.options.idempotency_level == _NO_SIDE_EFFECTS
+        self.is_stream = descriptor.server_streaming
+        self.is_query = self.is_stream or descriptor.options.idempotency_level == _NO_SIDE_EFFECTS
         self.request = message_class(descriptor.input_type)
         self.reply = message_class(descriptor.output_type)
+
+    def emit(self, store, key, fields):
+        """Emits a message of this method's stream for the subscribers that have selected `key`. Leave its `position` unset."""
+        store.emit(self.topic(key), encode(self.reply, fields))
+
+    def follow(self, store, key, other):
+        """From here on, the subscribers that have selected `key` also get the messages of `other`. Call it exactly when the
+        keys that the method returns for them gain `other`; `key` must always be among these."""
+        store.follow(self.topic(key), self.topic(other))
+
+    def unfollow(self, store, key, other):
+        """The opposite of `follow`: call it exactly when the selected keys lose `other`."""
+        store.unfollow(self.topic(key), self.topic(other))
+
+    def topic(self, key):
+        """The topic of the messages with this key."""
+        if not self.is_stream:
+            raise TypeError(f"{self.short} does not stream its replies")
+        return self.path + "/" + key
+
+
+def _host_message(name, *fields):
+    """The class of a message of the host, by the names, types and labels of its fields, which are numbered from 1."""
+    listed = [
+        {"name": field, "number": number, "type": f"TYPE_{kind}", "label": f"LABEL_{label}"}
+        for number, (field, kind, label) in enumerate(fields, 1)
+    ]
+    pool = descriptor_pool.DescriptorPool()
+    pool.Add(descriptor_pb2.FileDescriptorProto(name=name, syntax="proto3", message_type=[{"name": name, "field": listed}]))
+    return message_factory.GetMessageClass(pool.FindMessageTypeByName(name))
+
+
+#: What the function of a streaming method returns: `telegraft.v1.TopicSelection`.
+Selection = _host_message("Selection", ("keys", "STRING", "REPEATED"), ("prefixes", "STRING", "REPEATED"))
+
+#: An alarm that fires: `telegraft.v1.Alarm`.
+Alarm = _host_message(
+    "Alarm",
+    ("name", "STRING", "OPTIONAL"),
+    ("payload", "BYTES", "OPTIONAL"),
+    ("at_us", "UINT64", "OPTIONAL"),
+    ("failures", "UINT32", "OPTIONAL"),
+)
 
 
 def methods_of(service):

@@ -11,7 +11,7 @@ import componentize_py_types
 import telegraft_description
 from wit_world import exports
 from wit_world.exports.machine import Description
-from wit_world.imports import log, store, types
+from wit_world.imports import alarms, events, log, store, types
 
 from . import Caller, Context, Failure, Store, StoreError
 
@@ -47,6 +47,13 @@ def _store_error(error):
     return StoreError(_ERROR_KINDS[type(error.value)], error.value.value)
 
 
+def _checked(value, kind):
+    """The value. The bindings would trap without a message if it had another type."""
+    if not isinstance(value, kind):
+        raise TypeError(f"a value is a {type(value).__name__}: want {kind.__name__}")
+    return value
+
+
 class HostStore(Store):
     """The host's store."""
 
@@ -64,6 +71,23 @@ class HostStore(Store):
         values = [None if value.__class__ is store.Value_Null else value.value for value in found.values]
         width = len(found.columns)
         return found.columns, [tuple(values[at : at + width]) for at in range(0, len(values), width or 1)]
+
+    def emit(self, topic, payload=b""):
+        events.emit(_checked(topic, str), _checked(payload, bytes))
+
+    def follow(self, topic, other):
+        events.follow(_checked(topic, str), _checked(other, str))
+
+    def unfollow(self, topic, other):
+        events.unfollow(_checked(topic, str), _checked(other, str))
+
+    def set_alarm(self, name, at_us, payload=b""):
+        if not 0 <= _checked(at_us, int) < 1 << 64:
+            raise ValueError(f"the time {at_us} is not an unsigned integer of 64 bits")
+        alarms.set(_checked(name, str), at_us, _checked(payload, bytes))
+
+    def cancel_alarm(self, name):
+        alarms.cancel(_checked(name, str))
 
 
 def _log(level, message):
