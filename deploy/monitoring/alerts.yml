@@ -94,6 +94,15 @@ groups:
           summary: "A machine on {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its limit database_bytes."
           description: "Find it with `telegraft top`. Delete rows, or raise the limit with `telegraft machine limits`."
 
+      - alert: TelegraftAlarmsParked
+        expr: max by (job) (telegraft_machines_with_parked_alarms) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Alarms of a module have failed too often, and no longer fire."
+          description: "`telegraft status` names the machine, and `telegraft machine alarms --parked` says why. Fix the cause, then retry or cancel them."
+
       - alert: TelegraftBackupFailing
         expr: telegraft_backups_failed + telegraft_archives_failed > 0
         for: 10m

@@ -123,6 +123,22 @@ tests:
         eval_time: 11m
         exp_samples: [{labels: '{alertname="TelegraftBackupFailing"}', value: 1}]
 
+  - name: all replicas have a parked alarm, until an operator retries it
+    interval: 1m
+    input_series:
+      - {series: 'telegraft_machines_with_parked_alarms{job="telegraft",instance="a"}', values: '0x2 1x4 0x4'}
+      - {series: 'telegraft_machines_with_parked_alarms{job="telegraft",instance="b"}', values: '0x2 1x4 0x4'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 2m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 6m
+        exp_samples: [{labels: '{alertname="TelegraftAlarmsParked"}', value: 1}]
+      - expr: *firing
+        eval_time: 10m
+        exp_samples: []
+
   - name: a clock drifts
     interval: 1m
     input_series:

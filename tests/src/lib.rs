@@ -9,6 +9,7 @@
 
 #![deny(unsafe_code)]
 
+pub mod alarms;
 pub mod chat;
 pub mod client;
 pub mod cluster;

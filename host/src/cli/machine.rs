@@ -13,6 +13,7 @@ use telegraft_proto::v1::{
 };
 
 use super::{
+    alarms::{self, AlarmsArgs},
     connect::Target,
     failure::Failure,
     machines::{self, CreateArgs, DropArgs, ListArgs, RebuildArgs, RenameArgs, SnapshotArgs},
@@ -68,8 +69,19 @@ Examples:
 The host copies a snapshot and applies its log from there, or copies the data of another host. Nothing is lost, and the other \
 hosts serve the machine meanwhile. A host does this by itself when it finds that the data is damaged.")]
     Rebuild(RebuildArgs),
-    /// Show what was done to the machine: activations, rollbacks, limits, alarms; newest first
+    /// Show what was done to the machine: activations, rollbacks, limits, warnings; newest first
     History(HistoryArgs),
+    /// List the alarms that the machine's module has set; retry or cancel them
+    #[command(after_help = "\
+Examples:
+  telegraft machine alarms
+  telegraft machine alarms --parked --machine orders
+  telegraft machine alarms retry --parked
+  telegraft machine alarms cancel expire/17
+
+An alarm whose command fails is tried again after growing pauses. After ten failures it is parked: it fires only when you retry \
+it, for example after you have activated a corrected module.")]
+    Alarms(AlarmsArgs),
 }
 
 /// `telegraft machine limits`
@@ -185,6 +197,7 @@ pub async fn run(target: &Target, command: &MachineCommand, output: Output) -> R
         MachineCommand::Snapshot(args) => machines::snapshot(target, args, output).await,
         MachineCommand::Rebuild(args) => machines::rebuild(target, args, output).await,
         MachineCommand::Limits(args) => limits(target, args, output).await,
+        MachineCommand::Alarms(args) => alarms::run(target, args, output).await,
         MachineCommand::History(args) => {
             let connection = target.connect().await?;
             let request = GetHistory { machine: connection.machine.clone(), limit: args.limit.unwrap_or(0) };
@@ -354,7 +367,7 @@ fn entry_json(entry: &HistoryEntry) -> Value {
 }
 
 /// Formats a time in UTC, to the second. A time beyond the year 9999 is printed in microseconds.
-fn time(time_us: u64) -> String {
+pub(super) fn time(time_us: u64) -> String {
     /// 9999-12-31T23:59:59Z, the last time that RFC 3339 can represent.
     const LAST_SECOND: u64 = 253_402_300_799;
     if time_us / 1_000_000 > LAST_SECOND {

@@ -2,6 +2,7 @@
 //! for `dev` and `bench`.
 
 mod access;
+mod alarms;
 mod audit;
 mod author;
 mod backup;

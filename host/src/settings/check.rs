@@ -322,7 +322,7 @@ fn disk(disk: &DiskSettings, findings: &mut Findings) {
     } else if disk.free_alarm < disk.free_min {
         findings.push(
             &["disk.free_alarm", "disk.free_min"],
-            format!("must not be less than disk.free_min ({min}), so that the alarm comes first, but is {alarm}"),
+            format!("must not be less than disk.free_min ({min}), so that the warning comes first, but is {alarm}"),
         );
     }
 }

@@ -66,7 +66,7 @@ keys! {
     "hosts", hosts, hosts, "ID=CLIENT/PEER,…", "The first hosts of the cluster, read when it is created";
     "tls.folder", tls.folder, path, "DIR", "This host's folder from `telegraft certs create`: TLS on all ports, with its files for those that are not set";
     "tls.require_client_cert", tls.require_client_cert, boolean, "BOOL", "Refuse clients without a certificate of a CA in tls.client.ca";
-    "tls.expiry_alarm", tls.expiry_alarm, duration, "TIME", "Time before a certificate's expiry at which the host raises an alarm; at most a quarter of its life";
+    "tls.expiry_alarm", tls.expiry_alarm, duration, "TIME", "Time before a certificate's expiry at which the host raises a warning; at most a quarter of its life";
     "tls.client.cert", tls.client.cert, path, "FILE", "Certificate that the client port presents";
     "tls.client.key", tls.client.key, path, "FILE", "Private key of tls.client.cert";
     "tls.client.ca", tls.client.ca, path, "FILE", "CAs of clients' certificates, and their revocation lists";
@@ -141,7 +141,7 @@ keys! {
     "backups.interval", backups.interval, duration, "TIME", "Time after which a changed machine gets its next backup";
     "backups.kept", backups.kept, small, "N", "Backups that are kept of each machine";
     "backups.log_interval", backups.log_interval, duration, "TIME", "Time after which new log entries are archived beside the backups, for `restore --at`; 0s: never";
-    "disk.free_alarm", disk.free_alarm, size, "SIZE", "Free disk space below which the host raises an alarm";
+    "disk.free_alarm", disk.free_alarm, size, "SIZE", "Free disk space below which the host raises a warning";
     "disk.free_min", disk.free_min, size, "SIZE", "Free disk space below which clients' writes are refused, unless a majority of the hosts has more";
     "clock.max_offset", clock.max_offset, duration, "TIME", "Largest difference between this host's clock and the median of the hosts' clocks while it leads";
     "web.allowed_origins", web.allowed_origins, texts, "ORIGIN,…", "Origins of the web pages that may call this host, such as https://app.example.com; *: all";

@@ -359,7 +359,7 @@ impl BackupSettings {
 /// The free disk space that a host needs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct DiskSettings {
-    /// Free space below which the host raises an alarm, in bytes.
+    /// Free space below which the host raises a warning, in bytes.
     #[serde(serialize_with = "units::serialize_size")]
     pub free_alarm: u64,
     /// Free space below which the host does not count for clients' writes, in bytes. They are refused unless a majority of a

@@ -28,7 +28,7 @@ pub struct TlsSettings {
     pub folder: PathBuf,
     /// Whether clients must present a certificate.
     pub require_client_cert: bool,
-    /// Time before a certificate's expiry at which the host raises an alarm, unless a quarter of its life is less.
+    /// Time before a certificate's expiry at which the host raises a warning, unless a quarter of its life is less.
     #[serde(serialize_with = "units::serialize_duration")]
     pub expiry_alarm: Duration,
     /// The port for clients.

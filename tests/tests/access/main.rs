@@ -1,5 +1,6 @@
 //! Whole-cluster tests of access control: tokens, JWTs, roles, signed modules, and the audit log.
 
+mod alarms;
 mod closed;
 
 use std::{fs, time::Duration};

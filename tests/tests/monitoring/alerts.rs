@@ -3,7 +3,8 @@
 
 use std::{collections::BTreeSet, fs, process::Stdio, time::Duration};
 
-use telegraft_tests::process;
+use telegraft_proto::beacon::step::Action;
+use telegraft_tests::{alarms, process};
 use tokio::process::{Child, Command};
 
 use super::*;
@@ -96,7 +97,7 @@ async fn every_panel_has_data_and_every_alert_is_fired_by_a_fault() -> Result<()
     fs::create_dir(&backups)?;
     let tables = format!(
         "[raft]\nelection_min = \"500ms\"\nelection_max = \"1s\"\n[machine]\ndigest_interval = \"200ms\"\n\
-         [backups]\nfolder = {backups:?}\ninterval = \"1s\"\n"
+         [backups]\nfolder = {backups:?}\ninterval = \"1s\"\n[clock]\nmax_offset = \"1h\"\n"
     );
     let certs = folder.path().join("certs");
     let tables = tables + &with_certificate(&certs, "365d").await?;
@@ -130,6 +131,7 @@ async fn every_panel_has_data_and_every_alert_is_fired_by_a_fault() -> Result<()
     let lose_certificate = async || Ok(fs::remove_dir_all(certs.join("hosts/a"))?);
     prometheus.fires(&["TlsFilesBroken"], lose_certificate).await?;
     prometheus.fires(&["CertificateExpiring"], async || with_certificate(&certs, "1d").await.map(drop)).await?;
+    park_an_alarm(&cluster, &mut prometheus).await?;
     break_hosts(&mut cluster, &mut prometheus).await?;
     ensure!(prometheus.left.is_empty(), "no fault has fired {:?}", prometheus.left);
     cluster.passed()
@@ -145,6 +147,21 @@ async fn check_dashboard(prometheus: &Prometheus) -> Result<()> {
             .await?;
     }
     Ok(())
+}
+
+async fn park_an_alarm(cluster: &Cluster, prometheus: &mut Prometheus) -> Result<()> {
+    let module = cluster.folder()?.join("beacon.wasm");
+    fs::write(&module, telegraft_modules::BEACON)?;
+    let create = ["--json", "machine", "create", "beacon", "--module", &module.to_string_lossy()];
+    at(cluster.client(1)?, &create).await?.json()?;
+    let fail = async || {
+        let failing = alarms::set("failing", 0, vec![alarms::step(Action::Trap(true))]);
+        alarms::run(cluster.clients(), "beacon", vec![failing]).await?;
+        alarms::park(cluster, "beacon").await.map(drop)
+    };
+    prometheus.fires(&["AlarmsParked"], fail).await?;
+    at(cluster.client(1)?, &["--json", "machine", "drop", "beacon", "--yes"]).await?.json()?;
+    alarms::set_clocks_ahead(cluster, 0)
 }
 
 async fn break_hosts(cluster: &mut Cluster, prometheus: &mut Prometheus) -> Result<()> {

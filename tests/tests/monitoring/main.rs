@@ -25,7 +25,7 @@ use tonic::Request;
 async fn start(tables: &str, module: &[u8]) -> Result<Cluster> {
     let mut cluster = Cluster::prepare(Plan { tables: tables.to_owned(), ..Plan::default() }).await?;
     // Conditions can be simulated later only if the host starts with their file.
-    cluster.host(1)?.simulate("")?;
+    cluster.ids().into_iter().try_for_each(|id| cluster.host(id)?.simulate(""))?;
     cluster.start_all().await?;
     cluster.wait_for_leader().await?;
     cluster.install(module).await?;

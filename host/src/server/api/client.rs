@@ -162,6 +162,7 @@ impl Calls {
     }
 
     fn check(&self, method: &str, payload_bytes: usize) -> Result<(), Refusal> {
+        // This also refuses the method of alarms, which has no slash.
         let well_formed = method.split('/').count() == 2 && !method.starts_with('/') && !method.ends_with('/');
         if !well_formed || method.len() > METHOD_BYTES_MAX {
             return Err(Refusal::bad_call(format!(

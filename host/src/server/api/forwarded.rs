@@ -10,8 +10,11 @@ use std::{
 use bytes::Bytes;
 use prost::Message as _;
 use telegraft_directory::DIRECTORY_GROUP;
-use telegraft_proto::internal::{
-    Command, DirectoryCommand, ForwardFailure, ForwardReply, ForwardRequest, command::Body, forward_reply::Outcome,
+use telegraft_proto::{
+    ON_ALARM,
+    internal::{
+        Command, DirectoryCommand, ForwardFailure, ForwardReply, ForwardRequest, command::Body, forward_reply::Outcome,
+    },
 };
 use telegraft_raft::{Index, NodeId};
 use tokio::sync::mpsc;
@@ -112,6 +115,7 @@ fn command_of(host: &HostState, from: NodeId, request: ForwardRequest) -> Result
         Some(Body::Call(call)) if is_of_directory => DirectoryCommand::decode(call.payload.clone())
             .is_ok_and(|inner| inner.body.is_some() && inner.encoded_len() == call.payload.len()),
         _ if is_of_directory => false,
+        Some(Body::Call(call)) if call.method == ON_ALARM => return Err(refuse("only an alarm calls its method")),
         Some(Body::DigestReport(report)) => report.host_id == from,
         Some(
             Body::Call(_)

@@ -77,6 +77,8 @@ fn need_of_own(method: &str) -> Option<Need> {
         }
         ("Machines", "Create" | "Drop" | "Rename" | "SetLimits" | "Snapshot" | "Rebuild")
         | ("Cluster", "TransferLeader") => OfMachine(Machines),
+        ("Alarms", "List") => OfMachine(Inspect),
+        ("Alarms", "Change") => OfMachine(Machines),
         ("Machines", "Backup") => OfMachine(Backup),
         ("Machines", "Restore") => OfMachine(Restore),
         ("Machines", "Select") => OfMachine(Sql),

@@ -10,6 +10,7 @@
 //! | `guard`, `access`, `audit` | the permission that each method needs; tokens, roles and signers; actions in the audit log |
 //! | `events`, `subscriptions`, `lasting` | subscriptions: their service and settings; their messages; their end with the caller's credentials, and those from other hosts |
 //! | `webhooks` | creates, lists and removes webhooks |
+//! | `alarms` | the alarms that modules have set |
 //! | `health`, `reflection` | gRPC's standard services |
 //! | `web` | Connect and gRPC-Web, as gRPC calls |
 //! | `frames`, `compression`, `aside` | messages in bodies, their compression, and the threads for work on large ones |
@@ -23,6 +24,7 @@
 
 mod access;
 mod admission;
+mod alarms;
 mod aside;
 mod audit;
 mod backup;
@@ -66,9 +68,9 @@ use std::sync::Arc;
 use telegraft_proto::{
     internal::peer_server::PeerServer,
     v1::{
-        access_server::AccessServer, cluster_server::ClusterServer, events_server::EventsServer,
-        machines_server::MachinesServer, modules_server::ModulesServer, monitor_server::MonitorServer,
-        telegraft_server::TelegraftServer, webhooks_server::WebhooksServer,
+        access_server::AccessServer, alarms_server::AlarmsServer, cluster_server::ClusterServer,
+        events_server::EventsServer, machines_server::MachinesServer, modules_server::ModulesServer,
+        monitor_server::MonitorServer, telegraft_server::TelegraftServer, webhooks_server::WebhooksServer,
     },
 };
 use telegraft_wasm::Compiler;
@@ -134,6 +136,7 @@ impl Services {
             directory: self.directory.clone(),
             compiler: self.compiler.clone(),
         };
+        let alarms = alarms::AlarmsService { machines: machines.clone(), directory: self.directory.clone() };
         let cluster = ClusterService { host: self.host.clone(), machines: machines.clone(), hosts: self.hosts.clone() };
         let monitor = MonitorService { machines: machines.clone(), cluster: cluster.clone() };
         let machines_service = MachinesService { machines: machines.clone(), directory: self.directory.clone() };
@@ -146,6 +149,7 @@ impl Services {
                 .max_decoding_message_size(request::message_bytes_max(&self.host.settings))
                 .max_encoding_message_size(usize::MAX),
         )
+        .add_service(taking_compressed!(AlarmsServer::new(alarms)))
         .add_service(taking_compressed!(ModulesServer::new(modules)))
         .add_service(taking_compressed!(MachinesServer::new(machines_service)))
         .add_service(taking_compressed!(EventsServer::new(events)))

@@ -59,6 +59,7 @@ const OF_MACHINES: &[&str] = &[
     "/telegraft.v1.Telegraft/ClientQuery",
     "/telegraft.v1.Telegraft/Locate",
     "/telegraft.v1.Modules/",
+    "/telegraft.v1.Alarms/",
     "/telegraft.v1.Webhooks/Create",
     "/telegraft.v1.Machines/Limits",
     "/telegraft.v1.Machines/SetLimits",

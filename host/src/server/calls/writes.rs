@@ -194,8 +194,8 @@ impl Writes {
             return Attempt::Halted(self.led(Refusal::halted(&why)));
         }
         let Some(_inside) = self.group.gate.enter() else { return Attempt::NotApplied };
-        // Only calls are refused: the hosts' own reports resolve the difference.
-        let is_call = matches!(command.body, Some(Body::Call(_)));
+        // Only calls and alarms are refused: the hosts' own reports resolve the difference.
+        let is_call = matches!(command.body, Some(Body::Call(_) | Body::FireAlarm(_)));
         if is_call && let Some(why) = self.group.unsettled() {
             return Attempt::Halted(self.led(Refusal::new(Cause::Unsettled, why)));
         }
@@ -384,15 +384,15 @@ impl Writes {
     }
 }
 
-/// Whether a command adds data: a client's write, a module, an activation (which may keep the state before it) or a machine.
-/// All others are accepted on hosts with full disks, since some of them free space.
+/// Whether a command adds data: a client's write, an alarm, a module, an activation (which may keep the state before it) or a
+/// machine. All others are accepted on hosts with full disks, since some of them free space.
 fn takes_space(group: u64, command: &Command) -> bool {
     match &command.body {
         Some(Body::Call(call)) if group == DIRECTORY_GROUP => {
             let change = DirectoryCommand::decode(call.payload.clone()).ok().and_then(|command| command.body);
             matches!(change, Some(Change::CreateMachine(_) | Change::StoreModule(_)))
         }
-        Some(Body::Call(_) | Body::ModuleChunk(_) | Body::Activate(_)) => true,
+        Some(Body::Call(_) | Body::FireAlarm(_) | Body::ModuleChunk(_) | Body::Activate(_)) => true,
         _ => false,
     }
 }

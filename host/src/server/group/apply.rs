@@ -32,6 +32,7 @@ use crate::server::state::{
     faults::Fault,
     files::Asked,
     group::GroupState,
+    next_alarm::NextAlarm,
     telemetry::{self, guests, histogram::micros, meters::METERS},
 };
 
@@ -61,11 +62,22 @@ pub async fn apply_loop(
     done: DoneSender,
     group: Arc<GroupState>,
     proposals: mpsc::Sender<Bytes>,
+    next_alarm: Option<NextAlarm>,
     (open, place): (OpenMachines, Option<Place>),
 ) -> Result<(), Fault> {
-    let (held, replacement) = (Vec::new(), None);
-    let mut applier =
-        Applier { machine, done, group: group.clone(), proposals, open, place, held, replacement, commit_due: None };
+    let (held, replacement, commit_due) = (Vec::new(), None, None);
+    let mut applier = Applier {
+        machine,
+        done,
+        group: group.clone(),
+        proposals,
+        next_alarm,
+        open,
+        place,
+        held,
+        replacement,
+        commit_due,
+    };
     let mut waiting = None;
     loop {
         let work = match waiting.take() {
@@ -126,6 +138,8 @@ struct Applier {
     done: DoneSender,
     group: Arc<GroupState>,
     proposals: mpsc::Sender<Bytes>,
+    /// `None` for the directory.
+    next_alarm: Option<NextAlarm>,
     open: OpenMachines,
     /// `None` while the machine's files are closed.
     place: Option<Place>,
@@ -190,6 +204,9 @@ impl Applier {
     fn publish(&mut self) {
         // Publish a halt before the index: a read that waits for the index must not see an untrusted state.
         self.group.observe(self.machine.as_ref());
+        if let Some(next_alarm) = &self.next_alarm {
+            next_alarm.observe();
+        }
         let visible = self.machine.visible_index();
         if self.group.applied.send_if_modified(|now| mem::replace(now, visible) != visible) {
             self.commit_due = None;
@@ -405,6 +422,7 @@ mod tests {
             done,
             group.clone(),
             proposals,
+            None,
             (OpenMachines::new(1), None),
         ));
         let applied = done_inbox.iter().filter_map(|done| match done {
@@ -443,7 +461,8 @@ mod tests {
         let (to_machine, inbox) = mpsc::unbounded_channel();
         let machine = Box::new(Halting { applied: 0, at: Some(4), says_so: true, waits: true, lacks: 0 });
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-        let running = apply_loop(machine, inbox, done, group.clone(), mpsc::channel(8).0, (OpenMachines::new(1), None));
+        let running =
+            apply_loop(machine, inbox, done, group.clone(), mpsc::channel(8).0, None, (OpenMachines::new(1), None));
         let reported = async |last: Index| {
             let mut all = Vec::new();
             while all.last() != Some(&last) {
@@ -485,7 +504,8 @@ mod tests {
         to_machine.send(entries(1..=6)).unwrap();
         let machine = Box::new(Halting { applied: 0, at: Some(4), says_so: false, waits: false, lacks: 3 });
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-        let running = apply_loop(machine, inbox, done, group.clone(), mpsc::channel(8).0, (OpenMachines::new(1), None));
+        let running =
+            apply_loop(machine, inbox, done, group.clone(), mpsc::channel(8).0, None, (OpenMachines::new(1), None));
         runtime.block_on(async {
             let mut applied = group.applied.subscribe();
             tokio::select! {

@@ -41,6 +41,7 @@ use crate::server::state::{
     faults::{Fault, Faults},
     group::GroupState,
     host::HostState,
+    next_alarm::NextAlarm,
 };
 
 /// Maximum number of threads for machines. More threads would only compete for the cores.
@@ -89,6 +90,8 @@ pub struct Parts<S: LogReader> {
     pub place: Option<Place>,
     /// Receives the machine's own proposals.
     pub proposals: mpsc::Sender<Bytes>,
+    /// Publishes when the machine's earliest alarm is due; `None` for the directory.
+    pub next_alarm: Option<NextAlarm>,
 }
 
 /// Runs a machine's task. If the machine's data is damaged, only this machine halts. The directory has no other copy on this
@@ -123,7 +126,7 @@ impl Tasks {
         host: Arc<HostState>,
         group: Arc<GroupState>,
     ) -> (Self, NodeHandle) {
-        let Parts { node, log, machine, place, proposals } = parts;
+        let Parts { node, log, machine, place, proposals, next_alarm } = parts;
         let stop = Arc::new(AtomicBool::new(false));
         let (handle, inboxes) = NodeHandle::new(group.clone());
         let bell = inboxes.bell.clone();
@@ -132,7 +135,7 @@ impl Tasks {
         // The Raft core bounds this queue: it hands out no more than its limit of unapplied bytes.
         let (to_machine, machine_inbox) = mpsc::unbounded_channel();
         let open = (pools.open.clone(), place);
-        let applying = apply_loop(machine, machine_inbox, done, group.clone(), proposals, open);
+        let applying = apply_loop(machine, machine_inbox, done, group.clone(), proposals, next_alarm, open);
         let apply = pools.machines.run(until_damaged(applying, host.clone(), group.clone()));
         let ports = HostPorts::new(host.clone(), group.id, log, to_machine);
         let turn = Turn {

@@ -131,12 +131,13 @@ impl Ports for HostPorts {
     }
 }
 
-/// Whether a message has clients' writes for this host's log. Without disk space for them it is dropped like one that the
+/// Whether a message has clients' writes or alarms for this host's log. Without disk space for them it is dropped like one that the
 /// network has lost, and the leader sends it again. The other hosts continue, and this one still follows and votes.
 fn adds_calls(message: &Message) -> bool {
     let is_call = |entry: &Entry| {
         let command = Command::decode(entry.data.clone());
-        entry.kind == EntryKind::Normal && command.is_ok_and(|command| matches!(command.body, Some(Body::Call(_))))
+        entry.kind == EntryKind::Normal
+            && command.is_ok_and(|command| matches!(command.body, Some(Body::Call(_) | Body::FireAlarm(_))))
     };
     message.kind == MessageKind::Append && message.entries.iter().any(is_call)
 }

@@ -32,6 +32,7 @@ fn of_machines(all: &Overview, page: &mut Page<'_>) {
         ("machines_not_ready", "Machines that fail a check of /readyz on this host.", all.not_ready),
         ("machines_not_started", "Machines that this host has failed to start. It keeps trying.", all.failed),
         ("machines_not_shown", "Machines whose metrics are left out (telemetry.metrics_machines_max).", all.not_shown),
+        ("machines_with_parked_alarms", "Machines with alarms that have failed too often.", all.with_parked_alarms),
         ("machines_apply_lag_max", "The most committed entries that a machine has yet to apply.", all.apply_lag_max),
     ] {
         page.one(&format!("telegraft_{name}"), help, value);
@@ -66,6 +67,8 @@ fn of_calls(page: &mut Page<'_>) {
     for (name, help, counter) in [
         ("slow_calls", "Clients' calls that took telemetry.slow_time or longer.", &METERS.slow_calls),
         ("slow_commands", "Commands and reads in which a module ran that long.", &METERS.slow_commands),
+        ("module_alarms_fired", "Alarms that have fired while this host led.", &METERS.alarms_fired),
+        ("module_alarms_failed", "Attempts of alarms that have failed while this host led.", &METERS.alarms_failed),
         ("spans_exported", "Spans that the collector of traces has accepted.", &METERS.spans_exported),
         ("spans_dropped", "Spans that were lost, because the collector is slow or down.", &METERS.spans_dropped),
     ] {

@@ -30,7 +30,7 @@ pub fn render(all: &Machines) -> String {
     let rows = |machine: &Arc<Machine>| {
         let (group, reader) = (&machine.group, &machine.reader);
         let rows = consensus(group).into_iter().chain(work(group)).chain(verification(group, reader));
-        (host.machine_name(group.id), rows.chain(sizes(all, machine)).collect::<Vec<Row>>())
+        (host.machine_name(group.id), rows.chain(sizes(all, machine)).chain(alarms(machine)).collect::<Vec<Row>>())
     };
     let counts = [("machines_open_max", "Machines whose databases may be open.", host.ports.open_machines_max as u64)];
     let counts = counts.into_iter().chain(condition(host)).chain(in_directory(host, directory));
@@ -218,7 +218,23 @@ fn sizes(all: &Machines, machine: &Machine) -> [Row; 6] {
     ]
 }
 
-/// Metrics of the machine's health: halts, comparisons of replicas, clock, alarms.
+/// Metrics of the alarms that the machine's module has set.
+fn alarms(machine: &Machine) -> [Row; 3] {
+    let alarms = machine.reader.alarm_summary();
+    let late_us = alarms.next_us.map_or(0, |due_us| machine.host.clock.now_us().saturating_sub(due_us));
+    [
+        ("module_alarms", GAUGE, "Alarms that have not fired, including the parked ones.", alarms.count),
+        ("module_alarms_parked", GAUGE, "Alarms that have failed too often, and wait for an operator.", alarms.parked),
+        (
+            "module_alarms_late_seconds",
+            GAUGE,
+            "Time since the earliest alarm became due; 0 if none is due.",
+            late_us / 1_000_000,
+        ),
+    ]
+}
+
+/// Metrics of the machine's health: halts, comparisons of replicas, clock, warnings.
 fn verification(group: &GroupState, machine: &MachineReader) -> [Row; 5] {
     [
         (
@@ -245,7 +261,7 @@ fn verification(group: &GroupState, machine: &MachineReader) -> [Row; 5] {
             "Seconds by which the machine's time is ahead of this host's clock.",
             clock::ahead(machine).as_secs(),
         ),
-        ("alarms", GAUGE, "Alarms of the machine; `telegraft status` lists them.", machine.alarms().len() as u64),
+        ("alarms", GAUGE, "Warnings about the machine; `telegraft status` lists them.", machine.alarms().len() as u64),
     ]
 }
 

@@ -44,6 +44,7 @@ use super::{
         start::{self, DIRECTORY_FOLDER, MACHINES_FOLDER},
     },
     operations::{
+        alarms::Firing,
         checkpoints,
         readiness::Readiness,
         transfer::Transfers,
@@ -55,6 +56,7 @@ use super::{
         given_up::{self, GivenUp},
         group::GroupState,
         host::HostState,
+        next_alarm::NextAlarm,
         refusal::{Cause, Refusal},
     },
 };
@@ -184,10 +186,11 @@ impl Machines {
             Logs::Durable(logs) => {
                 let log = logs.group(DIRECTORY_GROUP)?;
                 directory.take_modules_from(&log)?;
-                Replica::start(&self.shared, DIRECTORY_GROUP, (&founder, None), log, directory)?
+                Replica::start(&self.shared, DIRECTORY_GROUP, (&founder, None), log, directory, None)?
             }
             Logs::Memory(logs) => {
-                Replica::start(&self.shared, DIRECTORY_GROUP, (&founder, None), logs.group(DIRECTORY_GROUP), directory)?
+                let log = logs.group(DIRECTORY_GROUP);
+                Replica::start(&self.shared, DIRECTORY_GROUP, (&founder, None), log, directory, None)?
             }
         };
         self.add(Running { replica: Arc::new(replica), machine: None });
@@ -245,7 +248,9 @@ impl Machines {
         };
         let (machine, reader) = self.open_or_rebuild(record.group, &folder, log.first_index(), &options)?;
         let begins = (&*record.first_voters, given_up);
-        let replica = Replica::start(&self.shared, record.group, begins, log.clone(), Box::new(machine))?;
+        let next_alarm = NextAlarm::of(reader.clone());
+        let (next_us, next_alarm) = (next_alarm.subscribe(), Some(next_alarm));
+        let replica = Replica::start(&self.shared, record.group, begins, log.clone(), Box::new(machine), next_alarm)?;
         let (group, node, writes) = (replica.group.clone(), replica.node.clone(), replica.writes.clone());
         let queries = Arc::new(reader.clone());
         let reads = Reads::new(host.clone(), group.clone(), node.clone(), queries, self.read_threads.clone());
@@ -270,6 +275,9 @@ impl Machines {
             writes: writes.clone(),
             reader: reader.clone(),
         };
+        let firing =
+            Firing { host: host.clone(), group: group.clone(), machine: reader.clone(), writes: writes.clone() };
+        replica.add_task(spawn_task("alarms", faults.clone(), firing.run(next_us)));
         replica.add_task(spawn_task("clock", faults.clone(), clock::watch(reader, group.applied.subscribe())));
         let checkpoints = checkpoints::propose_checkpoints(host.clone(), group, writes);
         replica.add_task(spawn_task("checkpoint", faults.clone(), checkpoints));

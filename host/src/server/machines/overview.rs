@@ -27,6 +27,8 @@ pub struct Overview {
     pub halted: u64,
     /// Number of those that fail a check.
     pub not_ready: u64,
+    /// Number of those that have parked alarms.
+    pub with_parked_alarms: u64,
     /// Number of machines that could not be started.
     pub failed: u64,
     /// The largest number of committed entries that a machine has yet to apply.
@@ -71,7 +73,9 @@ impl Machines {
             all.not_ready += u64::from(not_ready);
             all.apply_lag_max = all.apply_lag_max.max(lag);
             all.database_usage_max = all.database_usage_max.max(usage);
-            let has_problem = not_ready || usage > USAGE_NOTABLE || !machine.reader.alarms().is_empty();
+            let has_parked = machine.reader.alarm_summary().parked > 0;
+            all.with_parked_alarms += u64::from(has_parked);
+            let has_problem = not_ready || has_parked || usage > USAGE_NOTABLE || !machine.reader.alarms().is_empty();
             if let Some(rank) = [Some(group.id) == main, has_problem, is_open || lag > 0].iter().position(|is| *is) {
                 ranked.push((rank, machine));
             }

@@ -34,6 +34,7 @@ use crate::server::{
         given_up::GivenUp,
         group::GroupState,
         host::HostState,
+        next_alarm::NextAlarm,
         refusal::Refusal,
     },
 };
@@ -92,6 +93,7 @@ impl Replica {
         (first_voters, given_up): (&[NodeId], Option<GivenUp>),
         reader: S,
         mut machine: Box<dyn Machine>,
+        next_alarm: Option<NextAlarm>,
     ) -> anyhow::Result<Self> {
         let Shared { host, groups, log, pools, forward, faults } = shared;
         let applied = machine.applied_index();
@@ -130,7 +132,7 @@ impl Replica {
         if place.is_none() {
             machine.close()?;
         }
-        let parts = Parts { node, log: log.clone(), machine, place, proposals };
+        let parts = Parts { node, log: log.clone(), machine, place, proposals, next_alarm };
         let (running, node) = Tasks::start(parts, pools, host.clone(), group.clone());
         groups.add(id, node.clone());
 

@@ -19,6 +19,8 @@ use crate::settings::format_roughly;
 
 /// Difference above which the clocks are reported. Clocks that are synchronized by NTP differ by milliseconds.
 const AHEAD_MAX: Duration = Duration::from_secs(60);
+/// Change of this host's clock from which it counts as set, in microseconds. Reading it on a busy computer looks like a change.
+const SET_US_MIN: u64 = 10_000;
 /// Minimum time between two comparisons.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -37,6 +39,8 @@ pub struct HostClock {
     off: AtomicBool,
     /// Held while the median is determined, so that the newest knowledge is stored last.
     comparing: Mutex<()>,
+    /// The origin of this clock when it was last found to have been set.
+    set_to: watch::Sender<Origin>,
 }
 
 impl Default for HostClock {
@@ -47,6 +51,7 @@ impl Default for HostClock {
             median: AtomicI64::default(),
             off: AtomicBool::default(),
             comparing: Mutex::default(),
+            set_to: watch::Sender::default(),
         };
         clock.compare(Vec::new);
         clock
@@ -77,11 +82,20 @@ impl HostClock {
     pub fn compare(&self, others: impl FnOnce() -> Vec<Origin>) {
         let _comparing = self.comparing.lock().unwrap_or_else(PoisonError::into_inner);
         let mut origins = others();
-        origins.push(self.origin(self.now_us()));
+        let own = self.origin(self.now_us());
+        if self.set_to.borrow().abs_diff(own) >= SET_US_MIN {
+            self.set_to.send_replace(own);
+        }
+        origins.push(own);
         origins.sort_unstable();
         if let Some(median) = origins.get((origins.len() - 1) / 2) {
             self.median.store(*median, Relaxed);
         }
+    }
+
+    /// Changes when a comparison finds that this host's clock has been set.
+    pub fn when_set(&self) -> watch::Receiver<Origin> {
+        self.set_to.subscribe()
     }
 
     /// Records whether this clock is too far from the median. Returns whether that has changed.

@@ -22,6 +22,7 @@ pub mod group;
 pub mod host;
 pub mod identity;
 pub mod memory;
+pub mod next_alarm;
 pub mod queue;
 pub mod queue_time;
 pub mod refusal;

@@ -1,7 +1,7 @@
 //! The current problems of this host, and what to do about them, for `telegraft status`. The reason for a halted
 //! machine is reported separately ([`GroupState::halted`]).
 
-use telegraft_machine::MachineReader;
+use telegraft_machine::{ALARM_ATTEMPTS_MAX, MachineReader};
 
 use super::{certificate_names, clock, condition, doubts, group::GroupState, host::HostState, space::Level};
 
@@ -34,5 +34,24 @@ pub fn troubles(host: &HostState, group: &GroupState, machine: &MachineReader) -
     let of_group =
         doubt.into_iter().chain(moves).chain(unsettled).chain(group.lacks_module()).chain(clock::trouble(machine));
     let refused = host.refused().or_else(|| certificate_names::trouble(host));
-    refused.into_iter().chain(of_group).chain(full).chain(space).chain(clock).collect()
+    refused
+        .into_iter()
+        .chain(of_group)
+        .chain(parked(host, group, machine))
+        .chain(full)
+        .chain(space)
+        .chain(clock)
+        .collect()
+}
+
+/// Describes a machine's parked alarms. All replicas have them, so only the leader does.
+fn parked(host: &HostState, group: &GroupState, machine: &MachineReader) -> Option<String> {
+    let parked = machine.alarm_summary().parked;
+    (parked > 0 && group.leads()).then(|| {
+        format!(
+            "{parked} of the module's alarms failed {ALARM_ATTEMPTS_MAX} times, and will not fire by themselves: \
+             `telegraft machine alarms --parked --machine {}` says why. Fix the cause, then retry or cancel them",
+            host.machine_name(group.id)
+        )
+    })
 }

@@ -70,6 +70,10 @@ pub struct Meters {
     pub proposals: AtomicU64,
     /// Number of those that it did not see applied.
     pub proposals_failed: AtomicU64,
+    /// Number of alarms that have fired in entries of this host, as a leader.
+    pub alarms_fired: AtomicU64,
+    /// Number of attempts to fire an alarm that have failed in such entries.
+    pub alarms_failed: AtomicU64,
     /// Number of elections that this host has stood in.
     pub elections: AtomicU64,
     /// Number of times that this host has learned of a new leader of a group.
