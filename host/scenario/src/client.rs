@@ -17,9 +17,9 @@ use crate::{
 
 /// How long a client retries a request, in simulated microseconds.
 pub(crate) const ANSWER_WITHIN: Micros = 60_000_000;
-/// The owner number of the clients' alarms.
+/// The owner number of the clients' timers.
 pub(crate) const CLIENTS: u64 = 0;
-/// Number of bits in an alarm's token that hold the attempt.
+/// Number of bits in a timer's token that hold the attempt.
 const ATTEMPT_BITS: u32 = 40;
 
 /// A client's request.
@@ -151,10 +151,10 @@ impl Cluster {
     }
 
     fn wake(&mut self, number: usize, attempt: u64, delay: Micros) {
-        self.world.alarm(delay, CLIENTS, ((number as u64) << ATTEMPT_BITS) | attempt);
+        self.world.timer(delay, CLIENTS, ((number as u64) << ATTEMPT_BITS) | attempt);
     }
 
-    /// Handles a client's alarm: no reply arrived in time, or a pause has ended.
+    /// Handles a client's timer: no reply arrived in time, or a pause has ended.
     pub(crate) fn client_wakes(&mut self, which: u64) -> Result<(), Failure> {
         let number = usize::try_from(which >> ATTEMPT_BITS).unwrap_or(usize::MAX);
         let now = self.world.now();

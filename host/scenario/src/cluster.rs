@@ -27,11 +27,11 @@ use crate::{
     tally::{Story, Tally},
 };
 
-/// The owner number of alarms that end faults between clients and hosts.
+/// The owner number of timers that end faults between clients and hosts.
 pub(crate) const DELIVERY: u64 = 1;
-/// The owner number of alarms for random events.
+/// The owner number of timers for random events.
 pub(crate) const RANDOM: u64 = 2;
-/// The owner number of alarms that callers set.
+/// The owner number of timers that callers set.
 const CALLERS: u64 = 3;
 /// A duration that is longer than any simulation.
 pub(crate) const FOREVER: Micros = 1 << 50;
@@ -107,7 +107,7 @@ pub struct Cluster {
     pub(crate) story: Story,
     pub(crate) tally: Tally,
     pub(crate) acknowledged: Vec<Acknowledged>,
-    alarms: Vec<u64>,
+    timers: Vec<u64>,
     reuse: bool,
     pub(crate) chaos: Chaos,
     pub(crate) random: Rng,
@@ -150,7 +150,7 @@ impl Cluster {
             story: Story(setup.story.then(Vec::new)),
             tally: Tally::default(),
             acknowledged: Vec::new(),
-            alarms: Vec::new(),
+            timers: Vec::new(),
             reuse: setup.reuse,
             chaos: Chaos::NONE,
             random: Rng::with_seed(seed ^ 0x0c4a_2ce5),
@@ -273,11 +273,11 @@ impl Cluster {
     /// Fails if a rule is violated.
     pub fn run_for(&mut self, time: Duration) -> Result<(), Failure> {
         let until = self.world.now() + micros(time);
-        self.alarm(time, u64::MAX);
+        self.timer(time, u64::MAX);
         while self.world.now() < until {
             self.step()?;
         }
-        self.alarms.clear();
+        self.timers.clear();
         Ok(())
     }
 
@@ -374,30 +374,30 @@ impl Cluster {
         for notice in self.world.take_notices() {
             match notice {
                 Notice::Reply { client, attempt, reply } => self.client_hears(client, attempt, reply),
-                Notice::Alarm { whose: CLIENTS, which } => self.client_wakes(which)?,
-                Notice::Alarm { whose: DELIVERY, .. } => {
+                Notice::Timer { whose: CLIENTS, which } => self.client_wakes(which)?,
+                Notice::Timer { whose: DELIVERY, .. } => {
                     self.reset_delivery();
                     self.story.tell(self.world.now(), || "requests and replies arrive exactly once again".to_owned());
                 }
-                Notice::Alarm { whose: RANDOM, which } => {
+                Notice::Timer { whose: RANDOM, which } => {
                     if let Some(event) = self.scheduled.remove(&which) {
                         self.inject(&event)?;
                     }
                 }
-                Notice::Alarm { which, .. } => self.alarms.push(which),
+                Notice::Timer { which, .. } => self.timers.push(which),
             }
         }
         Ok(())
     }
 
-    /// Sets an alarm, which [`Cluster::take_alarms`] returns when it is due.
-    pub(crate) fn alarm(&mut self, delay: Duration, token: u64) {
-        self.world.alarm(micros(delay), CALLERS, token);
+    /// Sets a timer, which [`Cluster::take_timers`] returns when it is due.
+    pub(crate) fn timer(&mut self, delay: Duration, token: u64) {
+        self.world.timer(micros(delay), CALLERS, token);
     }
 
-    /// Returns the alarms that are due.
-    pub(crate) fn take_alarms(&mut self) -> Vec<u64> {
-        std::mem::take(&mut self.alarms)
+    /// Returns the timers that are due.
+    pub(crate) fn take_timers(&mut self) -> Vec<u64> {
+        std::mem::take(&mut self.timers)
     }
 
     /// Records in the story which hosts run, and which one leads.

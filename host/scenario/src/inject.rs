@@ -20,7 +20,7 @@ impl Cluster {
             self.scheduled_count += 1;
             let delay = self.random.u64(1..40_000);
             self.scheduled.insert(self.scheduled_count, event);
-            self.world.alarm(delay, RANDOM, self.scheduled_count);
+            self.world.timer(delay, RANDOM, self.scheduled_count);
         }
     }
 
@@ -141,7 +141,7 @@ impl Cluster {
 
     fn end_delivery_fault(&mut self, lasting: Option<Duration>) {
         if let Some(lasting) = lasting {
-            self.world.alarm(micros(lasting), DELIVERY, 0);
+            self.world.timer(micros(lasting), DELIVERY, 0);
         }
     }
 }

@@ -55,7 +55,7 @@ struct Task<'a> {
 enum Now<'a> {
     /// The client can continue.
     Ready,
-    /// The client waits for an alarm.
+    /// The client waits for a timer.
     Waits,
     /// The client waits for the reply to a call.
     Asks {
@@ -115,7 +115,7 @@ impl Scenario {
                 let mut variables = variables.clone();
                 variables.insert("client".to_owned(), Value::from(number));
                 let now = if let Some(after) = branch.after {
-                    cluster.alarm(after, tasks.len() as u64);
+                    cluster.timer(after, tasks.len() as u64);
                     Now::Waits
                 } else {
                     Now::Ready
@@ -144,7 +144,7 @@ impl Scenario {
                     self.answered(cluster, task, answer)?;
                 }
             }
-            for token in cluster.take_alarms() {
+            for token in cluster.take_timers() {
                 let Some(task) = usize::try_from(token).ok().and_then(|token| tasks.get_mut(token)) else { continue };
                 // Either a read must be retried, or a pause has ended.
                 match std::mem::replace(&mut task.now, Now::Ready) {
@@ -193,7 +193,7 @@ impl Scenario {
                 cluster.inject(event).map_err(|failure| failed(&failure))?;
             }
             What::Wait(time) => {
-                cluster.alarm(*time, number as u64);
+                cluster.timer(*time, number as u64);
                 task.now = Now::Waits;
             }
             What::Upgrade { module, expect } => {
@@ -223,7 +223,7 @@ impl Scenario {
                 let expect = expect.map_err(|what| wrong(action, &Failure::bad_call(what)))?;
                 if let Err(why) = expect.judge(&answer) {
                     if asking.local.is_some() && cluster.world.now() - since < EVENTUALLY {
-                        cluster.alarm(EVENTUALLY_EVERY, (task.client - 1) as u64);
+                        cluster.timer(EVENTUALLY_EVERY, (task.client - 1) as u64);
                         task.now = Now::Asks { asking, method, ask, since };
                         return Ok(());
                     }

@@ -1,7 +1,7 @@
 //! The interface for external drivers: a group of nodes as hosts run it, whose clients, modules and faults come from a
 //! driver.
 //!
-//! The driver sends requests ([`World::ask`]), sets alarms ([`World::alarm`]), injects faults when it wants them
+//! The driver sends requests ([`World::ask`]), sets timers ([`World::timer`]), injects faults when it wants them
 //! ([`World::inject`]), and processes one event after another ([`World::step`]); then it fetches its notifications
 //! ([`World::take_notices`]). All randomness still comes from the seed: a driver that does the same things gets the
 //! same world.
@@ -37,11 +37,11 @@ pub enum Notice {
         /// The node's reply.
         reply: Reply,
     },
-    /// An alarm that the driver set is due.
-    Alarm {
-        /// The owner that was given when the alarm was set.
+    /// A timer that the driver set is due.
+    Timer {
+        /// The owner that was given when the timer was set.
         whose: u64,
-        /// The number that was given when the alarm was set.
+        /// The number that was given when the timer was set.
         which: u64,
     },
 }
@@ -139,14 +139,14 @@ impl World {
         }
     }
 
-    /// Sends [`Notice::Alarm`] to the driver after `delay`.
-    pub fn alarm(&mut self, delay: Micros, whose: u64, which: u64) {
-        self.after(delay.max(1), Event::Alarm(whose, which));
+    /// Sends [`Notice::Timer`] to the driver after `delay`.
+    pub fn timer(&mut self, delay: Micros, whose: u64, which: u64) {
+        self.after(delay.max(1), Event::Timer(whose, which));
     }
 
-    pub(crate) fn alarm_due(&mut self, whose: u64, which: u64) {
+    pub(crate) fn timer_due(&mut self, whose: u64, which: u64) {
         if let Some(external) = &mut self.external {
-            external.notices.push(Notice::Alarm { whose, which });
+            external.notices.push(Notice::Timer { whose, which });
         }
     }
 

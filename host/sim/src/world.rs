@@ -45,8 +45,8 @@ pub(crate) enum Event {
     Restart(NodeId),
     Heal,
     CheckConvergence,
-    /// An alarm of an external driver: its owner and its number.
-    Alarm(u64, u64),
+    /// A timer of an external driver: its owner and its number.
+    Timer(u64, u64),
 }
 
 /// Counters of a run.
@@ -325,8 +325,8 @@ impl World {
                 Ok(())
             }
             Event::CheckConvergence => self.check_convergence(),
-            Event::Alarm(whose, which) => {
-                self.alarm_due(whose, which);
+            Event::Timer(whose, which) => {
+                self.timer_due(whose, which);
                 Ok(())
             }
         }
