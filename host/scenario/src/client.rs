@@ -45,6 +45,8 @@ impl Ask {
 /// The reply that a client received.
 #[derive(Clone, Debug)]
 pub(crate) struct Answer {
+    /// The index of the write, or of the state that was read.
+    pub index: Index,
     /// The machine's outcome.
     pub outcome: Outcome,
 }
@@ -215,6 +217,6 @@ impl Cluster {
             let tries = if current.tries > 1 { format!(", asked {} times", current.tries) } else { String::new() };
             format!("{}: {} answered at index {index}{tries}: {said}", client.name, current.ask.describe())
         });
-        self.done.push_back((number, Answer { outcome }));
+        self.done.push_back((number, Answer { index, outcome }));
     }
 }

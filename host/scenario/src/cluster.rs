@@ -24,6 +24,7 @@ use crate::{
     event::{Chaos, Event, Host, RESTART},
     failure::Failure,
     service::{Method, Module},
+    streams::Stream,
     tally::{Story, Tally},
 };
 
@@ -106,6 +107,8 @@ pub struct Cluster {
     pub(crate) done: VecDeque<(usize, Answer)>,
     pub(crate) story: Story,
     pub(crate) tally: Tally,
+    /// The streams of a scenario, by their names.
+    pub(crate) streams: BTreeMap<String, Stream>,
     pub(crate) acknowledged: Vec<Acknowledged>,
     timers: Vec<u64>,
     reuse: bool,
@@ -149,6 +152,7 @@ impl Cluster {
             done: VecDeque::new(),
             story: Story(setup.story.then(Vec::new)),
             tally: Tally::default(),
+            streams: BTreeMap::new(),
             acknowledged: Vec::new(),
             timers: Vec::new(),
             reuse: setup.reuse,
@@ -351,7 +355,7 @@ impl Cluster {
         Ok((method.clone(), ask))
     }
 
-    fn wait_for(&mut self, client: usize) -> Result<Answer, Failure> {
+    pub(crate) fn wait_for(&mut self, client: usize) -> Result<Answer, Failure> {
         loop {
             if let Some(at) = self.done.iter().position(|(number, _)| *number == client)
                 && let Some((_, answer)) = self.done.remove(at)
@@ -452,6 +456,7 @@ impl Cluster {
 /// Converts an answer: a reply to JSON, and a rejection to a failure.
 pub(crate) fn reply_of(method: &Method, answer: Answer) -> Result<Value, Failure> {
     match answer.outcome {
+        Ok(_) if method.streams => Err(Failure::bad_call(format!("{} has a stream: subscribe to it", method.name))),
         Ok(reply) => method.decode(reply),
         Err(rejection) => Err(Failure::Rejected(rejection)),
     }

@@ -1,6 +1,8 @@
 //! Reads a scenario's file: parses TOML to steps, and reports every mistake that can be found before a run, with its
 //! line. The crate documentation describes the format.
 
+mod live;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     error::Error,
@@ -65,6 +67,10 @@ struct RawChaos {
 struct RawStep {
     call: Option<String>,
     read: Option<String>,
+    subscribe: Option<String>,
+    r#as: Option<String>,
+    receive: Option<String>,
+    by: Option<String>,
     request: Option<toml::Value>,
     caller: Option<toml::Value>,
     expect: Option<toml::Value>,
@@ -112,6 +118,10 @@ impl RawStep {
         let given = [
             ("call", self.call.is_some()),
             ("read", self.read.is_some()),
+            ("subscribe", self.subscribe.is_some()),
+            ("as", self.r#as.is_some()),
+            ("receive", self.receive.is_some()),
+            ("by", self.by.is_some()),
             ("request", self.request.is_some()),
             ("caller", self.caller.is_some()),
             ("expect", self.expect.is_some()),
@@ -170,6 +180,7 @@ struct Reader<'a> {
     active: Module,
     first: Module,
     variables: BTreeSet<String>,
+    streams: BTreeSet<String>,
 }
 
 /// Reads and checks a scenario's file.
@@ -191,6 +202,7 @@ pub(crate) fn read(
         active: module.clone(),
         first: module.clone(),
         variables: BUILT_IN.iter().map(|name| (*name).to_owned()).collect(),
+        streams: BTreeSet::new(),
     };
     if let Some(hosts) = &raw.hosts {
         reader.hosts = *hosts.get_ref();
@@ -305,12 +317,15 @@ impl Reader<'_> {
     fn action(&mut self, raw: &Spanned<RawStep>, more: &[&str]) -> Result<Action, Mistake> {
         let (step, span) = (raw.get_ref(), raw.span());
         let line = line_of(self.text, &span);
-        let what = match (&step.call, &step.read, &step.event) {
-            (Some(method), None, None) => self.asking(step, method, false, more),
-            (None, Some(method), None) => self.asking(step, method, true, more),
-            (None, None, Some(event)) => self.event(step, event, more),
+        let what = match [&step.call, &step.read, &step.subscribe, &step.receive, &step.event] {
+            [Some(method), None, None, None, None] => self.asking(step, method, false, more),
+            [None, Some(method), None, None, None] => self.asking(step, method, true, more),
+            [None, None, Some(method), None, None] => self.subscribe(step, method, more),
+            [None, None, None, Some(stream), None] => self.receive(step, stream, more),
+            [None, None, None, None, Some(event)] if event == live::ADVANCE_TIME => live::advance_time(step, more),
+            [None, None, None, None, Some(event)] => self.event(step, event, more),
             _ => Err(format!(
-                "a step is one of call, read, event or parallel; this one has {}",
+                "a step is one of call, read, subscribe, receive, event or parallel; this one has {}",
                 if step.keys().is_empty() { "nothing".to_owned() } else { step.keys().join(", ") }
             )
             .into()),
@@ -326,6 +341,11 @@ impl Reader<'_> {
         allowed.extend(if reads { &["read", "consistency", "host"][..] } else { &["call"] });
         allowed.extend(more);
         step.only(if reads { "a read" } else { "a call" }, &allowed)?;
+        Ok(What::Call(Box::new(self.request(step, name)?)))
+    }
+
+    /// Reads what a call, a read or a subscription asks of the method `name`, and what it expects.
+    fn request(&mut self, step: &RawStep, name: &str) -> Result<Asking, Why> {
         let found = [&self.active, &self.first];
         let Some((module, method)) =
             found.into_iter().find_map(|module| Some((module.label(), module.method(name)?.clone())))
@@ -336,7 +356,12 @@ impl Reader<'_> {
             )
             .into());
         };
-        if reads && !method.query {
+        if method.streams != step.subscribe.is_some() {
+            let instead =
+                if method.streams { "has a stream: use subscribe" } else { "has no stream: use call or read" };
+            return Err(format!("{} of {module} {instead}", method.name).into());
+        }
+        if step.read.is_some() && !method.query {
             return Err(format!("{} of {} is a write: use call instead of read", method.name, module).into());
         }
         let request = json(step.request.as_ref())?.unwrap_or_else(|| Value::Object(serde_json::Map::new()));
@@ -347,29 +372,9 @@ impl Reader<'_> {
         let reply = json(step.expect.as_ref())?;
         let caller = step.caller.as_ref().map(plain);
         caller.as_ref().map(caller::described).transpose()?;
-        for name in used.into_iter().chain(reply.iter().chain(&caller).flat_map(uses)) {
-            if !self.variables.contains(&name) {
-                let known: Vec<&str> = self.variables.iter().map(String::as_str).collect();
-                return Err(
-                    format!("there is no variable {name:?} at that point; there are {}", known.join(", ")).into()
-                );
-            }
-        }
+        self.check_known(used.into_iter().chain(reply.iter().chain(&caller).flat_map(uses)))?;
         let expect = self.expect(step, reply)?;
-        let save = step.save.clone().unwrap_or_default();
-        for name in save.keys() {
-            if !is_name(name) || BUILT_IN.contains(&name.as_str()) {
-                return Err(format!(
-                    "{name:?} cannot be a variable: use letters, digits and _, and none of {}",
-                    BUILT_IN.join(", ")
-                )
-                .into());
-            }
-        }
-        if !save.is_empty() && matches!(expect, Expect::Rejection { .. }) {
-            return Err("a call that must be refused has no reply to save from".into());
-        }
-        self.variables.extend(save.keys().cloned());
+        let save = self.save(step, &expect)?;
         let local = match (step.consistency.as_deref(), &step.host) {
             (None | Some("linearizable"), None) => None,
             (Some("local"), None) => Some(Host::Follower),
@@ -385,7 +390,33 @@ impl Reader<'_> {
             }
         };
         let method = method.name.clone();
-        Ok(What::Call(Box::new(Asking { method, request, caller, local, expect, save })))
+        Ok(Asking { method, request, caller, local, stream: None, expect, save })
+    }
+
+    /// Refuses variables that no earlier step has saved.
+    fn check_known(&self, used: impl IntoIterator<Item = String>) -> Result<(), String> {
+        let Some(name) = used.into_iter().find(|name| !self.variables.contains(name)) else { return Ok(()) };
+        let known: Vec<&str> = self.variables.iter().map(String::as_str).collect();
+        Err(format!("there is no variable {name:?} at that point; there are {}", known.join(", ")))
+    }
+
+    /// Reads the variables that a step saves, which later steps can use.
+    fn save(&mut self, step: &RawStep, expect: &Expect) -> Result<BTreeMap<String, String>, Why> {
+        let save = step.save.clone().unwrap_or_default();
+        for name in save.keys() {
+            if !is_name(name) || BUILT_IN.contains(&name.as_str()) {
+                return Err(format!(
+                    "{name:?} cannot be a variable: use letters, digits and _, and none of {}",
+                    BUILT_IN.join(", ")
+                )
+                .into());
+            }
+        }
+        if !save.is_empty() && matches!(expect, Expect::Rejection { .. }) {
+            return Err("a call that must be refused has no reply to save from".into());
+        }
+        self.variables.extend(save.keys().cloned());
+        Ok(save)
     }
 
     fn expect(&self, step: &RawStep, reply: Option<Value>) -> Result<Expect, String> {
@@ -420,7 +451,7 @@ impl Reader<'_> {
             return Ok(What::Wait(duration(lasting)?));
         }
         let Some((_, keys)) = EVENTS.iter().find(|(known, _)| *known == name) else {
-            let names: Vec<&str> = EVENTS.iter().map(|(name, _)| *name).chain(["wait"]).collect();
+            let names: Vec<&str> = EVENTS.iter().map(|(name, _)| *name).chain(["wait", live::ADVANCE_TIME]).collect();
             return Err(format!("there is no event {name:?}; there are {}", names.join(", ")).into());
         };
         let allowed: Vec<&str> = ["event"].iter().chain(*keys).chain(more).copied().collect();

@@ -71,6 +71,30 @@
 //!   dropped up to it), `transfer-leader` (`to`), `upgrade` (`module`, and `expect_error` if it must be refused),
 //!   `wait` (`lasting`). A `host` is `"leader"`, `"follower"`, a number, or for kills, restarts and snapshots `"all"`.
 //!
+//! # Streams and alarms
+//!
+//! ```toml
+//! [[step]]
+//! subscribe = "Subscribe"            # a streaming method; also takes caller and expect_error
+//! as = "ada"                         # the stream's name; without it, the method's
+//! request = { userId = "$ada" }
+//!
+//! [[step]]
+//! event = "advance-time"
+//! by = "2h"
+//!
+//! [[step]]
+//! receive = "ada"                    # also takes save, with paths like "0.position", and expect_error
+//! expect = [{ reminder = { text = "tea" } }]
+//! ```
+//!
+//! - **A stream** begins after all writes that have been answered. Its subscriber often loses it, and resumes at any host.
+//! - **`receive`** waits for the messages of everything that is committed, and up to 20 simulated seconds for as many as
+//!   it expects. Those since the last `receive` must be exactly the expected ones, in their order; `[]` expects none.
+//!   Without `expect` they are dropped.
+//! - **`advance-time`** sets all clocks forward, from one alarm to the next, and ends when all alarms up to its end have
+//!   fired. It needs a majority of the hosts for that. Alarms also fire while other steps let simulated time pass.
+//!
 //! # In Rust
 //!
 //! ```
@@ -101,6 +125,7 @@
 //! | `file.rs`, `caller.rs`, `scenario.rs` | a scenario's file, and the scenario read from it |
 //! | `play.rs`, `seeds.rs` | one seed; many |
 //! | `cluster.rs`, `client.rs`, `event.rs`, `inject.rs` | the cluster, its clients, and what happens to it |
+//! | `streams.rs`, `time.rs` | subscriptions; letting time pass for alarms |
 //! | `check.rs` | what must hold for every module |
 //! | `service.rs`, `matching.rs`, `template.rs` | JSON and protobuf; expectations; variables |
 
@@ -120,8 +145,10 @@ mod play;
 mod scenario;
 mod seeds;
 mod service;
+mod streams;
 mod tally;
 mod template;
+mod time;
 
 pub use cluster::{Call, Cluster, Setup};
 pub use event::{Chaos, Event, Host, RESTART};
@@ -130,5 +157,6 @@ pub use play::Played;
 pub use scenario::{Mistake, Scenario, Wrong};
 pub use seeds::{Failed, NotPassed, Report, Seeds, quiet_panics};
 pub use service::{Module, keep_compiled_in};
+pub use streams::Stream;
 pub use tally::Tally;
 pub use telegraft_ports::{Code, Rejection};

@@ -1,7 +1,10 @@
 //! Plays one seed of a scenario: its steps in order, in a cluster of their own, and then the checks that hold for every
 //! module. Owns the state of each branch, its variables, and the name of the step in a failure.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use serde_json::Value;
 use telegraft_ports::Rejection;
@@ -14,10 +17,12 @@ use crate::{
     cluster::{Cluster, Setup, reply_of},
     failure::Failure,
     matching::find,
-    scenario::{Action, Asking, Branch, Expect, Scenario, Step, What, Wrong},
+    scenario::{Action, Asking, Branch, Expect, Receive, Scenario, Step, What, Wrong},
     service::{Method, Module},
+    streams::{LOOK_EVERY, Receiving},
     tally::Tally,
     template::{Variables, fill},
+    time::Advance,
 };
 
 /// How long a local read is retried until the reply is as expected, in simulated microseconds.
@@ -70,6 +75,10 @@ enum Now<'a> {
         expect: &'a Expect,
         rest: VecDeque<(String, Body)>,
     },
+    /// The client waits for the messages of a stream.
+    Receives(&'a Receive, Receiving),
+    /// The client waits until the time has advanced.
+    Advances(Advance),
     Done,
 }
 
@@ -155,7 +164,7 @@ impl Scenario {
                         task.now = Now::Asks { asking, method, ask, since };
                     }
                     Now::Waits | Now::Ready => {}
-                    other => task.now = other,
+                    other => task.look_again(cluster, other)?,
                 }
             }
         }
@@ -196,6 +205,16 @@ impl Scenario {
                 cluster.timer(*time, number as u64);
                 task.now = Now::Waits;
             }
+            What::AdvanceTime(by) => {
+                let advance = cluster.begin_advance(*by);
+                task.look_again(cluster, Now::Advances(advance))?;
+            }
+            What::Receive(receive) => {
+                task.variables.insert("round".to_owned(), Value::from(task.round));
+                let count = if let Expect::Reply(Some(Value::Array(all))) = &receive.expect { all.len() } else { 0 };
+                let receiving = cluster.begin_receiving(count);
+                task.look_again(cluster, Now::Receives(receive, receiving))?;
+            }
             What::Upgrade { module, expect } => {
                 let Some(module) = self.modules.get(module) else { return Ok(()) };
                 let mut rest = cluster.installation(module);
@@ -214,11 +233,14 @@ impl Scenario {
         let action = task.action();
         match std::mem::replace(&mut task.now, Now::Ready) {
             Now::Asks { asking, method, ask, since } => {
-                let answer = match reply_of(&method, answer) {
-                    Ok(reply) => Ok(reply),
-                    Err(Failure::Rejected(rejection)) => Err(rejection),
-                    Err(failure) => return Err(wrong(action, &failure)),
-                };
+                let answer = task.result(match &asking.stream {
+                    None => reply_of(&method, answer),
+                    Some(name) => task.stream_name(name).and_then(|name| {
+                        let stream = cluster.open_stream(method.clone(), Ask::clone(&ask), answer)?;
+                        cluster.streams.insert(name, stream);
+                        Ok(Value::from("a stream"))
+                    }),
+                })?;
                 let expect = asking.expect.filled(&task.variables);
                 let expect = expect.map_err(|what| wrong(action, &Failure::bad_call(what)))?;
                 if let Err(why) = expect.judge(&answer) {
@@ -229,15 +251,7 @@ impl Scenario {
                     }
                     return Err(not_as_expected(action, why));
                 }
-                if let Ok(reply) = &answer {
-                    for (name, path) in &asking.save {
-                        let Some(value) = find(path, reply) else {
-                            let what = format!("{path}, to be saved as {name}, is not in the reply");
-                            return Err(not_as_expected(action, (what, path.clone(), reply.to_string())));
-                        };
-                        task.variables.insert(name.clone(), value.clone());
-                    }
-                }
+                task.save(&asking.save, &answer)?;
             }
             Now::Upgrades { module, expect, mut rest } => {
                 if let (Ok(_), Some((words, body))) = (&answer.outcome, rest.pop_front()) {
@@ -261,6 +275,66 @@ impl<'a> Task<'a> {
     /// The current action of the task.
     fn action(&self) -> Option<&'a Action> {
         self.branch.actions.get(self.next.saturating_sub(1))
+    }
+
+    /// Looks whether the messages have come, or the time has advanced. If not, continues to wait.
+    fn look_again(&mut self, cluster: &mut Cluster, mut now: Now<'a>) -> Result<(), Wrong> {
+        let is_over = match &mut now {
+            Now::Advances(advance) => cluster.continue_advance(advance).map_err(|it| wrong(self.action(), &it))?,
+            Now::Receives(receive, receiving) => self.receive(cluster, receive, receiving)?,
+            _ => {
+                self.now = now;
+                return Ok(());
+            }
+        };
+        if !is_over {
+            cluster.timer(LOOK_EVERY, (self.client - 1) as u64);
+            self.now = now;
+        }
+        Ok(())
+    }
+
+    /// Compares a stream's messages with the expected ones, if they have come. Returns whether they have.
+    fn receive(&mut self, cluster: &mut Cluster, receive: &Receive, receiving: &Receiving) -> Result<bool, Wrong> {
+        let messages = self.stream_name(&receive.stream).and_then(|name| {
+            let unknown = || Failure::bad_call(format!("there is no stream {name:?} at that point"));
+            let mut stream = cluster.streams.remove(&name).ok_or_else(unknown)?;
+            let messages = cluster.received(&mut stream, receiving);
+            cluster.streams.insert(name, stream);
+            messages
+        });
+        let Some(messages) = messages.transpose() else { return Ok(false) };
+        let (action, answer) = (self.action(), self.result(messages.map(Value::from))?);
+        let expect = receive.expect.filled(&self.variables).map_err(|what| wrong(action, &Failure::bad_call(what)))?;
+        expect.judge(&answer).map_err(|why| not_as_expected(action, why))?;
+        self.save(&receive.save, &answer).map(|()| true)
+    }
+
+    fn stream_name(&self, name: &str) -> Result<String, Failure> {
+        let name = fill(&Value::from(name), &self.variables).map_err(Failure::bad_call)?;
+        Ok(name.as_str().map_or_else(|| name.to_string(), str::to_owned))
+    }
+
+    /// Separates the module's rejection, which may be expected, from other failures.
+    fn result(&self, answer: Result<Value, Failure>) -> Result<Result<Value, Rejection>, Wrong> {
+        match answer {
+            Ok(reply) => Ok(Ok(reply)),
+            Err(Failure::Rejected(rejection)) => Ok(Err(rejection)),
+            Err(failure) => Err(wrong(self.action(), &failure)),
+        }
+    }
+
+    /// Saves parts of a reply as variables.
+    fn save(&mut self, paths: &BTreeMap<String, String>, answer: &Result<Value, Rejection>) -> Result<(), Wrong> {
+        let Ok(reply) = answer else { return Ok(()) };
+        for (name, path) in paths {
+            let Some(value) = find(path, reply) else {
+                let what = format!("{path}, to be saved as {name}, is not in the reply");
+                return Err(not_as_expected(self.action(), (what, path.clone(), reply.to_string())));
+            };
+            self.variables.insert(name.clone(), value.clone());
+        }
+        Ok(())
     }
 }
 
@@ -286,6 +360,9 @@ impl Action {
     fn describe(&self) -> String {
         match &self.what {
             What::Call(asking) if asking.local.is_some() => format!("read {} (local)", asking.method),
+            What::Call(asking) if asking.stream.is_some() => format!("subscribe {}", asking.method),
+            What::Receive(receive) => format!("receive {}", receive.stream),
+            What::AdvanceTime(_) => "event advance-time".to_owned(),
             What::Call(asking) => format!("call {}", asking.method),
             What::Event(event) => format!("event {}", event.name()),
             What::Upgrade { module, .. } => format!("event upgrade to {module}"),

@@ -67,9 +67,22 @@ pub(crate) enum What {
     Event(Event),
     Upgrade { module: String, expect: Expect },
     Wait(Duration),
+    AdvanceTime(Duration),
+    Receive(Box<Receive>),
 }
 
-/// A call or a read.
+/// A wait for the messages of a stream.
+#[derive(Clone, Debug)]
+pub(crate) struct Receive {
+    /// The stream's name, which may have variables.
+    pub stream: String,
+    /// What is expected of the list of messages.
+    pub expect: Expect,
+    /// Variables to save, with their paths in that list.
+    pub save: BTreeMap<String, String>,
+}
+
+/// A call, a read, or the request of a subscription.
 #[derive(Clone, Debug)]
 pub(crate) struct Asking {
     pub method: String,
@@ -78,6 +91,8 @@ pub(crate) struct Asking {
     pub caller: Option<Value>,
     /// For a local read: the host whose state is read. The read is retried until the reply is as expected.
     pub local: Option<Host>,
+    /// For a subscription: the stream's name, which may have variables.
+    pub stream: Option<String>,
     pub expect: Expect,
     /// Variables to save, with their paths in the reply.
     pub save: BTreeMap<String, String>,

@@ -28,6 +28,8 @@ pub(crate) struct Method {
     pub name: String,
     /// Whether the method is a read.
     pub query: bool,
+    /// Whether the method is a subscription. Its request is a read.
+    pub streams: bool,
     input: MessageDescriptor,
     output: MessageDescriptor,
 }
@@ -83,7 +85,11 @@ impl Module {
         if self.methods.is_empty() {
             return format!("{} declares no service, so JSON requests cannot be encoded", self.label);
         }
-        let line = |method: &Method| format!("\n  {}{}", method.name, if method.query { "  (read)" } else { "" });
+        let line = |method: &Method| match method {
+            Method { name, streams: true, .. } => format!("\n  {name}  (stream)"),
+            Method { name, query: true, .. } => format!("\n  {name}  (read)"),
+            Method { name, .. } => format!("\n  {name}"),
+        };
         format!("{} has:{}", self.label, self.methods.iter().map(line).collect::<String>())
     }
 }
@@ -93,7 +99,8 @@ impl Method {
         let level = method.method_descriptor_proto().options.as_ref().and_then(|options| options.idempotency_level);
         Method {
             name: format!("{}/{}", method.parent_service().full_name(), method.name()),
-            query: level == Some(NO_SIDE_EFFECTS),
+            query: level == Some(NO_SIDE_EFFECTS) || method.is_server_streaming(),
+            streams: method.is_server_streaming(),
             input: method.input(),
             output: method.output(),
         }

@@ -18,6 +18,7 @@ use crate::{
         Call, History,
         kv::{KvOp, KvRet},
     },
+    scripts,
     settings::{Micros, Settings},
     trace::hash,
 };
@@ -126,7 +127,14 @@ pub struct Acknowledged {
 }
 
 enum Work {
-    Kv { key: u64, op: KvOp, read: Option<Consistency>, call: Option<Call> },
+    Kv {
+        key: u64,
+        op: KvOp,
+        read: Option<Consistency>,
+        call: Option<Call>,
+    },
+    /// A write to the module `beacon`. Its effects are checked with the log.
+    Script,
     Operator,
 }
 
@@ -155,6 +163,8 @@ pub struct Client {
     leader: Option<NodeId>,
     script: VecDeque<(Micros, Body)>,
     operator: bool,
+    /// Whether the module is `beacon`.
+    live: bool,
 }
 
 /// A client's next action.
@@ -210,6 +220,7 @@ impl Client {
             leader: None,
             script: VecDeque::new(),
             operator: number == 0,
+            live: settings.live,
         }
     }
 
@@ -249,6 +260,12 @@ impl Client {
                 None => Step::Done,
             },
             None if rest => Step::Done,
+            None if self.live => {
+                let call = Body::Call(scripts::draw(&mut self.rng));
+                let (command, give_up_at) =
+                    (Box::new(self.command(call, true)), now + self.rng.u64(500_000..4_000_000));
+                self.send(nodes, Current { work: Work::Script, command: Some(command), give_up_at, in_doubt: false })
+            }
             None => self.begin(now, nodes, seen),
         }
     }
@@ -366,6 +383,10 @@ impl Client {
             Work::Operator => {
                 seen.operated += 1;
                 Some(Step::Pause(1_000))
+            }
+            Work::Script => {
+                seen.served += 1;
+                Some(self.pause())
             }
             Work::Kv { key, op, read, call } => {
                 match answer(&op, &outcome, call.is_none()) {

@@ -276,7 +276,7 @@ impl World {
 
     /// The time that is added to simulated time when nodes stamp commands.
     pub(crate) fn epoch(&self) -> Micros {
-        if self.external.is_some() { EPOCH } else { 0 }
+        if self.external.is_some() { EPOCH + self.advanced } else { 0 }
     }
 }
 
@@ -293,6 +293,7 @@ impl Settings {
         Settings {
             seed,
             machine: crate::settings::MachineKind::Wasm,
+            live: false,
             voters: hosts,
             spares: 0,
             nodes: (0..hosts).map(clock).collect(),

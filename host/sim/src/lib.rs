@@ -30,6 +30,7 @@
 //! | `disk/`, `machine/` | the log's model disk; the machines and what power losses leave of their files |
 //! | `network.rs` | links, delays and losses |
 //! | `clients.rs`, `requests.rs` | what clients request and record; how requests and replies travel |
+//! | `subscribers.rs`, `live.rs`, `alarms.rs`, `scripts.rs` | subscribers and their turns; leaders that fire alarms; the writes that cause both |
 //! | `driver.rs` | the world for external drivers: their clients, their modules, faults on request |
 //! | `judge/`, `linearizability/` | the checkers |
 //! | `defects.rs` | known bugs that can be reintroduced, to verify that the checkers find them |
@@ -37,6 +38,7 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+mod alarms;
 pub mod clients;
 #[cfg(feature = "defects")]
 pub mod defects;
@@ -45,6 +47,7 @@ pub mod driver;
 mod faults;
 pub mod judge;
 pub mod linearizability;
+mod live;
 pub mod machine;
 pub mod network;
 pub mod panics;
@@ -54,9 +57,11 @@ pub mod process;
 mod requests;
 #[cfg(feature = "campaigns")]
 pub mod run;
+mod scripts;
 pub mod settings;
 #[cfg(feature = "campaigns")]
 pub mod shrink;
 mod stages;
+pub mod subscribers;
 pub mod trace;
 pub mod world;

@@ -143,6 +143,6 @@ impl World {
                 return Some(format!("node {id} has the voters {voters:?} instead of {:?}", members.voters));
             }
         }
-        None
+        self.missing_of_live()
     }
 }

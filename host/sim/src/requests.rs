@@ -110,12 +110,10 @@ impl World {
         let ticket = Ticket { client, attempt, data: 0 };
         match request {
             Request::Write(mut command) => {
-                command.time_us = self.epoch() + self.now * self.settings.node(node).clock_ppm / 1_000_000;
-                command.entropy_high = self.rng.u64(..);
-                command.entropy_low = self.rng.u64(..);
+                self.stamp(node, &mut command);
                 let data = Bytes::from(command.encode_to_vec());
                 let ticket = Ticket { data: data_hash(&data), ..ticket };
-                let responder = process.waiter(Some(ticket));
+                let responder = self.processes[&node].waiter(Some(ticket));
                 self.input(node, Input::Write(Write { data, responder }));
             }
             Request::Read(Consistency::Linearizable, _) => {
@@ -154,6 +152,7 @@ impl World {
     }
 
     pub(crate) fn client_wakes(&mut self, number: usize, attempt: u64) {
+        self.start_subscribers();
         let nodes = self.client_sees();
         let ready = self.settings.machine == MachineKind::Plain || self.seen.operated > 0 && !self.bootstrapping();
         let rest = !ready || self.healed && self.done_since_heal[number] >= OPERATIONS_AFTER;
@@ -225,6 +224,7 @@ pub(crate) fn describe_request(request: &Request) -> String {
                 Some(telegraft_proto::internal::command::Body::ModuleChunk(chunk)) => {
                     format!("module bytes from {}", chunk.offset)
                 }
+                Some(telegraft_proto::internal::command::Body::SetEvents(_)) => "set the window".to_owned(),
                 _ => "activate".to_owned(),
             }
         }

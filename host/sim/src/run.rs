@@ -1,5 +1,7 @@
 //! Runs one seed from beginning to end.
 
+use std::sync::LazyLock;
+
 use crate::{
     judge::Violation,
     machine::{MachineDisk, plain::PlainDisk, wasm::WasmDisk},
@@ -9,6 +11,9 @@ use crate::{
     trace::Digest,
     world::{Modules, Tally, World},
 };
+
+/// The module `beacon` with another digest: an empty custom section is appended.
+static OTHER_BEACON: LazyLock<Vec<u8>> = LazyLock::new(|| [telegraft_modules::BEACON, &[0, 1, 0]].concat());
 
 /// A seed with the options of its run.
 #[derive(Clone, Debug)]
@@ -78,19 +83,32 @@ pub struct Report {
 pub use crate::panics::keep_panics_quiet;
 
 impl Run {
-    /// Runs the seed on this thread.
+    /// Creates the world of the seed.
     ///
     /// # Errors
     /// Fails if the Wasm engine does not start, or if there is no space for the machines' files.
-    pub fn report(&self) -> anyhow::Result<Report> {
+    pub fn world(&self) -> anyhow::Result<World> {
         let machine = || -> anyhow::Result<Box<dyn MachineDisk>> {
             Ok(match self.machine {
                 MachineKind::Plain => Box::new(PlainDisk::default()),
                 MachineKind::Wasm => Box::new(WasmDisk::new()?),
             })
         };
-        let modules = Modules { store: telegraft_modules::KV, other: telegraft_modules::CHAT };
-        let mut world = World::new(self.settings(), self.plan(), modules, &machine, self.trace)?;
+        let settings = self.settings();
+        let modules = if settings.live {
+            Modules { store: telegraft_modules::BEACON, other: &OTHER_BEACON }
+        } else {
+            Modules { store: telegraft_modules::KV, other: telegraft_modules::CHAT }
+        };
+        World::new(settings, self.plan(), modules, &machine, self.trace)
+    }
+
+    /// Runs the seed on this thread.
+    ///
+    /// # Errors
+    /// Those of [`Run::world`].
+    pub fn report(&self) -> anyhow::Result<Report> {
+        let mut world = self.world()?;
         let violation = match caught(|| world.run()) {
             Ok(ended) => ended.err(),
             Err(what) => Some(Violation { checker: 'P', what: format!("panic: {what}") }),

@@ -15,6 +15,10 @@ pub const ELECTION_TICKS: u32 = 10;
 /// Limit on the difference between the rates of two hosts' clocks, in parts per million, if reads use leases.
 pub const LEASE_DRIFT_PPM: u64 = 50_000;
 
+/// One in so many worlds with the Wasm machine has events and alarms. Which ones depends on the seed alone, so that the others
+/// are drawn as they always were.
+const LIVE_ONE_IN: u64 = 4;
+
 /// The machine of the nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MachineKind {
@@ -42,6 +46,8 @@ pub struct Settings {
     pub seed: u64,
     /// The machine of the nodes.
     pub machine: MachineKind,
+    /// Whether the module is `beacon`, with events, alarms and subscribers, instead of the key-value store.
+    pub live: bool,
     /// Number of first voters. Their ids begin with 1.
     pub voters: u64,
     /// Number of further nodes that may join.
@@ -154,6 +160,7 @@ impl Settings {
         Settings {
             seed,
             machine,
+            live: machine == MachineKind::Wasm && seed.is_multiple_of(LIVE_ONE_IN),
             voters,
             spares,
             nodes,

@@ -233,6 +233,7 @@ impl World {
         let applied = running.apply(entries).map_err(|fault| own_fault(node, &fault))?;
         let proposals = running.machine.take_proposals();
         let effects = running.machine.effect_digest();
+        let is_idle = running.machine.applied_index() == running.node.raft().last_index();
         self.judge.applied(node, &applied, applied_before)?;
         if let Some((index, digest)) = effects {
             self.judge.effects(node, index, digest)?;
@@ -240,11 +241,15 @@ impl World {
         let last = applied.last().map_or(0, |entry| entry.index);
         let outcomes = applied.iter().fold(0, |sum: u64, entry| sum.rotate_left(1) ^ outcome_hash(&entry.outcome));
         self.trace.event(&[7, self.now, node, last, outcomes]);
+        self.tell_subscribers(node);
         if self.passes(node, Point::Applied) {
             return Ok(true);
         }
         self.input(node, Input::Applied(applied));
         self.propose(node, proposals);
+        if is_idle {
+            self.fire_alarms(node);
+        }
         Ok(false)
     }
 
@@ -304,7 +309,7 @@ impl World {
     }
 
     /// Proposes what a machine requested. Only the leader accepts proposals, and their results are dropped.
-    fn propose(&mut self, node: NodeId, proposals: Vec<Bytes>) {
+    pub(crate) fn propose(&mut self, node: NodeId, proposals: Vec<Bytes>) {
         for data in proposals {
             if let Some(responder) = self.without_caller(node) {
                 self.input(node, Input::Write(Write { data, responder }));

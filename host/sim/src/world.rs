@@ -4,7 +4,9 @@
 use std::{collections::BTreeMap, rc::Rc};
 
 use fastrand::Rng;
+use telegraft_machine::Window;
 use telegraft_node::Input;
+use telegraft_proto::internal::{SetEvents, command::Body};
 use telegraft_raft::{Message, NodeId, Role};
 
 use crate::{
@@ -17,6 +19,7 @@ use crate::{
     plan::{Planned, Point},
     process::{MachineJob, Process},
     settings::{MachineKind, Micros, Settings, TICK},
+    subscribers::Subscriber,
     trace::Trace,
 };
 
@@ -47,6 +50,7 @@ pub(crate) enum Event {
     CheckConvergence,
     /// A timer of an external driver: its owner and its number.
     Timer(u64, u64),
+    SubscriberTurn(usize),
 }
 
 /// Counters of a run.
@@ -84,7 +88,7 @@ impl Tally {
 /// The modules that the operator of a world with a Wasm machine uploads.
 #[derive(Clone, Copy, Debug)]
 pub struct Modules {
-    /// The key-value store that the clients use.
+    /// The module that the clients use.
     pub store: &'static [u8],
     /// Another module, which the operator activates for some time.
     pub other: &'static [u8],
@@ -102,6 +106,9 @@ pub struct World {
     pub(crate) network: Network,
     pub(crate) plan: Vec<Option<Planned>>,
     pub(crate) clients: Vec<Client>,
+    pub(crate) subscribers: Vec<Subscriber>,
+    /// The time by which a driver has set all clocks forward.
+    pub(crate) advanced: Micros,
     pub(crate) done_since_heal: Vec<u64>,
     pub(crate) seen: Seen,
     pub(crate) judge: Judge,
@@ -142,6 +149,10 @@ impl World {
         if settings.machine == MachineKind::Wasm {
             let mut script = upload(modules.store, 64 << 10);
             script.push(activate(modules.store));
+            // In some worlds, events leave the window before all subscribers have them.
+            if settings.live && settings.seed.is_multiple_of(3) {
+                script.push(Body::SetEvents(SetEvents { events_age_us: Window::MIN.age_us, ..SetEvents::default() }));
+            }
             clients[0].operate(0, script);
         }
         let mut world = World::idle(settings, plan, modules, clients, machine, keep_lines)?;
@@ -175,6 +186,8 @@ impl World {
             plan,
             done_since_heal: vec![0; clients.len()],
             clients,
+            subscribers: Vec::new(),
+            advanced: 0,
             seen: Seen::default(),
             judge: Judge::new(1..=settings.voters),
             trace: Trace::new(keep_lines),
@@ -218,6 +231,10 @@ impl World {
         }
         for id in self.judge.newest_members().all() {
             self.compare_digest(id)?;
+        }
+        if self.settings.live {
+            let observed = self.observed()?;
+            self.judge.checks += crate::judge::live::judge(&self.judge.committed, &observed)?;
         }
         crate::judge::after::judge(&mut self.judge, &self.seen, self.swapped)
     }
@@ -277,6 +294,7 @@ impl World {
                     self.input(node, Input::Tick);
                     let period = TICK * 1_000_000 / self.settings.node(node).clock_ppm;
                     self.after(period, Event::Tick(node, incarnation));
+                    self.fire_alarms(node);
                     self.tick_machine(node)
                 }
             },
@@ -325,6 +343,7 @@ impl World {
                 Ok(())
             }
             Event::CheckConvergence => self.check_convergence(),
+            Event::SubscriberTurn(number) => self.subscriber_turn(number),
             Event::Timer(whose, which) => {
                 self.timer_due(whose, which);
                 Ok(())

@@ -2,6 +2,7 @@
 //! bug passes too.
 
 use telegraft_sim::{
+    judge::live::{self, Observed},
     run::{Report, Run, keep_panics_quiet},
     settings::MachineKind,
     shrink::shrink,
@@ -50,7 +51,7 @@ fn assert_passes(of: &Run) {
 #[test]
 fn the_same_seed_gives_the_same_events() {
     for machine in [MachineKind::Plain, MachineKind::Wasm] {
-        for seed in [1, 7, 23] {
+        for seed in [1, 7, 23, 24] {
             let first = run(&Run::of(seed, machine));
             let second = std::thread::spawn(move || run(&Run::of(seed, machine))).join().unwrap();
             assert_eq!(first.digest, second.digest, "seed {seed} with {machine:?}");
@@ -94,6 +95,41 @@ fn a_small_set_of_seeds_passes() {
     for seed in 1_000_000..1_000_008 {
         assert_passes(&Run::of(seed, MachineKind::Wasm));
     }
+}
+
+/// A world with events and alarms passes, and fails with each of the mistakes that its checkers are to find.
+#[test]
+fn lost_and_repeated_events_and_early_repeated_and_lost_alarms_are_found() {
+    let mut world = Run::of(4, MachineKind::Wasm).world().unwrap();
+    assert_eq!(world.run(), Ok(()));
+    let observed = world.observed().unwrap();
+    let committed = &world.judge().committed;
+    assert!(observed.firings.len() > 5 && observed.firings.iter().any(|firing| firing.failures > 0), "{observed:?}");
+    assert!(observed.subscribers.iter().all(|seen| seen.received.len() > 5 && seen.streams > 5), "{observed:?}");
+    let mistakes: [(char, fn(&mut Observed)); 9] = [
+        ('N', |it| drop(it.subscribers[0].received.remove(2))),
+        ('N', |it| drop(it.subscribers[1].received.pop())),
+        ('N', |it| it.subscribers[2].received.swap(2, 3)),
+        ('N', |it| it.subscribers[3].received.extend_from_within(..1)),
+        ('N', |it| it.subscribers[0].received = it.subscribers[1].received.clone()),
+        ('N', |it| {
+            let seen = &mut it.subscribers[2];
+            seen.skipped.push((seen.begun, seen.received.remove(0).position));
+        }),
+        ('A', |it| it.firings[2].time_us = it.firings[2].at_us - 1),
+        ('A', |it| it.firings.extend_from_within(..1)),
+        ('A', |it| drop(it.firings.pop())),
+    ];
+    for (number, (checker, mistake)) in mistakes.into_iter().enumerate() {
+        let mut wrong = observed.clone();
+        mistake(&mut wrong);
+        assert_eq!(live::judge(committed, &wrong).map_err(|found| found.checker), Err(checker), "mistake {number}");
+    }
+    // A log that ends before the last alarm, as if no leader had proposed its entry.
+    let mut firings = observed.firings;
+    let before = usize::try_from(firings.pop().unwrap().index).unwrap() - 1;
+    let found = live::judge(&committed[..before], &Observed { subscribers: Vec::new(), firings }).unwrap_err();
+    assert!(found.what.contains("has never fired"), "{found}");
 }
 
 #[test]

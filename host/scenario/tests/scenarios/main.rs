@@ -2,6 +2,7 @@
 //! gives exactly the same events.
 
 mod fixture;
+mod live;
 mod mistakes;
 
 use bytes::Bytes;

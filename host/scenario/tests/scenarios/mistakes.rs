@@ -33,7 +33,7 @@ fn files_that_are_not_toml_or_not_scenarios() {
 
 #[test]
 fn steps_without_meaning() {
-    refused(&step(""), Some(2), "one of call, read, event or parallel; this one has nothing");
+    refused(&step(""), Some(2), "one of call, read, subscribe, receive, event or parallel; this one has nothing");
     refused(&step("call = \"Put\"\nevent = \"heal\""), Some(2), "this one has call, event");
     refused(&step("call = \"Shout\""), Some(2), "kv.v1.Kv/Get  (read)");
     refused(&step("read = \"Put\""), Some(2), "use call instead");

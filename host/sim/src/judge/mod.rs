@@ -11,10 +11,13 @@
 //! | **M** | term, commit and applied never decrease, a vote never changes, and a machine never loses what it reported as durable | [`Judge::after_turn`], [`Judge::started`] |
 //! | **Q** | committed only when the logs of an actual quorum of the configuration in effect hold it, as reported durable to their processes | [`Judge::after_turn`] |
 //! | **X** | the clients' history is linearizable; other reads are of the state at their index | `after.rs` |
+//! | **N** | each subscriber receives each of its events once, in order, however often it resumes | `live.rs` |
+//! | **A** | each alarm fires once, in its turn, and not early | `live.rs` |
 //! | **V** | the group recovers after the faults have ended | the world, in its last phase |
 //! | **P** | no panic; no node stops without a cause in the simulated world | the world |
 
 pub mod after;
+pub mod live;
 pub mod membership;
 #[cfg(test)]
 mod tests;
@@ -35,7 +38,7 @@ use crate::{
 };
 use membership::Members;
 
-/// A violation of one of the ten rules.
+/// A violation of one of the twelve rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     /// The letter of the checker that found the violation.

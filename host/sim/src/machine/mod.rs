@@ -2,6 +2,7 @@
 //! machine of a real host, on real files; [`plain`] has the same commands in plain memory, for worlds that need many
 //! simulated seconds.
 
+use telegraft_machine::{EventRange, MachineReader};
 use telegraft_ports::{Machine, MachineFault, Outcome};
 use telegraft_proto::internal::Caller;
 use telegraft_raft::Index;
@@ -37,6 +38,16 @@ pub trait RunningMachine: Machine {
     /// has no such digest.
     fn effect_digest(&self) -> Option<(Index, [u8; 32])> {
         None
+    }
+
+    /// Reads the machine's events and alarms. `None` if it cannot have any.
+    fn reader(&self) -> Option<&MachineReader> {
+        None
+    }
+
+    /// Takes what the machine has told its listener since the last call.
+    fn take_heard(&mut self) -> Vec<EventRange> {
+        Vec::new()
     }
 }
 

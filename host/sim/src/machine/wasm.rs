@@ -13,11 +13,11 @@ use std::{
     fs::{self, File, OpenOptions},
     io::{self, Read, Seek, SeekFrom, Write},
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
+    sync::{Mutex, PoisonError, mpsc},
 };
 
 use bytes::Bytes;
-use telegraft_machine::{MachineReader, SqliteMachine};
+use telegraft_machine::{EventRange, MachineReader, SqliteMachine};
 use telegraft_ports::{Advised, Machine, MachineFault, Outcome, Queries, WaitsFor};
 use telegraft_proto::internal::Caller;
 use telegraft_raft::{Entry, Index, Snapshot, SnapshotMeta};
@@ -63,6 +63,7 @@ struct WasmMachine {
     // them.
     machine: SqliteMachine,
     reader: MachineReader,
+    heard: mpsc::Receiver<EventRange>,
 }
 
 impl WasmDisk {
@@ -145,7 +146,9 @@ impl MachineDisk for WasmDisk {
     fn open(&mut self) -> Result<Box<dyn RunningMachine>, MachineFault> {
         let _ = self.look();
         let (machine, reader) = telegraft_machine::open(self.compiler.clone(), self.folder.path())?;
-        let machine = WasmMachine { machine, reader };
+        let (tell, heard) = mpsc::channel();
+        reader.listen(Some(Box::new(move |range: &EventRange| drop(tell.send(range.clone())))));
+        let machine = WasmMachine { machine, reader, heard };
         machine.hold()?;
         if std::mem::take(&mut self.lost_power)
             && let Some(index) = self.look()
@@ -257,6 +260,14 @@ impl RunningMachine for WasmMachine {
 
     fn effect_digest(&self) -> Option<(Index, [u8; 32])> {
         Some(self.reader.effect_digest())
+    }
+
+    fn reader(&self) -> Option<&MachineReader> {
+        Some(&self.reader)
+    }
+
+    fn take_heard(&mut self) -> Vec<EventRange> {
+        self.heard.try_iter().collect()
     }
 }
 

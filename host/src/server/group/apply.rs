@@ -66,19 +66,9 @@ pub async fn apply_loop(
     (open, place): (OpenMachines, Option<Place>),
 ) -> Result<(), Fault> {
     let (held, replacement, commit_due) = (Vec::new(), None, None);
-    let mut applier = Applier {
-        machine,
-        done,
-        group: group.clone(),
-        proposals,
-        next_alarm,
-        open,
-        place,
-        held,
-        replacement,
-        commit_due,
-    };
-    let mut waiting = None;
+    let mut applier =
+        Applier { machine, done, group, proposals, next_alarm, open, place, held, replacement, commit_due };
+    let (group, mut waiting) = (applier.group.clone(), None);
     loop {
         let work = match waiting.take() {
             Some(work) => work,

@@ -1,0 +1,126 @@
+//! Subscriptions to a module's streaming methods. Their subscribers lose their streams often, and resume at any host, so each
+//! test also shows that the module's selection of topics can be resumed.
+
+use std::time::Duration;
+
+use serde_json::Value;
+use telegraft_raft::Index;
+use telegraft_sim::{
+    settings::Micros,
+    subscribers::{Refused, Subscribed, Wanted},
+};
+
+use crate::{
+    client::{ANSWER_WITHIN, Answer, Ask},
+    cluster::Cluster,
+    failure::Failure,
+    service::Method,
+};
+
+/// Pause between two looks at something that a test waits for.
+pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(10);
+/// How long messages are waited for that nothing committed has caused, in simulated microseconds.
+const EXPECTED_WITHIN: Micros = 20_000_000;
+
+/// A subscription to a streaming method; see [`Cluster::subscribe`].
+#[derive(Clone, Debug)]
+pub struct Stream {
+    /// The number of its subscriber in the world.
+    subscriber: usize,
+    method: Method,
+    /// Number of messages that the test has had.
+    taken: usize,
+}
+
+/// A wait for the messages of a stream.
+pub(crate) struct Receiving {
+    /// The entry up to which the stream must have come.
+    through: Index,
+    /// Number of messages that are expected.
+    count: usize,
+    since: Micros,
+}
+
+impl Cluster {
+    /// Calls a streaming method. The stream begins after all writes that have been answered.
+    ///
+    /// # Errors
+    /// Those of [`Cluster::call`].
+    pub fn subscribe(&mut self, method: &str, request: Value) -> Result<Stream, Failure> {
+        let (method, ask) = self.ask_for(method, &request, None, None)?;
+        if !method.streams {
+            return Err(Failure::bad_call(format!("{} has no stream: use a call", method.name)));
+        }
+        self.begin(1, ask.clone())?;
+        let answer = self.wait_for(1)?;
+        self.open_stream(method, ask, answer)
+    }
+
+    /// Waits until a stream has the messages of all committed entries. Returns those since the last call, as protobuf JSON.
+    ///
+    /// # Errors
+    /// Returns [`Failure::Rejected`] if the module has refused to resume the stream. Also fails if a rule is violated.
+    pub fn receive(&mut self, stream: &mut Stream) -> Result<Vec<Value>, Failure> {
+        let receiving = self.begin_receiving(0);
+        loop {
+            if let Some(messages) = self.received(stream, &receiving)? {
+                return Ok(messages);
+            }
+            self.run_for(LOOK_EVERY)?;
+        }
+    }
+
+    /// Begins a stream at the index at which the module has answered its request.
+    pub(crate) fn open_stream(&mut self, method: Method, ask: Ask, answer: Answer) -> Result<Stream, Failure> {
+        answer.outcome.map_err(Failure::Rejected)?;
+        let Ask::Linearizable(call) = ask else { return Err(Failure::bad_call("a stream begins with a read")) };
+        Ok(Stream { subscriber: self.world.subscribe(Wanted::Method(call), answer.index), method, taken: 0 })
+    }
+
+    /// Begins to wait for the messages of all committed entries, and for at least `count` of them.
+    pub(crate) fn begin_receiving(&self, count: usize) -> Receiving {
+        Receiving { through: self.world.judge().commit_index(), count, since: self.world.now() }
+    }
+
+    /// Takes a stream's new messages, or returns `None` if more are to come.
+    pub(crate) fn received(&mut self, stream: &mut Stream, wait: &Receiving) -> Result<Option<Vec<Value>>, Failure> {
+        let Stream { subscriber, method, taken } = stream;
+        let Some(seen) = self.world.subscribers().nth(*subscriber) else {
+            return Err(Failure::bad_call("the stream belongs to another cluster"));
+        };
+        check_not_ended(seen, method)?;
+        let (new, waited) = (seen.received.get(*taken..).unwrap_or_default(), self.world.now() - wait.since);
+        if seen.position.complete_through() < wait.through && waited > ANSWER_WITHIN {
+            let what = format!("the stream of {}", method.name);
+            return Err(Failure::NoAnswer { what, within: Duration::from_micros(ANSWER_WITHIN) });
+        }
+        if seen.position.complete_through() < wait.through || new.len() < wait.count && waited < EXPECTED_WITHIN {
+            return Ok(None);
+        }
+        let mut messages = Vec::new();
+        for event in new {
+            let mut message = method.decode(event.payload.clone())?;
+            if let Some(position) = message.get_mut("position") {
+                *position = event.position.to_string().into();
+            }
+            messages.push(message);
+        }
+        *taken += messages.len();
+        let (count, position, streams) = (messages.len(), seen.position, seen.streams);
+        self.tell(|| format!("{}: {count} messages up to {position}, in stream number {streams}", method.name));
+        Ok(Some(messages))
+    }
+}
+
+fn check_not_ended(seen: &Subscribed, method: &Method) -> Result<(), Failure> {
+    match (&seen.refused, seen.skipped.first()) {
+        (Some(Refused::Rejected(rejection)), _) => Err(Failure::Rejected(rejection.clone())),
+        (Some(Refused::NoSelection), _) => {
+            Err(Failure::bad_reply(format!("the reply of {} is not a telegraft.v1.TopicSelection", method.name)))
+        }
+        (None, Some((from, _))) => {
+            Err(Failure::unable(format!("the events after {from} have left the window before they were received")))
+        }
+        (None, None) => Ok(()),
+    }
+}

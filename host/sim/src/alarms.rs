@@ -1,0 +1,74 @@
+//! How leaders propose the entries that fire alarms, and how a driver lets time pass for them.
+//!
+//! These leaders are less careful than a host's: they propose more entries than alarms are due, and in the simulator's own worlds
+//! also before any is. The machine must make that harmless.
+
+use prost::Message as _;
+use telegraft_machine::AlarmSummary;
+use telegraft_proto::internal::{Command, FireAlarm, command::Body};
+use telegraft_raft::{Index, NodeId, Role};
+
+use crate::{settings::Micros, world::World};
+
+/// Maximum number of entries that a leader proposes at once.
+const ROUND_ENTRIES_MAX: u64 = 4;
+/// One in so many looks at an alarm that is not due proposes an entry all the same.
+const EARLY_ONE_IN: u8 = 16;
+
+impl World {
+    /// Proposes entries if a node leads, and one of its machine's alarms is due.
+    pub(crate) fn fire_alarms(&mut self, node: NodeId) {
+        let Some(running) = self.processes.get(&node).and_then(|process| process.running.as_ref()) else { return };
+        let Some(reader) = running.machine.reader().filter(|_| running.node.raft().role() == Role::Leader) else {
+            return;
+        };
+        let AlarmSummary { next_us: Some(due_us), count, .. } = reader.alarm_summary() else { return };
+        let is_due = due_us <= self.clock_of(node).max(reader.time_us());
+        let proposes = match self.external {
+            // A driver waits for an idle group at the end, and its module may set one alarm after the other.
+            Some(_) => is_due && !self.healed,
+            None => is_due || self.rng.u8(..EARLY_ONE_IN) == 0,
+        };
+        if proposes {
+            let entries = self.rng.u64(1..=count.clamp(1, ROUND_ENTRIES_MAX));
+            let fire = |_| {
+                let mut command = Command { body: Some(Body::FireAlarm(FireAlarm {})), ..Command::default() };
+                self.stamp(node, &mut command);
+                command.encode_to_vec().into()
+            };
+            let proposals = (0..entries).map(fire).collect();
+            self.propose(node, proposals);
+        }
+    }
+
+    /// The alarms of the running machine that has applied most, and its index. `None` if none runs.
+    pub fn alarms(&self) -> Option<(Index, AlarmSummary)> {
+        let running = self.processes.values().filter_map(|process| process.running.as_ref());
+        let machine = &running.max_by_key(|running| running.machine.applied_index())?.machine;
+        Some((machine.applied_index(), machine.reader()?.alarm_summary()))
+    }
+
+    /// The earliest and the latest time that the nodes' clocks show, in microseconds since the Unix epoch.
+    pub fn clocks(&self) -> (Micros, Micros) {
+        let all = || self.processes.keys().map(|node| self.clock_of(*node));
+        (all().min().unwrap_or_default(), all().max().unwrap_or_default())
+    }
+
+    /// Sets the clocks of all nodes forward. Their timeouts do not notice it.
+    pub fn advance_clocks(&mut self, by: Micros) {
+        self.trace.event(&[17, self.now, by]);
+        self.trace.line(self.now, || format!("all clocks jump by {by} us"));
+        self.advanced = self.advanced.saturating_add(by);
+    }
+
+    fn clock_of(&self, node: NodeId) -> Micros {
+        self.epoch() + self.now * self.settings.node(node).clock_ppm / 1_000_000
+    }
+
+    /// Gives a command the time of a node, and entropy.
+    pub(crate) fn stamp(&mut self, node: NodeId, command: &mut Command) {
+        command.time_us = self.clock_of(node);
+        command.entropy_high = self.rng.u64(..);
+        command.entropy_low = self.rng.u64(..);
+    }
+}

@@ -1,0 +1,187 @@
+//! The checks of events and alarms. A model works out from the committed entries which events there are, and which alarms fire in
+//! which entries. It shares no code with the machine or the module.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use prost::Message as _;
+use telegraft_machine::Position;
+use telegraft_proto::{
+    beacon::{Firing, Link, ListenRequest, Script, Signal, step::Action},
+    internal::{Command, command::Body},
+};
+use telegraft_raft::{EntryKind, Index};
+
+use crate::{
+    judge::{Committed, Violation, violation},
+    scripts::{FAILING_ATTEMPTS, LISTEN},
+    subscribers::{Received, Subscribed, Wanted},
+};
+
+/// The pause after an alarm's first failure, in microseconds.
+const FIRST_PAUSE_US: u64 = 1_000_000;
+
+/// What was observed in a world with the module `beacon`.
+#[derive(Clone, Debug)]
+pub struct Observed {
+    /// What each subscriber has received.
+    pub subscribers: Vec<Subscribed>,
+    /// The alarms that have fired, as the module has recorded them.
+    pub firings: Vec<Firing>,
+}
+
+/// Checks a world that has come to its end. Returns the number of comparisons.
+///
+/// # Errors
+/// Violations of **A** and **N**.
+pub fn judge(committed: &[Committed], observed: &Observed) -> Result<u64, Violation> {
+    let mut model = Model::default();
+    for Committed { entry, .. } in committed.iter().filter(|committed| committed.entry.kind == EntryKind::Normal) {
+        if let Ok(command) = Command::decode(entry.data.clone()) {
+            model.apply(entry.index, command);
+        }
+    }
+    model.judge_alarms(&observed.firings)?;
+    for (number, subscriber) in observed.subscribers.iter().enumerate() {
+        if let Err(what) = model.judge_subscriber(subscriber) {
+            return violation('N', format!("subscriber {number} {what}"));
+        }
+    }
+    Ok((observed.firings.len() + observed.subscribers.iter().map(|seen| seen.received.len()).sum::<usize>()) as u64)
+}
+
+/// An alarm that has not fired.
+struct Pending {
+    at_us: u64,
+    due_us: u64,
+    failures: u32,
+    then: Script,
+}
+
+#[derive(Default)]
+struct Model {
+    /// The position of the next event.
+    index: Index,
+    number: u32,
+    time_us: u64,
+    requests: BTreeSet<(String, u64)>,
+    /// Who follows which key.
+    links: BTreeSet<(String, String)>,
+    pending: BTreeMap<String, Pending>,
+    firings: Vec<Firing>,
+    /// All events, each with the keys whose listeners get it.
+    events: Vec<(Received, Vec<String>)>,
+    /// Whether the window is so small that events can leave it.
+    has_small_window: bool,
+}
+
+fn actions(script: &Script) -> impl Iterator<Item = &Action> {
+    script.steps.iter().filter_map(|step| step.action.as_ref())
+}
+
+impl Model {
+    fn apply(&mut self, index: Index, command: Command) {
+        (self.index, self.number, self.time_us) = (index, 0, self.time_us.max(command.time_us));
+        if !command.client_id.is_empty() && !self.requests.insert((command.client_id, command.request_id)) {
+            return;
+        }
+        match command.body {
+            Some(Body::Call(call)) => {
+                let script = Script::decode(call.payload).unwrap_or_default();
+                if !actions(&script).any(|action| matches!(action, Action::Fail(_))) {
+                    self.run(&script);
+                }
+            }
+            Some(Body::FireAlarm(_)) => self.fire(),
+            Some(Body::SetEvents(_)) => self.has_small_window = true,
+            _ => {}
+        }
+    }
+
+    fn fire(&mut self) {
+        let earliest = self.pending.iter().map(|(name, alarm)| (alarm.due_us, name.clone())).min();
+        let Some((_, name)) = earliest.filter(|(due_us, _)| *due_us <= self.time_us) else { return };
+        let Some(alarm) = self.pending.remove(&name) else { return };
+        let Pending { at_us, failures, .. } = alarm;
+        if failures < FAILING_ATTEMPTS && actions(&alarm.then).any(|action| matches!(action, Action::TrapIf(_))) {
+            let due_us = self.time_us + (FIRST_PAUSE_US << failures);
+            self.pending.insert(name, Pending { due_us, failures: failures + 1, ..alarm });
+            return;
+        }
+        self.emit("fired".to_owned(), name.clone().into(), Vec::new());
+        self.firings.push(Firing { name, at_us, failures, index: self.index, time_us: self.time_us });
+        self.run(&alarm.then);
+    }
+
+    fn run(&mut self, script: &Script) {
+        for action in actions(script).cloned() {
+            match action {
+                Action::Emit(emit) => self.emit(emit.topic, emit.payload, Vec::new()),
+                Action::Send(send) => {
+                    let followers = self.links.iter().filter(|(_, other)| *other == send.key);
+                    let listeners = followers.map(|(key, _)| key.clone()).chain([send.key.clone()]).collect();
+                    let topic = format!("{LISTEN}/{}", send.key);
+                    let signal = Signal { position: String::new(), key: send.key, text: send.text };
+                    self.emit(topic, signal.encode_to_vec().into(), listeners);
+                }
+                // A change of a selection has a position too.
+                Action::Follow(Link { key, other }) => self.number += u32::from(self.links.insert((key, other))),
+                Action::Unfollow(Link { key, other }) => self.number += u32::from(self.links.remove(&(key, other))),
+                Action::SetAlarm(set) => {
+                    let (at_us, then) = (self.time_us + set.in_us, set.then.unwrap_or_default());
+                    self.pending.insert(set.name, Pending { at_us, due_us: at_us, failures: 0, then });
+                }
+                Action::CancelAlarm(name) => drop(self.pending.remove(&name)),
+                Action::Sql(_) | Action::Fail(_) | Action::Trap(_) | Action::TrapIf(_) => {}
+            }
+        }
+    }
+
+    fn emit(&mut self, topic: String, payload: Bytes, listeners: Vec<String>) {
+        let position = Position { index: self.index, number: self.number };
+        self.events.push((Received { position, topic, payload }, listeners));
+        self.number += 1;
+    }
+
+    fn judge_alarms(&self, firings: &[Firing]) -> Result<(), Violation> {
+        if let Some(early) = firings.iter().find(|firing| firing.time_us < firing.at_us) {
+            return violation('A', format!("an alarm has fired early: {early:?}"));
+        }
+        if let Some((actual, expected)) = first_difference(firings.iter(), self.firings.iter()) {
+            return violation(
+                'A',
+                format!("the module has recorded the alarm {actual:?}, but the log has {expected:?}"),
+            );
+        }
+        match self.pending.first_key_value() {
+            Some((name, alarm)) => violation('A', format!("{name}, which is set for {}, has never fired", alarm.at_us)),
+            None => Ok(()),
+        }
+    }
+
+    fn judge_subscriber(&self, seen: &Subscribed) -> Result<(), String> {
+        if let Some((from, to)) = seen.skipped.iter().find(|(from, to)| to <= from || !self.has_small_window) {
+            return Err(format!("was told that the events from {from} to {to} have left the window"));
+        }
+        let is_wanted = |event: &Received, listeners: &[String]| match &seen.wanted {
+            Wanted::Prefix(prefix) => event.topic.starts_with(prefix),
+            Wanted::Method(call) => ListenRequest::decode(&*call.payload).is_ok_and(|it| listeners.contains(&it.key)),
+        };
+        let is_owed = |at: Position| at > seen.begun && !seen.skipped.iter().any(|(from, to)| *from < at && at <= *to);
+        let owed =
+            self.events.iter().filter(|(event, listeners)| is_wanted(event, listeners) && is_owed(event.position));
+        match first_difference(seen.received.iter(), owed.map(|(event, _)| event)) {
+            Some((actual, expected)) => Err(format!("has received {actual:?} where the log has {expected:?}")),
+            None => Ok(()),
+        }
+    }
+}
+
+/// The first elements in which two lists differ. One that has ended has none.
+fn first_difference<T: PartialEq>(
+    mut actual: impl Iterator<Item = T>,
+    mut expected: impl Iterator<Item = T>,
+) -> Option<(Option<T>, Option<T>)> {
+    let pairs = std::iter::repeat_with(|| (actual.next(), expected.next()));
+    pairs.take_while(|pair| !matches!(pair, (None, None))).find(|(actual, expected)| actual != expected)
+}

@@ -1,0 +1,97 @@
+//! Events and alarms in a world: the turns of its subscribers, and when a world with the module `beacon` has come to its end.
+
+use prost::Message as _;
+use telegraft_machine::Position;
+use telegraft_ports::chain;
+use telegraft_proto::beacon::{FiredReply, FiredRequest};
+use telegraft_raft::{Index, NodeId};
+
+use crate::{
+    clients::Reply,
+    judge::{Violation, live::Observed, violation},
+    scripts,
+    subscribers::{Subscribed, Subscriber, Wanted},
+    world::{Event, World},
+};
+
+impl World {
+    /// Adds a subscriber that begins after the entry `after`. Returns its number.
+    pub fn subscribe(&mut self, wanted: Wanted, after: Index) -> usize {
+        let number = self.subscribers.len();
+        let seed = self.settings.seed ^ ((number as u64 + 1) << 44) ^ 0x50b5;
+        self.subscribers.push(Subscriber::new(wanted, Position::end_of(after), seed));
+        self.after(1, Event::SubscriberTurn(number));
+        number
+    }
+
+    /// What each subscriber has experienced, by their numbers.
+    pub fn subscribers(&self) -> impl Iterator<Item = &Subscribed> {
+        self.subscribers.iter().map(|subscriber| &subscriber.seen)
+    }
+
+    /// Adds the subscribers of a world with the module `beacon`, once that is active.
+    pub(crate) fn start_subscribers(&mut self) {
+        if self.settings.live && self.subscribers.is_empty() && !self.bootstrapping() {
+            for wanted in scripts::subscriptions() {
+                self.subscribe(wanted, self.judge.commit_index());
+            }
+        }
+    }
+
+    pub(crate) fn subscriber_turn(&mut self, number: usize) -> Result<(), Violation> {
+        let Some(subscriber) = self.subscribers.get_mut(number) else { return Ok(()) };
+        let before = subscriber.seen.position;
+        let all = self.processes.values_mut();
+        let running = all.filter(|process| process.running.is_some() && process.paused_until <= self.now).collect();
+        if let Err(fault) = subscriber.turn(running) {
+            return violation('P', format!("subscriber {number}: {}", chain(&fault)));
+        }
+        let (position, events, streams) =
+            (subscriber.seen.position, subscriber.seen.received.len(), subscriber.seen.streams);
+        let pause = subscriber.pause();
+        if position != before {
+            self.trace.event(&[16, self.now, number as u64, position.index, events as u64]);
+            self.trace
+                .line(self.now, || format!("subscriber {number} is at {position}: {events} events, {streams} streams"));
+        }
+        self.after(pause, Event::SubscriberTurn(number));
+        Ok(())
+    }
+
+    /// Passes what a node's machine has told its listener to the streams of that process.
+    pub(crate) fn tell_subscribers(&mut self, node: NodeId) {
+        let Some(process) = self.processes.get_mut(&node) else { return };
+        let Some(running) = &mut process.running else { return };
+        for range in running.machine.take_heard() {
+            self.subscribers.iter_mut().for_each(|subscriber| subscriber.hear((node, process.incarnation), &range));
+        }
+    }
+
+    /// Describes which alarms or events are still to come in a world with the module `beacon`; `None` if there are none.
+    pub(crate) fn missing_of_live(&self) -> Option<String> {
+        if !self.settings.live {
+            return None;
+        }
+        if let Some((_, alarms)) = self.alarms().filter(|(_, alarms)| alarms.count > 0) {
+            return Some(format!("{} alarms have not fired", alarms.count));
+        }
+        let commit = self.judge.commit_index();
+        let (number, seen) =
+            self.subscribers().enumerate().find(|(_, seen)| seen.position < Position::end_of(commit))?;
+        Some(format!("subscriber {number} is at {} of {commit} (refusal: {:?})", seen.position, seen.refused))
+    }
+
+    /// What the subscribers and the module `beacon` have observed up to now.
+    ///
+    /// # Errors
+    /// Fails if the leader does not list the alarms that have fired.
+    pub fn observed(&mut self) -> Result<Observed, Violation> {
+        let (leader, request) = (self.leader().unwrap_or_default(), FiredRequest::default().encode_to_vec());
+        let reply = match self.query(leader, scripts::FIRED, &request, None)? {
+            Some(Reply::Read { outcome: Ok(reply), .. }) => FiredReply::decode(reply).ok(),
+            _ => None,
+        };
+        let Some(FiredReply { firings }) = reply else { return violation('A', "the leader does not list its alarms") };
+        Ok(Observed { subscribers: self.subscribers().cloned().collect(), firings })
+    }
+}
