@@ -41,6 +41,8 @@ pub enum Scenario {
     Failover,
     /// Writes at two and four times the rate that the cluster can take
     Overload,
+    /// Subscribers of events: their memory, the time from a write to many, and their cost for other writes
+    Subscribers,
 }
 
 /// The systems with which Telegraft can be compared.
@@ -105,10 +107,10 @@ pub struct BenchArgs {
     /// Number of chats [default: one per client, at most 256; 200 if preloaded]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     chats: Option<u32>,
-    /// Duration of a run [default: 10; ramp: 20; many: 4]
+    /// Duration of a run [default: 10; ramp: 20; many: 4; subscribers: 5]
     #[arg(long, value_name = "SECONDS", value_parser = value_parser!(u64).range(1..=86_400))]
     seconds: Option<u64>,
-    /// Duration of the load before a run [default: 2; ramp and many: 0]
+    /// Duration of the load before a run [default: 2; ramp and many: 0; subscribers: 1]
     #[arg(long, value_name = "SECONDS", value_parser = value_parser!(u64).range(0..=3_600))]
     warmup: Option<u64>,
     /// Bytes of a message's content, or of a value
@@ -139,6 +141,9 @@ pub struct BenchArgs {
     /// Number of machines of the scenario many [default: 1000]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     pub(super) machines: Option<u32>,
+    /// Number of idle subscribers of the scenario subscribers. A tenth get messages, a hundredth are quiet [default: 10000]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=15_000))]
+    pub(super) subscribers: Option<u32>,
     /// The HTML file with plots [default: telegraft-bench.html for a scenario]
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
@@ -187,7 +192,7 @@ impl BenchArgs {
 
     /// Refuses options that contradict each other.
     fn check(&self) -> Result<(), Failure> {
-        use Scenario::{Many, Ramp, Throttle};
+        use Scenario::{Many, Ramp, Subscribers, Throttle};
         let (scenario, loses) = (self.scenario(), self.loss().is_some());
         let has_lists = self.clients.len() > 1 || self.cluster_size.len() > 1;
         let mistakes = [
@@ -196,6 +201,14 @@ impl BenchArgs {
             (
                 scenario == Many && (loses || self.restart || self.preload.is_some() || has_lists),
                 "the scenario many takes no --kill-leader, --stop-leader, --restart, --preload, or lists of values",
+            ),
+            (
+                scenario != Subscribers && self.subscribers.is_some(),
+                "--subscribers is only for the scenario subscribers",
+            ),
+            (
+                scenario == Subscribers && (!self.own_cluster || loses || self.restart || has_lists),
+                "the scenario subscribers needs --own-cluster, and takes no --kill-leader, --stop-leader, --restart, or lists",
             ),
             (matches!(scenario, Many | Ramp) && self.reads.is_some(), "the scenarios many and ramp take no --reads"),
             (!matches!(scenario, Ramp | Throttle) && !self.rate.is_empty(), "--rate is only for ramp and throttle"),
@@ -226,6 +239,7 @@ impl BenchArgs {
             Scenario::Stream => Plan::STREAM,
             Scenario::Overload => Plan { clients: 256, ..Plan::STRESS },
             Scenario::Many => cold(4),
+            Scenario::Subscribers => Plan { warmup: Duration::from_secs(1), ..cold(5) },
         };
         let plan = Plan {
             to: self.to,

@@ -9,6 +9,7 @@
 //! | `report`, `page.html`, `page.js` | the results: JSON, table, plots |
 //! | `many` | the scenario with many machines |
 //! | `overload` | the scenario with more calls than the cluster can take |
+//! | `subscribers` | the scenario with subscribers of events |
 //! | `compare`, `etcd` | the comparison with etcd |
 
 mod args;
@@ -24,6 +25,7 @@ mod overload;
 mod plan;
 mod processes;
 mod report;
+mod subscribers;
 mod tally;
 mod workload;
 
@@ -134,6 +136,14 @@ impl Bench<'_> {
         let workload = Workload::set_up(api, args.data(&self.plans), &cluster.addresses).await?;
         if let Some(seconds) = args.idle {
             self.print(measure::idle(cluster, SETTLE_TIME, Duration::from_secs(seconds)).await?);
+            return Ok(());
+        }
+        if args.scenario() == Scenario::Subscribers {
+            let count = args.subscribers.unwrap_or(10_000) as usize;
+            let (facts, runs) = subscribers::run(cluster, &workload, count, self.plans[0], self.timeout).await?;
+            self.print(facts.clone());
+            merge(&mut self.facts, facts);
+            self.runs = runs;
             return Ok(());
         }
         if args.scenario() == Scenario::Failover && !args.own_cluster {

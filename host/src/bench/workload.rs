@@ -128,7 +128,8 @@ impl Workload {
         format!("{}-{number}", self.name)
     }
 
-    fn user_id(&self, user: usize) -> String {
+    /// The id of a user of the chat.
+    pub fn user_id(&self, user: usize) -> String {
         self.user_ids[user % self.data.users].clone()
     }
 

@@ -173,41 +173,48 @@ fn client_id(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-impl Body {
-    fn text(&self) -> Result<String, Failure> {
-        match self.message.strip_prefix('@') {
-            None => Ok(self.message.clone()),
-            Some("-") => {
-                let mut text = String::new();
-                let read = std::io::stdin().lock().read_to_string(&mut text);
-                read.map(|_| text).map_err(|error| Failure::usage(format!("cannot read standard input: {error}")))
-            }
-            Some(file) => {
-                std::fs::read_to_string(file).map_err(|error| Failure::usage(format!("cannot read {file}: {error}")))
-            }
+/// The JSON that an argument stands for: itself, or with `@` the content of a file or of standard input.
+pub fn json_text(argument: &str) -> Result<String, Failure> {
+    match argument.strip_prefix('@') {
+        None => Ok(argument.to_owned()),
+        Some("-") => {
+            let mut text = String::new();
+            let read = std::io::stdin().lock().read_to_string(&mut text);
+            read.map(|_| text).map_err(|error| Failure::usage(format!("cannot read standard input: {error}")))
+        }
+        Some(file) => {
+            std::fs::read_to_string(file).map_err(|error| Failure::usage(format!("cannot read {file}: {error}")))
         }
     }
+}
 
+impl Body {
     /// The method's full name, the payload, and the method's descriptor to decode the reply (`None` with `--raw`).
     async fn payload(&self, connection: &Connection, raw: &Raw) -> Result<(String, Bytes, Option<Method>), Failure> {
         if let Some(Hex(bytes)) = &raw.raw {
             return Ok((self.method.trim_start_matches('/').to_owned(), bytes.clone(), None));
         }
-        let text = self.text()?;
+        let text = json_text(&self.message)?;
         let method = typed(connection, &self.method).await?;
+        check_unary(&method)?;
         let payload = method.encode(&text)?;
         Ok((method.name.clone(), payload, Some(method)))
     }
 }
 
 /// Finds the method in the active module's descriptors.
-async fn typed(connection: &Connection, name: &str) -> Result<Method, Failure> {
+pub async fn typed(connection: &Connection, name: &str) -> Result<Method, Failure> {
     let service = Service::active(connection).await?.ok_or_else(|| {
         Failure::usage(
             "the active module declares no service, so JSON cannot be encoded for it; send bytes with --raw HEX",
         )
     })?;
     service.method(name)
+}
+
+fn check_unary(Method { name, streams, .. }: &Method) -> Result<(), Failure> {
+    let advice = || format!("{name} is a subscription: use `telegraft watch --method {name} --request JSON`");
+    if *streams { Err(Failure::usage(advice())) } else { Ok(()) }
 }
 
 /// Sends a write with `ClientRequest`.
@@ -285,8 +292,9 @@ fn print_answer(answer: &Value, output: Output) -> Result<(), Failure> {
 /// Calls the method of the module's own service, as any gRPC client does.
 pub async fn call(target: &Target, args: &CallArgs, output: Output) -> Result<(), Failure> {
     let connection = target.connect().await?;
-    let text = args.body.text()?;
+    let text = json_text(&args.body.message)?;
     let method = typed(&connection, &args.body.method).await?;
+    check_unary(&method)?;
     let mut request = connection.request(method.encode(&text)?);
     if let Some(client_id) = &args.session.client_id {
         set_metadata(&mut request, "telegraft-client-id", client_id)?;

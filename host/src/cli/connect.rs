@@ -6,7 +6,7 @@ use nix::errno::Errno;
 use telegraft_proto::{
     MACHINE_METADATA,
     v1::{
-        GetStatus, HostStatus, access_client::AccessClient, cluster_client::ClusterClient,
+        GetStatus, HostStatus, access_client::AccessClient, cluster_client::ClusterClient, events_client::EventsClient,
         machines_client::MachinesClient, modules_client::ModulesClient, telegraft_client::TelegraftClient,
         webhooks_client::WebhooksClient,
     },
@@ -24,6 +24,9 @@ use crate::tls::dial::HandshakeError;
 
 /// How long to wait for one address before the next one is tried.
 const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(2);
+
+/// Interval at which the host of a subscription is probed, and time limit for its answer.
+const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// The beginning of an address that demands TLS.
 const HTTPS: &str = "https://";
@@ -93,6 +96,18 @@ impl Connection {
         Self::open(address, timeout).await.map_err(|(why, _)| why)
     }
 
+    /// Connects to one address for a subscription, which must notice a host that has vanished.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason as text, without the address.
+    pub async fn lasting(address: &str, target: &Target) -> Result<Self, String> {
+        let endpoint = endpoint(address)?.http2_keep_alive_interval(KEEP_ALIVE).keep_alive_timeout(KEEP_ALIVE);
+        let channel = secure::open_channel(endpoint, target.timeout.usual().min(CONNECT_TIMEOUT_MAX)).await;
+        let channel = channel.map_err(|error| root_cause(&error))?;
+        Ok(Self { channel, timeout: target.timeout, machine: target.machine.clone() })
+    }
+
     /// A failure comes with whether its text has advice about TLS.
     async fn open(address: &str, timeout: Timeout) -> Result<Self, (String, bool)> {
         let endpoint = endpoint(address).map_err(|why| (why, address.starts_with(HTTPS)))?;
@@ -157,6 +172,11 @@ impl Connection {
     /// A client for operations on machines.
     pub fn machines(&self) -> MachinesClient<Channel> {
         MachinesClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+    }
+
+    /// A client for subscriptions and their settings.
+    pub fn events(&self) -> EventsClient<Channel> {
+        EventsClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
     }
 
     /// A client for tokens, roles, signers and the audit log.

@@ -26,6 +26,8 @@ pub struct Method {
     pub name: String,
     /// Whether the method is a read.
     pub query: bool,
+    /// Whether the method is a subscription.
+    pub streams: bool,
     input: MessageDescriptor,
     output: MessageDescriptor,
 }
@@ -102,10 +104,7 @@ impl Service {
 
     /// Lists the methods, one per line, for an error message.
     fn listing(&self) -> String {
-        let listing: String = self
-            .methods()
-            .map(|method| format!("\n  {}{}", method.name, if method.query { "  (read)" } else { "" }))
-            .collect();
+        let listing: String = self.methods().map(|method| format!("\n  {}{}", method.name, method.note())).collect();
         if listing.is_empty() { " none".to_owned() } else { listing }
     }
 }
@@ -116,8 +115,18 @@ impl Method {
         Self {
             name: format!("{}/{}", method.parent_service().full_name(), method.name()),
             query: level == Some(NO_SIDE_EFFECTS),
+            streams: method.is_server_streaming(),
             input: method.input(),
             output: method.output(),
+        }
+    }
+
+    /// What follows the name in a list of methods.
+    fn note(&self) -> &'static str {
+        match (self.streams, self.query) {
+            (true, _) => "  (subscription)",
+            (_, true) => "  (read)",
+            _ => "",
         }
     }
 

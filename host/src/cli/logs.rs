@@ -128,10 +128,15 @@ fn take_in(host: &mut Asked<Known>, reply: Result<LogLines, Failure>) -> Vec<(u6
     lines.into_iter().map(|line| (host_id, line)).collect()
 }
 
-fn format_line(host: u64, line: &LogLine, output: Output) -> String {
+/// A time in microseconds since the Unix epoch, as RFC 3339 writes it.
+pub fn time_text(time_us: u64) -> String {
     // RFC 3339 ends with the year 9999.
-    let since_epoch = Duration::from_micros(line.time_us).min(Duration::from_secs(253_402_300_799));
-    let time = humantime::format_rfc3339_millis(UNIX_EPOCH + since_epoch).to_string();
+    let since_epoch = Duration::from_micros(time_us).min(Duration::from_secs(253_402_300_799));
+    humantime::format_rfc3339_millis(UNIX_EPOCH + since_epoch).to_string()
+}
+
+fn format_line(host: u64, line: &LogLine, output: Output) -> String {
+    let time = time_text(line.time_us);
     let source = match line.source() {
         Source::Command => "command",
         Source::Read => "read",

@@ -16,6 +16,7 @@ use super::{
     alarms::{self, AlarmsArgs},
     connect::Target,
     failure::Failure,
+    machine_events::{self, EventsArgs},
     machines::{self, CreateArgs, DropArgs, ListArgs, RebuildArgs, RenameArgs, SnapshotArgs},
     output::{Output, grouped, number, short_digest},
 };
@@ -50,6 +51,8 @@ Examples:
 A call that exceeds a limit is undone, and its error names the limit. The hosts' settings (machine.fuel and so on) are only \
 the initial limits of a new machine; after that, only this command changes them.")]
     Limits(LimitsArgs),
+    /// Show or set which events the machine keeps, and the tables whose changes become events
+    Events(EventsArgs),
     /// Take a snapshot of the machine now, on one host
     #[command(after_help = "\
 Examples:
@@ -196,6 +199,7 @@ pub async fn run(target: &Target, command: &MachineCommand, output: Output) -> R
         MachineCommand::Drop(args) => machines::drop(target, args, output).await,
         MachineCommand::Snapshot(args) => machines::snapshot(target, args, output).await,
         MachineCommand::Rebuild(args) => machines::rebuild(target, args, output).await,
+        MachineCommand::Events(args) => machine_events::run(target, args, output).await,
         MachineCommand::Limits(args) => limits(target, args, output).await,
         MachineCommand::Alarms(args) => alarms::run(target, args, output).await,
         MachineCommand::History(args) => {

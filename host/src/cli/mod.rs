@@ -14,11 +14,13 @@ mod debug;
 mod descriptors;
 mod dev;
 mod each_host;
+mod events;
 mod failure;
 mod init_once;
 mod local;
 mod logs;
 mod machine;
+mod machine_events;
 mod machines;
 mod manual;
 mod module;
@@ -172,6 +174,8 @@ Examples:
     /// Call a method of the module's own service, as any gRPC client does
     #[command(after_help = "Example:\n  telegraft call chat.v1.Chat/SendMessage @message.json --host 127.0.0.1:7410")]
     Call(call::CallArgs),
+    /// Show a machine's events as they are committed
+    Watch(events::WatchArgs),
     /// Read a machine's data with SQL
     #[command(after_help = "\
 Examples:
@@ -268,6 +272,7 @@ pub fn run() -> ExitCode {
         Command::Request(args) => block_on(call::request(target, args, output)),
         Command::Query(args) => block_on(call::query(target, args, output)),
         Command::Call(args) => block_on(call::call(target, args, output)),
+        Command::Watch(args) => block_on(events::run(target, args, output)),
         Command::Sql(args) => block_on(sql::run(target, args, output)),
         Command::Token(command) => block_on(access::token(target, command, output)),
         Command::Grant(command) => block_on(access::grant(target, command, output)),
@@ -465,6 +470,8 @@ mod tests {
             "telegraft machine limits --set fuel=5MiB",
             "telegraft machine limits --set value_bytes=0",
             "telegraft dev --watch",
+            "telegraft watch --after soon",
+            "telegraft watch topic --method M",
             "telegraft module new my-poll",
             "telegraft module new my-poll --language cobol",
             "telegraft sql SELECT --schema",

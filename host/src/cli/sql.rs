@@ -187,7 +187,7 @@ fn text(text: &str) -> String {
 
 /// The text as it is, or in quotes with escapes if it has characters that cannot be printed. Other people's data may contain
 /// sequences that control a terminal.
-fn printable(text: &str) -> String {
+pub fn printable(text: &str) -> String {
     let with_quotes_escaped = text.replace('\\', r"\\").replace('"', "\\\"").replace('\'', r"\'");
     if text.escape_debug().eq(with_quotes_escaped.chars()) { text.to_owned() } else { format!("{text:?}") }
 }
@@ -227,7 +227,7 @@ fn as_json(selected: &SelectedRows) -> Value {
 }
 
 /// A value in JSON: a number, a string, null, or an object for what JSON does not have.
-fn json_value(value: &SqlValue) -> Value {
+pub fn json_value(value: &SqlValue) -> Value {
     match &value.value {
         None => Value::Null,
         Some(Sql::Integer(integer)) => json!(integer),

@@ -52,6 +52,7 @@ impl Calls {
     ) -> Result<CallReply, Refusal> {
         let deadline = self.writes.deadline(timeout);
         self.check(&call.method, call.payload.len())?;
+        self.check_unary(&call.method)?;
         if call.client_id.len() > CLIENT_ID_BYTES_MAX {
             return Err(Refusal::bad_call(format!(
                 "`client_id` is {} bytes long, at most {CLIENT_ID_BYTES_MAX} are allowed",
@@ -91,13 +92,17 @@ impl Calls {
         timeout: Option<Duration>,
         weight: Weight,
     ) -> Result<CallReply, Refusal> {
-        if self.is_subscription(&call.method) {
-            return Err(Refusal::bad_call(format!(
-                "`{}` is a subscription: call it as a gRPC stream, or with telegraft.v1.Events/Watch or `telegraft watch`",
-                call.method
-            )));
-        }
+        self.check_unary(&call.method)?;
         self.query(call, caller, timeout, weight).await
+    }
+
+    fn check_unary(&self, method: &str) -> Result<(), Refusal> {
+        if !self.is_subscription(method) {
+            return Ok(());
+        }
+        Err(Refusal::bad_call(format!(
+            "`{method}` is a subscription: call it as a gRPC stream, or with telegraft.v1.Events/Watch or `telegraft watch`"
+        )))
     }
 
     /// Whether a method of the active module streams its replies.

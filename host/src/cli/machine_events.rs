@@ -1,0 +1,80 @@
+//! `telegraft machine events`: shows and sets a machine's window of events, and the tables of its row feed.
+
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::json;
+use telegraft_proto::v1::{ConfigureEvents, EventSettings, GetEventSettings};
+
+use super::{
+    connect::Target,
+    failure::Failure,
+    output::{Output, grouped},
+    sql::printable,
+};
+use crate::settings::{format_duration, format_size, parse_duration, parse_size};
+
+/// `telegraft machine events`
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  telegraft machine events
+  telegraft machine events --bytes 1GiB --age 7d         keep more events for subscribers that resume
+  telegraft machine events --add-table messages          then: telegraft watch changes/messages
+
+A smaller window removes the oldest events, permanently. See docs/events.md.")]
+pub struct EventsArgs {
+    /// Keep events up to this size
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    bytes: Option<u64>,
+    /// Keep events for this long, in the machine's time
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    age: Option<Duration>,
+    /// Publish the changes of this table's rows as events; may be given several times
+    #[arg(long, value_name = "TABLE")]
+    add_table: Vec<String>,
+    /// No longer publish those of this table
+    #[arg(long, value_name = "TABLE")]
+    remove_table: Vec<String>,
+}
+
+/// Changes the settings if any are given, and prints them.
+pub async fn run(target: &Target, args: &EventsArgs, output: Output) -> Result<(), Failure> {
+    let age_us = args.age.map(|age| u64::try_from(age.as_micros()).unwrap_or(u64::MAX));
+    if args.bytes == Some(0) || age_us == Some(0) {
+        return Err(Failure::usage("--bytes and --age must be greater than 0"));
+    }
+    let change = ConfigureEvents {
+        machine: String::new(),
+        events_bytes: args.bytes.unwrap_or(0),
+        events_age_us: age_us.unwrap_or(0),
+        add_tables: args.add_table.clone(),
+        remove_tables: args.remove_table.clone(),
+    };
+    let (connection, machine) = (target.connect().await?, target.machine.clone());
+    let (doing, reply) = if change == ConfigureEvents::default() {
+        let request = connection.request(GetEventSettings { machine });
+        ("getting the settings of events", connection.events().settings(request).await)
+    } else {
+        let request = connection.request(ConfigureEvents { machine, ..change });
+        ("changing the settings of events", connection.events().configure(request).await)
+    };
+    print(&reply.map_err(|status| Failure::of_status(doing, &status))?.into_inner(), output)
+}
+
+fn print(settings: &EventSettings, output: Output) -> Result<(), Failure> {
+    let EventSettings { events_bytes, events_age_us, tables, bytes_used, oldest, index } = settings;
+    if output.json {
+        return output.json(&json!({
+            "index": index, "events_bytes": events_bytes, "events_age_us": events_age_us, "bytes_used": bytes_used,
+            "oldest": oldest, "tables": tables,
+        }));
+    }
+    let (bytes, age) = (format_size(*events_bytes), format_duration(Duration::from_micros(*events_age_us)));
+    let tables: Vec<String> = tables.iter().map(|table| printable(table)).collect();
+    output.line(&format!("window    at most {bytes}, for {age}"));
+    output
+        .line(&format!("kept      {} bytes: all events after position {oldest}, up to {index}", grouped(*bytes_used)));
+    output.line(&format!("row feed  {}", if tables.is_empty() { "no tables".to_owned() } else { tables.join(", ") }));
+    Ok(())
+}
