@@ -43,6 +43,17 @@ test-web: setup-web modules ## Call a cluster with curl, Connect's clients and a
 	cd tests/browser && npm ci --ignore-scripts --no-audit --no-fund
 	TELEGRAFT_BIN=$(BIN)/telegraft MODULES=$(MODULES) CHROMIUM=$$(command -v $(CHROMIUM)) node --test tests/browser/web.test.js
 
+.PHONY: console
+console: setup-node ## Bundle console/ into console/dist, which is committed and built into the host (needs Node.js)
+	cd console && npm ci --ignore-scripts --no-audit --no-fund
+	cd console && npx prettier --log-level warn --write "src/**/*.ts*" tests build.js && npx buf generate && npx tsc && node build.js
+
+.PHONY: test-console
+test-console: setup-web modules ## Use the console in Chromium: all pages, a killed host, 5,000 machines [SCREENSHOTS=DIR] (needs Node.js)
+	cd console && npm ci --ignore-scripts --no-audit --no-fund
+	TELEGRAFT_BIN=$(BIN)/telegraft MODULES=$(MODULES) CHROMIUM=$$(command -v $(CHROMIUM)) \
+	  node --test --test-concurrency=1 console/tests/*.test.js
+
 .PHONY: programs
 programs: setup announce ## The programs that `make demo` needs: telegraft, the modules, the demo
 	$(CARGO) build --release --workspace --bin telegraft --bin telegraft-modules --bin demo
@@ -290,9 +301,12 @@ setup-chart-check: setup-image-check
 	  echo "Put the missing programs on the PATH. conda-forge has those of Kubernetes:" >&2; \
 	  echo "    micromamba create -p DIR -c conda-forge kubernetes-helm kubernetes-client kubernetes-server etcd" >&2; exit 1; }
 
-.PHONY: setup-web
-setup-web:
+.PHONY: setup-node
+setup-node:
 	@command -v npm >/dev/null || { echo "Node.js 20 or later with npm is missing. Install it: https://nodejs.org" >&2; exit 1; }
+
+.PHONY: setup-web
+setup-web: setup-node
 	@if ! command -v $(CHROMIUM) >/dev/null || ! command -v curl >/dev/null; then \
 	  $(call install,Chromium or curl,chromium curl,or name your browser in CHROMIUM.); \
 	fi

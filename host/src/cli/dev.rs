@@ -244,6 +244,9 @@ async fn print_introduction(
         }
         None => output.line("no module is active"),
     }
+    if let Some(host) = cluster.hosts.first() {
+        output.line(&format!("console {}://{}/ui", if args.tls { "https" } else { "http" }, host.client()));
+    }
     output.line("\ntry:");
     for line in suggestions(cluster, module.is_some(), connection).await {
         output.line(&format!("  {line}"));

@@ -50,7 +50,14 @@ async fn no_method_serves_a_stranger_or_the_admin_of_another_machine() -> Result
         service.method.iter().map(|method| format!("/telegraft.v1.{}/{}", service.name(), method.name()))
     });
     // These name no machine, and show only the caller's.
-    let filtered = ["Cluster/Status", "Cluster/Hosts", "Machines/List", "Telegraft/ClientStream", "Access/WhoAmI"];
+    let filtered = [
+        "Cluster/Status",
+        "Cluster/Hosts",
+        "Machines/List",
+        "Telegraft/ClientStream",
+        "Access/WhoAmI",
+        "Monitor/Replicas",
+    ];
     for path in own
         .chain(["/kv.v1.Kv/Put", "/kv.v1.Kv/Get", "/no.Such/Method", "/grpc.reflection.v1.No/Such"].map(str::to_owned))
     {

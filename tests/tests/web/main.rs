@@ -1,9 +1,10 @@
 //! Whole-cluster tests of the client port's protocols: Connect and gRPC-Web over both versions of HTTP here, hostile pages
-//! and clients in `hostile`, and what gRPC clients expect in `grpc`.
+//! and clients in `hostile`, what gRPC clients expect in `grpc`, and what the console needs in `console`.
 
 #[path = "../access/closed.rs"]
 #[expect(dead_code, reason = "the tests of access use the rest")]
 mod closed;
+mod console;
 mod grpc;
 mod hostile;
 mod wire;

@@ -1,4 +1,4 @@
-//! HTTP without gRPC: `/metrics`, `/livez` and `/readyz`.
+//! HTTP without gRPC: `/metrics`, `/livez` and `/readyz`, and the way to the console.
 
 mod bounds;
 mod meters;
@@ -16,19 +16,29 @@ use axum::{
     Router,
     extract::State,
     http::{StatusCode, Uri, header::CONTENT_TYPE},
-    response::IntoResponse,
+    response::{IntoResponse, Redirect},
     routing::get,
 };
 
 use crate::server::machines::Machines;
 
-/// The routes for `/metrics`, `/livez` and `/readyz`.
+/// The routes for `/metrics`, `/livez`, `/readyz` and `/ui`.
 pub fn router(machines: Arc<Machines>) -> Router {
     Router::new()
         .route("/metrics", get(metrics))
         .route("/livez", get(async || "ok\n"))
         .route("/readyz", get(ready))
+        .route("/ui", get(console))
+        .route("/ui/{*page}", get(console))
         .with_state(machines)
+}
+
+/// The console is on the client port, where its calls go.
+async fn console(State(machines): State<Arc<Machines>>, uri: Uri) -> Redirect {
+    let host = &machines.shared().host;
+    let [client, ..] = host.settings.tls.ports();
+    let scheme = if client.is_on() { "https" } else { "http" };
+    Redirect::temporary(&format!("{scheme}://{}{}", host.address.client, uri.path()))
 }
 
 async fn ready(State(machines): State<Arc<Machines>>, uri: Uri) -> impl IntoResponse {

@@ -155,5 +155,8 @@ fn print_invitation(stage: &Stage, cluster: &Cluster, alice: &str) -> Result<()>
     ] {
         stage.command(&line);
     }
+    stage.title("In a browser:");
+    stage.say(&format!("the console: http://{}/ui", first.client));
+    stage.say(&format!("the chat, for two people: http://{}/ui/chat and http://{}/ui/chat", first.client, last.client));
     Ok(())
 }

@@ -3,17 +3,21 @@
 //! such requests before they have an effect:
 //!
 //! - A browser names the page in `Origin` with every POST, and with a script's GET to another origin. The origin must be
-//!   allowed. That includes the host's own, since a page gets it by DNS rebinding: its name changes to the host's address.
+//!   allowed, or be that of the console: a member's client address, or the request's own under a name that this host knows.
+//!   Any page can get the request's own origin under another name, by DNS rebinding: its name changes to the host's address.
 //! - A GET for an image, a script or a link has no `Origin`. To loopback and with TLS, it has `Sec-Fetch-Site`.
 //! - A GET after DNS rebinding has neither. Its `Host` has the page's name, which this host does not know.
 
-use std::{net::IpAddr, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use http::{Method, Request, StatusCode, header, uri::Authority};
 use tower_http::cors::{AllowHeaders, AllowOrigin, Any, CorsLayer};
 
 use super::failure::Failure;
-use crate::settings::{Plaintext, Settings, WebSettings};
+use crate::{
+    server::state::host::HostState,
+    settings::{Plaintext, Settings, WebSettings},
+};
 
 /// How long a browser may rely on the answer to a preflight request. Chromium does so for two hours at most.
 const PREFLIGHT_AGE: Duration = Duration::from_secs(2 * 3600);
@@ -22,19 +26,52 @@ const PREFLIGHT_AGE: Duration = Duration::from_secs(2 * 3600);
 pub struct Browsers {
     origins: Vec<String>,
     names: Vec<String>,
+    /// Whether the client port refuses connections without TLS.
+    only_tls: bool,
+    /// `None` while the host belongs to no cluster.
+    host: Option<Arc<HostState>>,
 }
 
 impl Browsers {
     /// Takes them from the settings. The names include those that the settings have for other purposes.
-    pub fn new(settings: &Settings) -> Self {
+    pub fn new(settings: &Settings, host: Option<Arc<HostState>>) -> Self {
         let WebSettings { allowed_origins, allowed_names } = &settings.web;
         let own = settings.hosts.iter().map(|host| host.client.as_str()).chain([settings.client_address.as_str()]);
         let of_pages = allowed_origins.iter().filter_map(|origin| Some(origin.split_once("://")?.1));
-        // With TLS, a browser itself checks that the name is the host's.
+        let known = own.chain(of_pages).filter_map(name_in).chain(["localhost".to_owned()]);
         let [tls, ..] = settings.tls.ports();
-        let always = if tls.is_on() && tls.plaintext == Plaintext::Refuse { WebSettings::ANY } else { "localhost" };
-        let known = own.chain(of_pages).filter_map(name_in).chain([always.to_owned()]);
-        Self { origins: allowed_origins.clone(), names: known.chain(allowed_names.iter().cloned()).collect() }
+        Self {
+            origins: allowed_origins.clone(),
+            names: known.chain(allowed_names.iter().cloned()).collect(),
+            only_tls: tls.is_on() && tls.plaintext == Plaintext::Refuse,
+            host,
+        }
+    }
+
+    /// The client addresses of the cluster's hosts, without those that could not be written into a page as they are.
+    pub fn members(&self) -> Vec<Authority> {
+        let Some(directory) = self.host.as_ref().map(|host| host.directory.borrow().clone()) else { return Vec::new() };
+        let is_plain = |address: &&str| address.chars().all(|c| c.is_ascii_alphanumeric() || ".:-_[]".contains(c));
+        let addresses = directory.present().map(|host| host.client_address.as_str()).filter(is_plain);
+        addresses.filter_map(|address| address.parse().ok()).collect()
+    }
+
+    /// Whether `origin` is that of a console of this cluster. `called` is the address in the request.
+    fn is_console(&self, origin: &str, called: Option<&str>) -> bool {
+        let (address, default_port) = match origin.split_once("://") {
+            Some(("https", address)) => (address, 443),
+            Some(("http", address)) if !self.only_tls => (address, 80),
+            _ => return false,
+        };
+        let Ok(page) = address.parse::<Authority>() else { return false };
+        let name = page.host();
+        // `*` in `web.allowed_names` is for reads only: it must not let every page write.
+        let is_known = self.only_tls || is_address(name) || self.names.iter().any(|one| one.eq_ignore_ascii_case(name));
+        let is_member = |member: &Authority| {
+            member.port_u16() == Some(page.port_u16().unwrap_or(default_port))
+                && (member.host().eq_ignore_ascii_case(name) || (member.host(), name) == ("127.0.0.1", "localhost"))
+        };
+        (is_known && called == Some(address)) || self.members().iter().any(is_member)
     }
 
     /// Checks a request.
@@ -46,7 +83,7 @@ impl Browsers {
         let text = |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or("?"));
         let refuse = |message: String| Err(Failure::of_http(StatusCode::FORBIDDEN, message));
         if let Some(origin) = text(header::ORIGIN.as_str()) {
-            if allows(&self.origins, origin) {
+            if allows(&self.origins, origin) || self.is_console(origin, called(request)) {
                 return Ok(());
             }
             return refuse(format!(
@@ -56,17 +93,33 @@ impl Browsers {
         if matches!(text("sec-fetch-site"), Some("cross-site" | "same-site")) {
             return refuse("web pages may not link to a call or embed it: use `fetch`, from an allowed origin".into());
         }
-        let address = request.uri().authority().map(Authority::as_str).or_else(|| text(header::HOST.as_str()));
-        match address.map(|address| name_in(address).unwrap_or_default()) {
-            Some(name) if request.method() != Method::POST && !is_address(&name) && !allows(&self.names, &name) => {
-                refuse(format!(
+        if request.method() == Method::POST { Ok(()) } else { self.check_name(request) }
+    }
+
+    /// Checks the name under which a request without `Origin` has come. With TLS, a browser itself checks that it is the
+    /// host's.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this host does not know the name.
+    pub fn check_name<B>(&self, request: &Request<B>) -> Result<(), Failure> {
+        match called(request).map(|address| name_in(address).unwrap_or_default()) {
+            Some(name) if !self.only_tls && !is_address(&name) && !allows(&self.names, &name) => {
+                let message = format!(
                     "this host does not know the name `{name}`, so the request may come from a hostile web page. Use POST, \
                      or if the name is yours, add it to web.allowed_names"
-                ))
+                );
+                Err(Failure::of_http(StatusCode::FORBIDDEN, message))
             }
             _ => Ok(()),
         }
     }
+}
+
+/// The address that a request was sent to.
+fn called<B>(request: &Request<B>) -> Option<&str> {
+    let in_header = || request.headers().get(header::HOST).map(|value| value.to_str().unwrap_or("?"));
+    request.uri().authority().map(Authority::as_str).or_else(in_header)
 }
 
 fn allows(allowed: &[String], given: &str) -> bool {

@@ -4,6 +4,7 @@
 //! | file | owns |
 //! |---|---|
 //! | `browsers` | which web pages may call: CORS, and the defense against DNS rebinding |
+//! | `console` | the console's files, at `/ui` |
 //! | `head` | what the URL and the headers of a Connect request say |
 //! | `connect` | Connect's requests and responses, unary and streaming |
 //! | `methods` | finds a method's descriptor, on this host or on one that has the machine |
@@ -13,6 +14,7 @@
 
 mod browsers;
 mod connect;
+mod console;
 mod failure;
 mod head;
 mod inside;
@@ -73,7 +75,7 @@ impl Web {
     /// Serves gRPC's `routes` in all protocols. `machines` is `None` on a host that does not belong to a cluster yet.
     pub fn new(routes: Routes, settings: &Settings, machines: Option<Arc<Machines>>) -> Self {
         let shared = Shared {
-            browsers: Browsers::new(settings),
+            browsers: Browsers::new(settings, machines.as_ref().map(|machines| machines.shared().host.clone())),
             methods: Arc::new(Methods::new(machines, message_bytes_max(settings))),
             body_time_max: settings.requests.timeout_max,
             header_bytes_max: settings.overload.metadata_bytes_max,
@@ -83,6 +85,9 @@ impl Web {
 
     /// Answers a request that is not gRPC.
     fn answer(&self, request: Request<Body>) -> Answer {
+        if console::is_for(&request) {
+            return std::future::ready(Ok(console::answer(&request, &self.shared.browsers))).boxed();
+        }
         let checked = self.shared.browsers.check(&request);
         if let Err(failure) = checked.and_then(|()| check_headers(&request, self.shared.header_bytes_max)) {
             return std::future::ready(Ok(failure.into_response())).boxed();

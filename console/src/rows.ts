@@ -1,0 +1,26 @@
+// Values of SQLite as text, and results as CSV.
+
+import type { SelectedRows, SqlValue } from "../generated/telegraft/v1/telegraft_pb";
+import { hex } from "./format";
+
+/** A value as text; `undefined` for NULL. */
+export function textOf({ value }: SqlValue) {
+  if (value.case === "blob") return `x'${hex(value.value)}'`;
+  return value.value?.toString();
+}
+
+export function rowsOf({ columns, values }: SelectedRows) {
+  const width = columns.length;
+  return Array.from({ length: width && values.length / width }, (_, row) =>
+    values.slice(row * width, (row + 1) * width),
+  );
+}
+
+/** RFC 4180. NULL is an empty field. A text that a spreadsheet would run as a formula gets an apostrophe before it. */
+export function csvOf(result: SelectedRows) {
+  const quoted = (text: string) => `"${text.replace(/^[=+\-@\t\r]/, "'$&").replaceAll('"', '""')}"`;
+  const field = (value: SqlValue) => (value.value.case === "text" ? quoted(value.value.value) : (textOf(value) ?? ""));
+  return [result.columns.map(quoted), ...rowsOf(result).map((row) => row.map(field))]
+    .map((row) => `${row.join(",")}\r\n`)
+    .join("");
+}

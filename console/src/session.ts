@@ -1,0 +1,213 @@
+// The page's connection to the cluster: the token, the host in use, and the move to another host when it fails.
+
+import { fromBinary } from "@bufbuild/protobuf";
+import type { DescMessage, MessageInitShape } from "@bufbuild/protobuf";
+
+import { Events, type Event, type WatchEventsSchema } from "../generated/telegraft/v1/events_pb";
+import { Access, Consistency, Telegraft, type CallerIdentity } from "../generated/telegraft/v1/telegraft_pb";
+import { CallError, encode, isFailure, nameOf, stream, unary, type Method, type Target } from "./connect";
+import { Store, sleep } from "./store";
+
+const TIMEOUT_MS = 10_000;
+/** How long a call that is safe to repeat is tried: longer than an election. */
+const PATIENCE_MS = 20_000;
+const RETRY_PAUSE_MS = 250;
+/** The host in use is probed at this interval, since one that hangs closes no connection. */
+const PROBE_PAUSE_MS = 2000;
+const PROBE_TIMEOUT_MS = 4000;
+/** For how many entries a write may be repeated (docs/clients.md). */
+const WRITE_LIFE = 32_768n;
+
+/** The members when the page was loaded. Its Content-Security-Policy allows calls only to these. */
+export const members = document.querySelector<HTMLMetaElement>("meta[name=telegraft-hosts]")!.content.split(" ");
+const addresses = [...new Set([location.host, ...members.filter(Boolean)])];
+
+export const host = new Store({ address: location.host, answers: true });
+/** Who the cluster takes the user for: `undefined` before its answer, an error while the user must sign in. */
+export const identity = new Store<CallerIdentity | CallError | undefined>(undefined);
+/** Why the newest probe that failed did so. */
+export const probeFailure = new Store<unknown>(undefined);
+
+let token = sessionStorage.getItem("token") ?? "";
+const clientId = Array.from(crypto.getRandomValues(new Uint32Array(4)), (part) => part.toString(36)).join("");
+let requestId = 0n;
+
+export const hasToken = () => token !== "";
+export const target = (timeoutMs?: number, signal?: AbortSignal): Target => ({
+  address: host.value.address,
+  token,
+  timeoutMs,
+  signal,
+});
+
+function leave(address: string) {
+  if (host.value.address !== address) return;
+  host.set({ address: addresses[(addresses.indexOf(address) + 1) % addresses.length], answers: false });
+}
+
+const isOfHost = (error: unknown) =>
+  isFailure(error, "unreachable", "unavailable", "deadline_exceeded") && error.reason !== "REJECTED";
+
+/** Makes an attempt, and moves the page to another host if this one does not answer. */
+async function attempt<T>(to: Target, call: (to: Target) => Promise<T>) {
+  try {
+    const reply = await call(to);
+    if (host.value.address === to.address && !host.value.answers) host.set({ address: to.address, answers: true });
+    return reply;
+  } catch (error) {
+    if (isFailure(error, "unreachable")) leave(to.address);
+    throw error;
+  }
+}
+
+/** The host for the next attempt. A host may be unable to serve one machine, which does not move the whole page. */
+function afterFailure(failed: string, error: unknown) {
+  if (isFailure(error, "unreachable") && failed !== host.value.address) return host.value.address;
+  return addresses[(addresses.indexOf(failed) + 1) % addresses.length];
+}
+
+/** Makes a call that is safe to repeat, at other hosts too. */
+export async function ask<I extends DescMessage, O extends DescMessage>(
+  method: Method<I, O>,
+  request: MessageInitShape<I>,
+) {
+  const deadline = Date.now() + PATIENCE_MS;
+  for (let to = target(TIMEOUT_MS); ; await sleep(RETRY_PAUSE_MS)) {
+    try {
+      return await attempt(to, (to) => unary<I, O>(to, method, request));
+    } catch (error) {
+      if (!isOfHost(error) || Date.now() > deadline) throw error;
+      to = { ...to, address: afterFailure(to.address, error) };
+    }
+  }
+}
+
+/** Asks one host about itself. */
+export const askAt = <I extends DescMessage, O extends DescMessage>(
+  address: string,
+  method: Method<I, O>,
+  request: MessageInitShape<I>,
+) => unary<I, O>({ address, token, timeoutMs: PROBE_TIMEOUT_MS }, method, request);
+
+function inDoubt(error: unknown) {
+  if (!isOfHost(error)) return error;
+  const { code, message } = error as CallError;
+  return new CallError(code, `${message}. The change may have been made: check that before you repeat it`);
+}
+
+/** Makes a call once, because a second one could have another effect. */
+export const change = <I extends DescMessage, O extends DescMessage>(
+  method: Method<I, O>,
+  request: MessageInitShape<I>,
+  timeoutMs = 60_000,
+) =>
+  attempt(target(timeoutMs), (to) => unary<I, O>(to, method, request)).catch((error) => {
+    throw error.metadata?.applied === "no" ? error : inDoubt(error);
+  });
+
+/** Calls a module's write. It has a session, so it is applied once however often it is sent. */
+export async function write<I extends DescMessage, O extends DescMessage>(
+  machine: string,
+  method: Method<I, O>,
+  request: MessageInitShape<I>,
+) {
+  const expiresIndex = (await ask(Telegraft.method.locate, { machine })).index + WRITE_LIFE;
+  const call = {
+    machine,
+    method: nameOf(method),
+    payload: encode<I>(method.input, request),
+    clientId,
+    requestId: ++requestId,
+    expiresIndex,
+  };
+  const { payload, index } = await ask(Telegraft.method.clientRequest, call).catch((error) => {
+    throw inDoubt(error);
+  });
+  return { reply: fromBinary<O>(method.output, payload), index };
+}
+
+/** Calls a module's read, which reflects all earlier writes. */
+export async function read<I extends DescMessage, O extends DescMessage>(
+  machine: string,
+  method: Method<I, O>,
+  request: MessageInitShape<I>,
+) {
+  const call = {
+    machine,
+    method: nameOf(method),
+    payload: encode<I>(method.input, request),
+    consistency: Consistency.LINEARIZABLE,
+  };
+  const { payload, index } = await ask(Telegraft.method.clientQuery, call);
+  return { reply: fromBinary<O>(method.output, payload), index };
+}
+
+/** Follows events until `signal` ends it. After a failure it resumes after the last position, so none is lost or repeated. */
+export async function follow(
+  request: MessageInitShape<typeof WatchEventsSchema>,
+  signal: AbortSignal,
+  onEvent: (event: Event) => void,
+) {
+  let after = request.after ?? "";
+  for (let address = host.value.address; !signal.aborted; await sleep(RETRY_PAUSE_MS)) {
+    const moved = new AbortController();
+    const onMove = () => host.value.answers && host.value.address !== address && moved.abort();
+    host.changes.addEventListener("change", onMove);
+    try {
+      await attempt({ address, token, signal: AbortSignal.any([signal, moved.signal]) }, async (to) => {
+        for await (const event of stream(to, Events.method.watch, [{ ...request, after }])) {
+          after = event.position;
+          onEvent(event);
+        }
+      });
+    } catch (error) {
+      if (moved.signal.aborted) address = host.value.address;
+      else if (isOfHost(error)) address = afterFailure(address, error);
+      else if (!(error instanceof CallError && ["SUBSCRIBER_TOO_SLOW", "OVERLOADED"].includes(error.reason)))
+        throw error;
+    } finally {
+      host.changes.removeEventListener("change", onMove);
+    }
+  }
+}
+
+/** Asks who the user is. Returns whether a host has answered. */
+async function probe() {
+  const to = target(PROBE_TIMEOUT_MS);
+  const identify = (to: Target) =>
+    unary(to, Access.method.whoAmI, {}).catch((error) => {
+      if (isFailure(error, "unauthenticated")) return error;
+      throw error;
+    });
+  try {
+    const found = await attempt(to, identify);
+    if (to.token === token && JSON.stringify(found, digits) !== JSON.stringify(identity.value, digits))
+      identity.set(found);
+    return true;
+  } catch (error) {
+    probeFailure.set(error);
+    if (isOfHost(error)) leave(to.address);
+    return false;
+  }
+}
+
+const digits = (_: string, value: unknown) => (typeof value === "bigint" ? String(value) : value);
+
+export async function keepConnected() {
+  for (;;) await sleep((await probe()) ? PROBE_PAUSE_MS : RETRY_PAUSE_MS);
+}
+
+/** Uses a token if the cluster accepts it. It is kept for this tab only. */
+export async function signIn(given: string) {
+  if (!/^[!-~]+$/.test(given)) throw new Error("a token has only ASCII letters, digits and punctuation");
+  const found = await unary({ ...target(TIMEOUT_MS), token: given }, Access.method.whoAmI, {});
+  sessionStorage.setItem("token", (token = given));
+  identity.set(found);
+}
+
+export function signOut() {
+  sessionStorage.clear();
+  token = "";
+  identity.set(undefined);
+  void probe();
+}

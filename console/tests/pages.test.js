@@ -1,0 +1,256 @@
+// All pages, on three hosts that require tokens. The tests are steps of one visit, and the last one kills a host.
+
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { after, before, test } from "node:test";
+
+import { ADMIN, Stage, button, card, confirm, inspect, modulePath, row, seen, signIn, until, visit } from "./stage.js";
+
+const stage = new Stage();
+const chat = (method, request) => stage.call(`chat.v1.Chat/${method}`, request);
+let page, userId, chatId;
+
+before(async () => {
+  await stage.start({ hosts: 3, closed: true });
+  ({ userId } = await chat("CreateUser", { name: "grace" }));
+  ({ chatId } = await chat("CreateChat", { creatorId: userId, title: "Compilers" }));
+  for (const content of ["Good morning", 'She said "ship it", twice', "=1+1", "<img src=x>"])
+    await chat("SendMessage", { userId, chatId, content });
+  page = await stage.open(stage.hosts[0], "/ui");
+});
+
+after(() => stage.stop());
+
+test("a wrong token is refused, and the right one shows the cluster", async () => {
+  await signIn(page, "not-a-token-of-this-cluster");
+  await seen(page.getByRole("alert"), "Unauthenticated");
+  await inspect(page, "sign-in");
+  await signIn(page, ADMIN);
+  await seen(page, "3 of 3");
+  await row(page, "leader").waitFor();
+  await page.getByRole("img", { name: "All links are up" }).waitFor();
+});
+
+test("a drain is shown until the host resumes", async () => {
+  await button(row(page, "Host 3"), "Drain").click();
+  await confirm(page, "Drain");
+  await seen(page.getByRole("log"), "Host 3 is drained");
+  await inspect(page, "cluster");
+  await button(row(page, "Host 3"), "Resume").click();
+  await confirm(page, "Resume");
+  await stage.untilAllVote();
+});
+
+test("a machine is created with the keyboard, gets a limit, and is dropped", async () => {
+  await visit(page, "Machines");
+  await button(page, "Create a machine").press("Enter");
+  await page.getByRole("dialog").waitFor();
+  await page.keyboard.type("shop/eu");
+  await page.getByLabel("Take the module").fill("main");
+  await inspect(page, "dialog");
+  await page.keyboard.press("Enter");
+  await seen(row(page, "shop/eu"), /chat \d/);
+  await inspect(page, "machines");
+  await page.getByRole("link", { name: "shop/eu" }).click();
+  await button(page, "Change: Rows of a result").click();
+  await page.getByRole("spinbutton").fill("1234");
+  await confirm(page, "Set the limit");
+  await seen(row(page, "Rows of a result"), "1,234");
+  await inspect(page, "machine");
+  await visit(page, "Machines");
+  await button(page, "Drop shop/eu").click();
+  await page.getByLabel("Type its name").fill("shop");
+  await button(page, "Drop permanently").click();
+  await seen(page.getByRole("alert"), "The name is shop/eu");
+  await page.getByLabel("Type its name").fill("shop/eu");
+  await confirm(page, "Drop permanently");
+  await row(page, "shop/eu").waitFor({ state: "hidden" });
+  await seen(page.getByRole("navigation"), "main");
+});
+
+test("a module is tried, uploaded, activated and rolled back", async () => {
+  await visit(page, "Modules");
+  const choose = (name, buffer) =>
+    page.locator("input[type=file]").setInputFiles({ name, buffer, mimeType: "application/wasm" });
+  await choose("notes.wasm", Buffer.from("no module"));
+  await card(page, "Dry run").getByRole("alert").waitFor();
+  await choose("kv.wasm", readFileSync(modulePath("kv")));
+  await seen(page, "SendMessage · removed");
+  await button(page, "Rehearse").click();
+  await seen(card(page, "Rehearsal"), "Different answers: 6 of 6 writes");
+  await page.getByText("chat.v1.Chat/CreateUser").click();
+  await seen(page, '{"name":"grace"}');
+  await inspect(page, "modules");
+
+  // The same module with a custom section, which makes it longer than one message of the upload.
+  const section = Buffer.concat([Buffer.from([0, 0x80, 0x80, 0x20, 1, 120]), Buffer.alloc((1 << 19) - 2)]);
+  await choose("chat.wasm", Buffer.concat([readFileSync(modulePath("chat")), section]));
+  await seen(page, "The activation would succeed");
+  await button(page, "Upload").click();
+  await button(card(page, "chat.wasm"), "Activate").click();
+  assert.equal(
+    await page.getByRole("progressbar", { name: "Upload", includeHidden: true }).evaluate((bar) => bar.value),
+    1,
+  );
+  await confirm(page, "Activate");
+  await button(card(page, "Uploaded modules").locator("tbody tr").first(), "Roll back").click();
+  await confirm(page, "Roll back");
+  await row(card(page, "History"), "rolled back").waitFor();
+  await seen(card(page, "Uploaded modules").locator("tbody tr").last(), "active");
+});
+
+let indexOfCall;
+
+test("a form made from the descriptors calls a write, a read and a stream", async () => {
+  await visit(page, "Call");
+  const choose = (name) => card(page, "Methods").getByRole("button", { name }).click();
+  await choose("Subscribe");
+  await page.getByLabel("user_id").fill(userId);
+  await button(page, "Subscribe").click();
+  await seen(page, "None yet");
+  await chat("SendMessage", { userId, chatId, content: "for the subscriber" });
+  await row(page, "for the subscriber").waitFor();
+  await choose("SetRules");
+  await page.getByLabel("user_id").fill(userId);
+  await page.getByLabel("chat_id").fill(chatId);
+  await button(page, "Set rules").click();
+  await page.getByLabel("is_public").selectOption("true");
+  await button(page, "Send the write").click();
+  await seen(card(page, "Reply"), '"changed": true');
+  await inspect(page, "call");
+  await choose("CreateUser");
+  await page.getByLabel("name").fill("edsger");
+  await button(page, "Send the write").click();
+  indexOfCall = Number((await page.getByText("Applied at index").textContent()).match(/index (\d+)/)[1]);
+  await button(page, "Send the write").click();
+  await seen(page.getByRole("alert"), "Already exists");
+  await choose("GetChats");
+  await button(page, "JSON").click();
+  await page.getByRole("textbox").fill(JSON.stringify({ userId }));
+  await button(page, "Send the read").click();
+  await seen(card(page, "Reply"), '"isPublic": true');
+});
+
+test("SQL reads the newest state and an earlier one, and its result is a CSV file", async () => {
+  await visit(page, "Data");
+  await button(page, "users").click();
+  await row(page, "edsger").waitFor();
+  await inspect(page, "data");
+  await page.getByLabel("At index").fill(String(indexOfCall - 1));
+  await button(page, "Run").click();
+  await seen(page, `1 row at index ${indexOfCall - 1}`);
+  await page.getByLabel("At index").fill("");
+  await page.getByLabel("Statement").fill("DELETE FROM users");
+  await page.keyboard.press("Control+Enter");
+  await page.getByRole("alert").waitFor();
+  await page
+    .getByLabel("Statement")
+    .fill(`SELECT 'a "b", c' AS text, '=1+1' AS formula, NULL AS absent, -9007199254740993 AS large, x'00ff' AS blob`);
+  await page.keyboard.press("Control+Enter");
+  const [download] = await Promise.all([page.waitForEvent("download"), button(page, "Download CSV").click()]);
+  const expected = `"text","formula","absent","large","blob"\r\n"a ""b"", c","'=1+1",,-9007199254740993,x'00ff'\r\n`;
+  assert.equal(readFileSync(await download.path(), "utf8"), expected);
+});
+
+test("entries and events are decoded, and new ones appear", async () => {
+  await visit(page, "Log");
+  await row(page, '"content":"<img src=x>"').waitFor();
+  await chat("SendMessage", { userId, chatId, content: "a new entry" });
+  await row(page, '"content":"a new entry"').locator("summary").click();
+  await inspect(page, "log");
+  await page.getByLabel("Go to index").fill(String(indexOfCall));
+  await page.keyboard.press("Enter");
+  await seen(page.locator("tbody tr").first(), '{"name":"edsger"}');
+  await stage.call("telegraft.v1.Events/Configure", { addTables: ["users"] });
+  await visit(page, "Events");
+  await row(page, '"content":"a new entry"').waitFor();
+  await chat("CreateUser", { name: "barbara" });
+  await seen(row(page, "changes/users"), '"name":"barbara"');
+  await inspect(page, "events");
+  await page.getByLabel("Topic prefix").fill("changes/");
+  await page.keyboard.press("Enter");
+  await until(async () => assert.equal(await page.locator("tbody tr").count(), 1));
+});
+
+test("an alarm is listed and removed", async () => {
+  await chat("SetReminder", { userId, content: "Water the plants", inUs: 7200e6 });
+  await visit(page, "Alarms");
+  await row(page, "in 2 h").waitFor();
+  await inspect(page, "alarms");
+  await button(row(page, "in 2 h"), "Remove").click();
+  await confirm(page, "Remove");
+  await seen(page, "No alarms");
+});
+
+test("plots show the figures of each host", async () => {
+  await visit(page, "Metrics");
+  await seen(card(page, "Memory"), "MiB");
+  await until(async () => {
+    await chat("SendMessage", { userId, chatId, content: "for the plots" });
+    assert.match(await card(page, "Latency of writes").textContent(), /p99 [\d.]+ [mµ]?s/);
+  });
+  await inspect(page, "metrics");
+  await Promise.all([
+    page.waitForResponse(`http://${stage.hosts[1].client}/telegraft.v1.Monitor/Samples`),
+    button(page, "Host 2").click(),
+  ]);
+  await seen(card(page, "Disk"), "iB");
+});
+
+test("two people on different hosts see every message once and in order, while the leader is killed", async () => {
+  await visit(page, "Cluster");
+  await until(() => stage.call("telegraft.v1.Cluster/TransferLeader", { to: 1 }));
+  await seen(row(page, "Host 1"), "leader");
+  async function enter(name, host) {
+    const { token } = await stage.call("telegraft.v1.Access/CreateToken", { name, grants: ["write@main"] });
+    const own = await stage.open(host, "/ui/chat");
+    await signIn(own, token);
+    await button(own, "Enter").waitFor();
+    if (name === "ada") await inspect(own, "chat-name");
+    await button(own, "Enter").click();
+    return own;
+  }
+  const [ada, bob] = [await enter("ada", stage.hosts[0]), await enter("bob", stage.hosts[1])];
+  await button(ada, "New chat").click();
+  await ada.getByLabel("Title").fill("Release");
+  await confirm(ada, "Create");
+  await button(bob, "Release join").click();
+  await seen(ada, "ada, bob");
+
+  async function say(person, text) {
+    await person.getByRole("textbox", { name: "Message" }).fill(text);
+    await person.keyboard.press("Enter");
+  }
+  const ROUNDS = [1, 2, 3, 4, 5, 6];
+  for (const round of ROUNDS) {
+    await Promise.all([say(ada, `ada ${round}`), say(bob, `bob ${round}`)]);
+    if (round === 3) stage.hosts[0].process.kill("SIGKILL");
+  }
+  for (const person of [ada, bob])
+    await Promise.all(["ada 6", "bob 6"].map((text) => seen(person.getByRole("log"), text)));
+  const [ofAda, ofBob] = await Promise.all([ada, bob].map((person) => person.locator(".bubble").allTextContents()));
+  assert.deepEqual(ofAda, ofBob);
+  for (const name of ["ada", "bob"])
+    assert.deepEqual(
+      ofAda.filter((text) => text.startsWith(name)),
+      ROUNDS.map((round) => `${name} ${round}`),
+    );
+
+  await button(ada.locator("li", { hasText: "ada 6" }), "Edit").click();
+  await ada.getByLabel("Text").fill("My host is gone, and I did not notice.");
+  await confirm(ada, "Save");
+  await seen(bob, "I did not notice");
+  await button(bob.locator("li", { hasText: "bob 5" }), "Delete").click();
+  await confirm(bob, "Delete");
+  await ada.getByText("bob 5").waitFor({ state: "hidden" });
+  await say(ada, "Shall we ship it?");
+  await seen(ada, "Read by bob");
+  await inspect(ada, "chat");
+  await Promise.all([ada.close(), bob.close()]);
+
+  // The console was opened on the killed host too.
+  await seen(page.getByRole("banner"), /:\d+[12]0$/);
+  await seen(row(page, "Host 1"), "down");
+  await seen(page.getByRole("log"), /Host [23] was elected leader of main/);
+  await inspect(page, "cluster-failed");
+});
