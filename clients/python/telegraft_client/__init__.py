@@ -1,5 +1,5 @@
 """Calls the modules of a Telegraft cluster. A `Client` retries on other hosts until a call is answered, has each write
-applied once, sends writes to the leader, and reads its own writes.
+applied once, sends writes to the leader, and reads its own writes. Its subscriptions resume at another host.
 
 `telegraft module client --language python` generates typed stubs on top of it. The README has an example, and
 docs/clients.md has the rules, which the libraries for Rust and TypeScript follow too.
@@ -7,5 +7,6 @@ docs/clients.md has the rules, which the libraries for Rust and TypeScript follo
 
 from ._client import Client, Consistency
 from ._error import Applied, Error
+from ._subscription import Event, State, Subscription
 
-__all__ = ["Applied", "Client", "Consistency", "Error"]
+__all__ = ["Applied", "Client", "Consistency", "Error", "Event", "State", "Subscription"]

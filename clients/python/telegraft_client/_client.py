@@ -20,14 +20,13 @@ from google.protobuf.message import DecodeError, Message
 
 from . import _wire as wire
 from ._error import Applied, Error, is_transient
-from ._host import Host
+from ._host import PAUSES, Host
+from ._subscription import Event, Subscription
 
 # Number of log entries after which a write expires: half of those for which a machine remembers sessions.
 _EXPIRY_ENTRIES = 32_768
 # How many seconds the answer to `Locate` is used.
 _LOCATION_AGE_MAX = 5
-# The pause after the first failed attempt, and the longest one. Each is twice as long as the one before.
-_PAUSES = (0.02, 1.0)
 
 Reply = TypeVar("Reply", bound=Message)
 
@@ -79,10 +78,12 @@ class Client:
         self._client_id, self._request_ids = uuid.uuid4().hex, itertools.count(1)
         self._machine = _Machine("", self._hosts[0])
         self._lock = threading.Lock()
+        # Gets the indexes of the replies to this view's reads.
+        self._read_indexes: list[int] | None = None
 
     def machine(self, name: str) -> Client:
         """Creates a client of another machine, on the same connections. Keep it: it has an index of its own."""
-        return self._with(_machine=_Machine(name, self._machine.host))
+        return self._with(_machine=_Machine(name, self._machine.host), _read_indexes=None)
 
     def with_consistency(self, consistency: Consistency) -> Client:
         """A view of this client whose reads have this consistency. The default is `AT_LEAST`, with `index`."""
@@ -127,7 +128,31 @@ class Client:
         # Hosts refuse AT_LEAST without an index.
         if self._consistency is Consistency.AT_LEAST and not call.min_index:
             call.consistency = Consistency.LOCAL.value
-        return _decoded(self._call(call), reply, Applied.NO)
+        answer = self._call(call)
+        if self._read_indexes is not None:
+            self._read_indexes.append(answer.index)
+        return _decoded(answer, reply, Applied.NO)
+
+    def watch(self, *topics: str, prefixes: Iterable[str] = (), after: str = "") -> Subscription[Event]:
+        """Subscribes to the events with one of `topics`, or with a topic that begins with one of `prefixes`; without both,
+        to all. It begins after a position; if that is empty, after the newest committed entry. Returns when a host has
+        accepted the subscription. Raises `Error`."""
+        prefixes = [prefixes] if isinstance(prefixes, str) else prefixes
+        asked = wire.WatchEvents(machine=self._machine.name, topics=topics, prefixes=prefixes, after=after)
+        return Subscription(self, asked, lambda event: Event(event.position, event.topic, event.payload, event.time_us))
+
+    def subscribe(self, method: str, request: Message, message: type[Reply]) -> Subscription[Reply]:
+        """Like `watch`, for a streaming method of the module, after the request's `after`. `method` is a full name, such
+        as `chat.v1.Chat/Subscribe`."""
+        asked = wire.WatchEvents(machine=self._machine.name, method=method, request=request.SerializeToString())
+        asked.after = request.after
+
+        def decode(event) -> Reply:
+            decoded = _decoded(event, message, Applied.NO)
+            decoded.position = event.position
+            return decoded
+
+        return Subscription(self, asked, decode)
 
     def close(self) -> None:
         """Closes the connections, also those of the clients that were made from this one."""
@@ -148,7 +173,7 @@ class Client:
     def _call(self, call):
         is_write = isinstance(call, wire.WriteCall)
         deadline = time.monotonic() + self._timeout
-        limit, pause, in_doubt = self._attempt_timeout, _PAUSES[0], False
+        limit, pause, in_doubt = self._attempt_timeout, PAUSES[0], False
         while True:
             begun, host, is_sent = time.monotonic(), self._machine.host, False
             until = min(deadline, begun + limit)
@@ -178,7 +203,7 @@ class Client:
                     raise
             if time.monotonic() - begun >= limit / 2:
                 limit *= 2
-            pause = min(pause * 2, _PAUSES[1])
+            pause = min(pause * 2, PAUSES[1])
             time.sleep(wait)
 
     def _locate(self, host: Host, deadline: float) -> None:

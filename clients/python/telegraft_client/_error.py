@@ -76,7 +76,7 @@ def is_transient(error: Error) -> bool:
     match error.reason:
         case "REJECTED":
             return False
-        case "DEADLINE" | "OVERLOADED" | "READ_FAILED" | "STOPPING":
+        case "DEADLINE" | "OVERLOADED" | "READ_FAILED" | "STOPPING" | "SUBSCRIBER_TOO_SLOW":
             return True
         case "WRITE_EXPIRED":
             return error.applied is Applied.NO

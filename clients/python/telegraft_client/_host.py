@@ -12,6 +12,8 @@ from . import _wire as wire
 from ._error import Applied, Error, of_rpc
 from ._stream import Stream
 
+# The pause after the first failed attempt, and the longest one. Each is twice as long as the one before.
+PAUSES = (0.02, 1.0)
 # Larger calls are sent separately: one that is too large for the host would end the stream for all others.
 _STREAMED_BYTES_MAX = 32 << 10
 # How many seconds after a failure a host is not chosen for being the leader.
@@ -21,6 +23,8 @@ _CHANNEL = {
     # Pings find connections that have broken silently.
     "grpc.keepalive_time_ms": 10_000,
     "grpc.keepalive_timeout_ms": 10_000,
+    # Recent versions of grpc use this instead, which is a minute by default.
+    "grpc.http2.ping_timeout_ms": 10_000,
     "grpc.http2.max_pings_without_data": 0,
     # By default, a host that is back would be ignored for up to two minutes.
     "grpc.initial_reconnect_backoff_ms": 100,
@@ -44,6 +48,7 @@ class Host:
         self._write = _method(self._channel.unary_unary, "ClientRequest", wire.CallReply)
         self._read = _method(self._channel.unary_unary, "ClientQuery", wire.CallReply)
         self._open = _method(self._channel.stream_stream, "ClientStream", wire.StreamReply)
+        self._watch = _method(self._channel.unary_stream, "Watch", wire.Event, "Events")
         self._lock = threading.Lock()
         self._stream: Stream | None = None
         self._failed_at = -math.inf
@@ -60,6 +65,35 @@ class Host:
                     self._stream = Stream(lambda calls: self._open(calls, metadata=self._metadata))
                 stream = self._stream
             return stream.send(call, deadline)
+
+    def watch(self, asked):
+        """Opens a stream of events, which its `cancel` ends."""
+        with self._attempt():
+            return self._watch(asked, metadata=self._metadata)
+
+    def next_event(self, stream):
+        """Waits for the next message of such a stream. Pings end the wait if the host is gone."""
+        with self._attempt():
+            try:
+                return next(stream)
+            except StopIteration:
+                raise Error(grpc.StatusCode.UNAVAILABLE, "the stream has ended", Applied.NO) from None
+            except grpc.RpcError as failed:
+                raise of_rpc(failed) from None
+
+    def first_event(self, stream, deadline: float):
+        """Like `next_event`, with a time limit. That of grpc would be for the whole stream."""
+        timer = threading.Timer(deadline - time.monotonic(), stream.cancel)
+        timer.daemon = True
+        timer.start()
+        try:
+            return self.next_event(stream)
+        except Error as error:
+            if error.code is grpc.StatusCode.CANCELLED and time.monotonic() >= deadline:
+                error.code, error.message = grpc.StatusCode.DEADLINE_EXCEEDED, f"{self.address}: no answer in time"
+            raise
+        finally:
+            timer.cancel()
 
     def fail(self) -> None:
         self._failed_at = time.monotonic()
@@ -91,5 +125,5 @@ class Host:
             raise Error(grpc.StatusCode.FAILED_PRECONDITION, "the client is closed", Applied.NO) from closed
 
 
-def _method(kind, name: str, reply):
-    return kind(f"/telegraft.v1.Telegraft/{name}", lambda request: request.SerializeToString(), reply.FromString)
+def _method(kind, name: str, reply, service: str = "Telegraft"):
+    return kind(f"/telegraft.v1.{service}/{name}", lambda request: request.SerializeToString(), reply.FromString)

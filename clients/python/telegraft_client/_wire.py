@@ -1,4 +1,4 @@
-"""The messages of telegraft.proto and google.rpc that the library uses. They are in a pool of their own, so they neither
+"""The messages of telegraft.v1 and google.rpc that the library uses. They are in a pool of their own, so they neither
 conflict with a program's generated code nor tie it to one version of protobuf."""
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
@@ -13,6 +13,8 @@ _MESSAGES = {
     "StreamCall": "id:uint64 timeout_ms:uint32 write:WriteCall read:ReadCall",
     "StreamReply": "id:uint64 reply:CallReply failure:CallFailure",
     "CallFailure": "code:int32 message:string details:bytes",
+    "WatchEvents": "machine:string topics:string[] after:string prefixes:string[] method:string request:bytes",
+    "Event": "position:string topic:string payload:bytes time_us:uint64",
     "Status": "code:int32 message:string details:Any[]",
     "Any": "type_url:string value:bytes",
     "ErrorInfo": "reason:string domain:string metadata:Pair[]",

@@ -24,9 +24,9 @@ const EXPIRY_ENTRIES: u64 = 32_768;
 /// How long the answer to `Locate` is used.
 const LOCATION_AGE_MAX: Duration = Duration::from_secs(5);
 /// The pause after the first failed attempt, and the longest one. Each is twice as long as the one before.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+pub(crate) const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
 /// Longer time limits count as this one, so that a deadline cannot overflow.
-const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
+pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 /// The settings of a [`Client`].
 #[derive(Clone)]
@@ -53,23 +53,25 @@ impl Default for Options {
 /// A client of one machine. Clones are cheap, and share the connections and [`Client::index`].
 #[derive(Clone)]
 pub struct Client {
-    cluster: Arc<Cluster>,
-    machine: Arc<Machine>,
-    consistency: Consistency,
-    timeout: Duration,
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) machine: Arc<Machine>,
+    pub(crate) consistency: Consistency,
+    pub(crate) timeout: Duration,
+    /// Gets the lowest index of the replies to this clone's reads.
+    pub(crate) oldest_read: Option<Arc<AtomicU64>>,
 }
 
 /// What the clients of all machines share.
-struct Cluster {
-    hosts: Vec<Host>,
-    options: Options,
+pub(crate) struct Cluster {
+    pub hosts: Vec<Host>,
+    pub options: Options,
     client_id: String,
     last_request_id: AtomicU64,
 }
 
 #[derive(Default)]
-struct Machine {
-    name: String,
+pub(crate) struct Machine {
+    pub name: String,
     index: AtomicU64,
     /// Position of the host that gets the calls.
     host: AtomicUsize,
@@ -96,13 +98,14 @@ impl Client {
         }
         let (client_id, timeout) = (format!("{:032x}", rand::random::<u128>()), options.timeout);
         let cluster = Arc::new(Cluster { hosts, options, client_id, last_request_id: AtomicU64::new(0) });
-        Ok(Self { cluster, machine: Arc::default(), consistency: Consistency::AtLeast, timeout })
+        Ok(Self { cluster, machine: Arc::default(), consistency: Consistency::AtLeast, timeout, oldest_read: None })
     }
 
     /// Creates a client of another machine, on the same connections. Keep it: it has an index of its own.
     pub fn machine(&self, name: &str) -> Self {
         let host = AtomicUsize::new(self.machine.host.load(Relaxed));
-        Self { machine: Arc::new(Machine { name: name.to_owned(), host, ..Machine::default() }), ..self.clone() }
+        let machine = Arc::new(Machine { name: name.to_owned(), host, ..Machine::default() });
+        Self { machine, oldest_read: None, ..self.clone() }
     }
 
     /// A clone whose reads have this consistency. The default is `AtLeast`, with [`Client::index`].
@@ -165,11 +168,19 @@ impl Client {
             consistency: if is_any { Consistency::Local } else { self.consistency }.into(),
             min_index,
         };
-        decoded(self.call(Call::Read(call)).await?, Applied::No)
+        let reply = self.call(Call::Read(call)).await?;
+        if let Some(oldest) = &self.oldest_read {
+            oldest.fetch_min(reply.index, Relaxed);
+        }
+        decoded(reply, Applied::No)
+    }
+
+    pub(crate) fn time_limit(&self) -> Duration {
+        self.timeout.min(TIMEOUT_MAX)
     }
 
     async fn call(&self, mut call: Call) -> Result<CallReply, Error> {
-        let deadline = Instant::now() + self.timeout.min(TIMEOUT_MAX);
+        let deadline = Instant::now() + self.time_limit();
         let (mut limit, mut pause) = (self.cluster.options.attempt_timeout.min(TIMEOUT_MAX), PAUSES.0);
         let mut in_doubt = false;
         loop {
@@ -256,7 +267,7 @@ impl Client {
         }
     }
 
-    fn current(&self) -> (usize, &Host) {
+    pub(crate) fn current(&self) -> (usize, &Host) {
         let position = self.machine.host.load(Relaxed);
         (position, &self.cluster.hosts[position])
     }

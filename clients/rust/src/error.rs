@@ -61,7 +61,7 @@ impl Error {
         use Code::{Aborted, Cancelled, DeadlineExceeded, Internal, Unavailable, Unknown};
         match self.reason.as_str() {
             "REJECTED" => false,
-            "DEADLINE" | "OVERLOADED" | "READ_FAILED" | "STOPPING" => true,
+            "DEADLINE" | "OVERLOADED" | "READ_FAILED" | "STOPPING" | "SUBSCRIBER_TOO_SLOW" => true,
             "WRITE_EXPIRED" => self.applied == Applied::No,
             _ if self.retry_delay.is_some() => true,
             "" => matches!(self.code, Aborted | Cancelled | DeadlineExceeded | Internal | Unavailable | Unknown),

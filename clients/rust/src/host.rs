@@ -7,18 +7,19 @@ use std::{
 
 use prost::Message as _;
 use telegraft_proto::v1::{
-    CallReply, LocateMachine, MachineLocation, stream_call::Call, telegraft_client::TelegraftClient,
+    CallReply, Event, LocateMachine, MachineLocation, WatchEvents, events_client::EventsClient, stream_call::Call,
+    telegraft_client::TelegraftClient,
 };
 use tokio::time::{Instant, timeout_at};
 use tonic::{
-    Code, Request, Response, Status,
+    Code, Request, Response, Status, Streaming,
     metadata::AsciiMetadataValue,
     transport::{Channel, ClientTlsConfig, Endpoint},
 };
 
 use crate::{
     error::{Applied, Error, OptionsError},
-    stream::Stream,
+    stream::{Stream, ended},
 };
 
 /// Maximum size of a reply, in bytes.
@@ -34,6 +35,7 @@ const AVOIDED: Duration = Duration::from_secs(30);
 pub(crate) struct Host {
     pub address: String,
     service: TelegraftClient<Channel>,
+    events: EventsClient<Channel>,
     authorization: Option<AsciiMetadataValue>,
     stream: Mutex<Option<Arc<Stream>>>,
     failed_at: Mutex<Option<Instant>>,
@@ -53,9 +55,11 @@ impl Host {
         let endpoint =
             endpoint.connect_timeout(KEEPALIVE).http2_keep_alive_interval(KEEPALIVE).keep_alive_timeout(KEEPALIVE);
         let bearer = token.map(|token| format!("Bearer {token}").parse::<AsciiMetadataValue>());
+        let channel = endpoint.connect_lazy();
         Ok(Self {
             address: address.to_owned(),
-            service: TelegraftClient::new(endpoint.connect_lazy()).max_decoding_message_size(REPLY_BYTES_MAX),
+            service: TelegraftClient::new(channel.clone()).max_decoding_message_size(REPLY_BYTES_MAX),
+            events: EventsClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX),
             authorization: bearer.transpose().map_err(|_| OptionsError::Token)?,
             stream: Mutex::default(),
             failed_at: Mutex::default(),
@@ -81,6 +85,16 @@ impl Host {
             }
         };
         self.until(deadline, reply).await
+    }
+
+    /// Opens a stream of events, and waits for its first message, which has only a position.
+    pub async fn watch(&self, asked: WatchEvents, deadline: Instant) -> Result<(Event, Streaming<Event>), Error> {
+        let request = self.request(asked, None);
+        let open = async {
+            let mut stream = message(self.events.clone().watch(request).await)?;
+            Ok((next_event(&mut stream).await?, stream))
+        };
+        self.until(deadline, open).await
     }
 
     pub fn fail(&self) {
@@ -124,6 +138,11 @@ impl Host {
             _ => error,
         })
     }
+}
+
+/// Waits for the next message of a stream of events. Pings end the wait if the host is gone.
+pub(crate) async fn next_event(stream: &mut Streaming<Event>) -> Result<Event, Error> {
+    stream.message().await.map_err(|status| Error::of_status(&status))?.ok_or_else(ended)
 }
 
 fn message<T>(answer: Result<Response<T>, Status>) -> Result<T, Error> {

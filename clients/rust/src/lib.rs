@@ -1,5 +1,5 @@
 //! Calls the modules of a Telegraft cluster. A [`Client`] retries on other hosts until a call is answered, has each
-//! write applied once, sends writes to the leader, and reads its own writes.
+//! write applied once, sends writes to the leader, and reads its own writes. Its subscriptions resume at another host.
 //!
 //! `telegraft module client --language rust` generates typed stubs on top of it. The README has an example, and
 //! `docs/clients.md` has the rules, which the libraries for Python and TypeScript follow too.
@@ -11,13 +11,15 @@ mod client;
 mod error;
 mod host;
 mod stream;
+mod subscription;
 
 pub use client::{Client, Options};
 pub use error::{Applied, Error, OptionsError};
 // Generated stubs use these, so that a program needs no other dependency for them.
 pub use prost;
 pub use prost_types;
-pub use telegraft_proto::v1::Consistency;
+pub use subscription::{Subscription, Topics, Update, WithState};
+pub use telegraft_proto::v1::{Consistency, Event, RowChange};
 pub use tonic::{
     Code,
     transport::{Certificate, ClientTlsConfig, Identity},

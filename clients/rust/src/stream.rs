@@ -127,6 +127,6 @@ impl Callers {
     }
 }
 
-fn ended() -> Error {
+pub(crate) fn ended() -> Error {
     Error::new(Code::Unavailable, "the stream has ended", Applied::Unknown)
 }

@@ -3,24 +3,25 @@
 import {
   create,
   type DescMessage,
+  type DescMethodStreaming,
   type DescMethodUnary,
   fromBinary,
   type MessageInitShape,
+  type MessageShape,
   toBinary,
 } from "@bufbuild/protobuf";
 import { MethodOptions_IdempotencyLevel as Idempotency } from "@bufbuild/protobuf/wkt";
-import { Code, type Transport, type UnaryResponse } from "@connectrpc/connect";
+import { Code, type StreamResponse, type Transport, type UnaryResponse } from "@connectrpc/connect";
 import { createConnectTransport } from "@connectrpc/connect-web";
-import { type Applied, isTransient, TelegraftError, told } from "./error.js";
-import { type Attempt, Host } from "./host.js";
-import type { Call, CallReply } from "./wire.js";
+import { failed, isTransient, TelegraftError, told } from "./error.js";
+import { type Attempt, Host, PAUSES_MS, sleep } from "./host.js";
+import { type Source, Subscription } from "./subscription.js";
+import type { Call, CallReply, Event } from "./wire.js";
 
 /** Number of log entries after which a write expires: half of those for which a machine remembers sessions. */
 const EXPIRY_ENTRIES = 32_768n;
 /** How long the answer to `Locate` is used. */
 const LOCATION_AGE_MAX_MS = 5_000;
-/** The pause after the first failed attempt, and the longest one. Each is twice as long as the one before. */
-const PAUSES_MS = [20, 1_000];
 /** Longer time limits count as this one, which timers and gRPC's header can hold. */
 const TIMEOUT_MAX_MS = 99_999_999;
 const CONSISTENCIES = { local: 1, linearizable: 2, "at-least": 3 };
@@ -44,6 +45,23 @@ export interface Options {
   stream?: boolean;
 }
 
+/** Selects the events with one of `topics`, or with a topic that begins with one of `prefixes`; without both, all. */
+export interface Topics {
+  topics?: string[];
+  prefixes?: string[];
+  /** The position after which the subscription begins. Without it, it begins after the newest committed entry. */
+  after?: string;
+}
+
+/** The settings of one subscription. */
+export interface SubscribeOptions {
+  /** Cancels the subscription. */
+  signal?: AbortSignal;
+  /** Time limit for finding a host, and the silence after which another one is asked. It does not end the subscription. */
+  timeoutMs?: number;
+  headers?: HeadersInit;
+}
+
 /** What the clients of all machines share. */
 interface Cluster {
   hosts: Host[];
@@ -51,6 +69,7 @@ interface Cluster {
   clientId: string;
   lastRequestId: bigint;
   isClosed: boolean;
+  subscriptions: Set<{ close(): void }>;
 }
 
 /** A client of one machine, and a transport for the services of its module: `createClient(Service, client)`. */
@@ -58,6 +77,8 @@ export class Client implements Transport {
   private readonly cluster: Cluster;
   private readonly state: { machine: string; host: Host; index: bigint; locatedAt: number };
   private readonly consistency: Consistency = "at-least";
+  /** Gets the index of each reply to this view's reads. */
+  private readonly onRead?: (index: bigint) => void;
 
   /** Creates a client of the machine `main`. `hosts` are client addresses, such as `127.0.0.1:7400`. */
   constructor(hosts: readonly string[], options: Options = {}) {
@@ -73,13 +94,14 @@ export class Client implements Transport {
     const all = hosts.map((address) => new Host(address, transport(`${scheme}://${address}`), options.token));
     // `crypto.randomUUID` is missing in pages that were loaded without TLS.
     const clientId = Array.from(crypto.getRandomValues(new Uint32Array(4)), (part) => part.toString(16)).join("-");
-    this.cluster = { hosts: all, options, clientId, lastRequestId: 0n, isClosed: false };
+    this.cluster = { hosts: all, options, clientId, lastRequestId: 0n, isClosed: false, subscriptions: new Set() };
     this.state = { machine: "", host: all[0], index: 0n, locatedAt: -Infinity };
   }
 
   /** Creates a client of another machine, on the same connections. Keep it: it has an index of its own. */
   machine(name: string): Client {
-    return this.with({ state: { machine: name, host: this.state.host, index: 0n, locatedAt: -Infinity } });
+    const state = { machine: name, host: this.state.host, index: 0n, locatedAt: -Infinity };
+    return this.with({ state, onRead: undefined });
   }
 
   /** A view of this client whose reads have this consistency. The default is `at-least`, with `index`. */
@@ -102,9 +124,10 @@ export class Client implements Transport {
     return this.state.host.address;
   }
 
-  /** Ends the streams, which keep Node.js running, and refuses further calls; also for clients made from this one. */
+  /** Ends streams and subscriptions, which keep Node.js running, and refuses further calls; also of clients made from this one. */
   close(): void {
     this.cluster.isClosed = true;
+    for (const subscription of this.cluster.subscriptions) subscription.close();
     for (const host of this.cluster.hosts) host.close();
   }
 
@@ -131,10 +154,8 @@ export class Client implements Transport {
               expiresIndex: 0n,
             },
           };
-    // For Connect, 0 means no limit.
-    const limit = timeoutMs ?? this.cluster.options.timeoutMs ?? 30_000;
-    const deadline = performance.now() + Math.min(limit > 0 ? limit : Infinity, TIMEOUT_MAX_MS);
-    const reply = await this.call(call, { deadline, signal, header });
+    const reply = await this.call(call, { deadline: performance.now() + this.limitMs(timeoutMs), signal, header });
+    if (call.read) this.onRead?.(reply.index);
     try {
       const message = fromBinary(method.output, reply.payload);
       const header = new Headers({ "telegraft-index": `${reply.index}` });
@@ -144,9 +165,67 @@ export class Client implements Transport {
     }
   }
 
-  /** Modules have no streaming methods. */
-  stream(): Promise<never> {
-    return Promise.reject(failed("a module has no streaming methods", Code.Unimplemented, "no"));
+  /** Subscribes to topics. Resolves when a host has accepted the subscription. */
+  watch({ topics, prefixes, after = "" }: Topics = {}, options: SubscribeOptions = {}): Promise<Subscription<Event>> {
+    const asked = { machine: this.state.machine, topics, prefixes, after };
+    return Subscription.begin(this.source(options), asked, (event) => event);
+  }
+
+  /** Like `watch`, for a streaming method of the module such as `Chat.method.subscribe`, after the request's `after`. */
+  subscribe<I extends DescMessage, O extends DescMessage>(
+    method: DescMethodStreaming<I, O>,
+    input: MessageInitShape<I>,
+    options: SubscribeOptions = {},
+  ): Promise<Subscription<MessageShape<O>>> {
+    const request = toBinary(method.input, create(method.input, input));
+    const name = `${method.parent.typeName}/${method.name}`;
+    const after = (input as { after?: string }).after ?? "";
+    const asked = { machine: this.state.machine, method: name, request, after };
+    return Subscription.begin(this.source(options), asked, ({ position, payload }) => {
+      try {
+        return Object.assign(fromBinary(method.output, payload), { position });
+      } catch (error) {
+        throw failed(`the event ${position}: ${error}`, Code.Internal, "no");
+      }
+    });
+  }
+
+  /** Subscribes to a streaming method of the module. Connect's clients call it. */
+  async stream<I extends DescMessage, O extends DescMessage>(
+    method: DescMethodStreaming<I, O>,
+    signal: AbortSignal | undefined,
+    timeoutMs: number | undefined,
+    headers: HeadersInit | undefined,
+    input: AsyncIterable<MessageInitShape<I>>,
+  ): Promise<StreamResponse<I, O>> {
+    if (method.methodKind !== "server_streaming")
+      throw failed("a module's method takes one request, not a stream", Code.Unimplemented, "no");
+    const { value } = await input[Symbol.asyncIterator]().next();
+    const message = await this.subscribe(method, value, { signal, timeoutMs, headers });
+    const header = new Headers({ "telegraft-position": message.position });
+    return { stream: true, service: method.parent, method, message, header, trailer: new Headers() };
+  }
+
+  private source({ signal, timeoutMs, headers }: SubscribeOptions): Source {
+    const { hosts, options, subscriptions } = this.cluster;
+    return {
+      client: this,
+      reporting: (onRead) => this.with({ onRead }),
+      hosts,
+      first: this.state.host,
+      timeoutMs: this.limitMs(timeoutMs),
+      attemptTimeoutMs: options.attemptTimeoutMs ?? 2_000,
+      subscriptions,
+      signal,
+      isCanceled: () => signal?.aborted || this.cluster.isClosed,
+      header: headers,
+    };
+  }
+
+  private limitMs(own: number | undefined): number {
+    // For Connect, 0 means no limit.
+    const limit = own ?? this.cluster.options.timeoutMs ?? 30_000;
+    return Math.min(limit > 0 ? limit : Infinity, TIMEOUT_MAX_MS);
   }
 
   private with(changes: object): Client {
@@ -217,20 +296,4 @@ export class Client implements Transport {
     this.state.host =
       this.cluster.hosts.find((host) => host.address === leader && !host.hasFailedLately()) ?? this.state.host;
   }
-}
-
-function failed(message: string, code: Code, applied: Applied): TelegraftError {
-  return told(Object.assign(new TelegraftError(message, code), { applied }));
-}
-
-function sleep(ms: number, signal: AbortSignal | undefined): Promise<void> {
-  return new Promise((resolve) => {
-    const wake = () => {
-      clearTimeout(timer);
-      signal?.removeEventListener("abort", wake);
-      resolve();
-    };
-    const timer = setTimeout(wake, ms);
-    signal?.addEventListener("abort", wake);
-  });
 }

@@ -63,9 +63,15 @@ export function ofFailure(failure: unknown, address: string): TelegraftError {
 export function isTransient(error: TelegraftError): boolean {
   if (error.reason === "REJECTED") return false;
   if (["DEADLINE", "OVERLOADED", "READ_FAILED", "STOPPING"].includes(error.reason)) return true;
+  if (error.reason === "SUBSCRIBER_TOO_SLOW") return true;
   if (error.reason === "WRITE_EXPIRED") return error.applied === "no";
   if (error.retryDelayMs !== undefined) return true;
   return error.reason === "" ? OF_TRANSPORTS.includes(error.code) : error.code === Code.Unavailable;
+}
+
+/** An error of the library itself. */
+export function failed(message: string, code: Code, applied: Applied): TelegraftError {
+  return told(Object.assign(new TelegraftError(message, code), { applied }));
 }
 
 /** Makes `applied` a part of the message of the error that the caller gets. */

@@ -1,11 +1,13 @@
 // The connection to one host, and single attempts of calls.
 
-import type { DescMethod, DescMethodUnary } from "@bufbuild/protobuf";
+import type { DescMethod, DescMethodStreaming, DescMethodUnary } from "@bufbuild/protobuf";
 import { Code, ConnectError, type Transport } from "@connectrpc/connect";
 import { ofFailure, TelegraftError } from "./error.js";
 import { Stream } from "./stream.js";
-import { type Call, type CallReply, type Messages, methods } from "./wire.js";
+import { type Call, type CallReply, type Event, type Messages, methods, type WatchEvents, watchMethod } from "./wire.js";
 
+/** The pause after the first failed attempt, and the longest one. Each is twice as long as the one before. */
+export const PAUSES_MS = [20, 1_000];
 /** Larger calls are sent separately: one that is too large for the host would end the stream for all others. */
 const STREAMED_BYTES_MAX = 32 << 10;
 /** How long after a failure a host is not chosen for being the leader. */
@@ -16,6 +18,12 @@ export interface Attempt {
   deadline: number;
   signal: AbortSignal | undefined;
   header: HeadersInit | undefined;
+}
+
+/** One stream of events. It cannot be used after an error. */
+export interface Watch {
+  next(deadline: number): Promise<Event>;
+  close(): void;
 }
 
 /** One host. */
@@ -51,6 +59,16 @@ export class Host {
     });
   }
 
+  watch(asked: WatchEvents, header: HeadersInit | undefined): Watch {
+    const canceler = new AbortController();
+    const events = this.#events(asked, this.#header(header), canceler.signal);
+    const next = async () => (await events.next()).value;
+    return {
+      next: (deadline) => this.#until({ deadline, signal: canceler.signal, header }, next),
+      close: () => canceler.abort(),
+    };
+  }
+
   fail(): void {
     this.#failedAt = performance.now();
   }
@@ -61,6 +79,13 @@ export class Host {
 
   close(): void {
     this.#stream?.close();
+  }
+
+  async *#events(asked: WatchEvents, header: Headers, signal: AbortSignal): AsyncGenerator<Event, never> {
+    const method = watchMethod as DescMethodStreaming;
+    const stream = await this.#transport.stream(method, signal, 0, header, only(asked as {}));
+    for await (const message of stream.message) yield message as unknown as Event;
+    throw new ConnectError("the stream has ended", Code.Unavailable);
   }
 
   #unary<T>(method: DescMethod, request: {}, attempt: Attempt): Promise<T> {
@@ -96,4 +121,20 @@ export class Host {
       signal?.removeEventListener("abort", cancel);
     }
   }
+}
+
+async function* only<T>(message: T) {
+  yield message;
+}
+
+export function sleep(ms: number, signal: AbortSignal | undefined): Promise<void> {
+  return new Promise((resolve) => {
+    const wake = () => {
+      clearTimeout(timer);
+      signal?.removeEventListener("abort", wake);
+      resolve();
+    };
+    const timer = setTimeout(wake, ms);
+    signal?.addEventListener("abort", wake);
+  });
 }

@@ -1,4 +1,4 @@
-// The parts of telegraft.proto and google.rpc that the library uses.
+// The parts of telegraft.v1 and google.rpc that the library uses.
 
 import { create, createFileRegistry, type DescMessage, fromBinary } from "@bufbuild/protobuf";
 import {
@@ -17,6 +17,8 @@ const MESSAGES = {
   StreamCall: "id:uint64 timeout_ms:uint32 write:WriteCall read:ReadCall",
   StreamReply: "id:uint64 reply:CallReply failure:CallFailure",
   CallFailure: "code:int32 message:string details:bytes",
+  WatchEvents: "machine:string topics:string[] after:string prefixes:string[] method:string request:bytes",
+  Event: "position:string topic:string payload:bytes time_us:uint64",
   Status: "code:int32 message:string details:Any[]",
   Any: "type_url:string value:bytes",
   ErrorInfo: "reason:string domain:string metadata:Pair[]",
@@ -34,6 +36,24 @@ interface Addressed {
 export type Call =
   | { write: Addressed & { clientId: string; requestId: bigint; expiresIndex: bigint }; read?: never }
   | { read: Addressed & { consistency: number; minIndex: bigint }; write?: never };
+
+export interface WatchEvents {
+  machine: string;
+  after: string;
+  topics?: string[];
+  prefixes?: string[];
+  method?: string;
+  request?: Uint8Array;
+}
+
+/** An event of `Client.watch`. */
+export interface Event {
+  position: string;
+  topic: string;
+  payload: Uint8Array;
+  /** The time of its entry, in microseconds since the Unix epoch. */
+  timeUs: bigint;
+}
 
 export interface Messages {
   CallReply: { payload: Uint8Array; index: bigint };
@@ -79,12 +99,14 @@ const file = {
         method("ClientStream", "StreamCall", "StreamReply", true),
       ],
     },
+    { name: "Events", method: [{ ...method("Watch", "WatchEvents", "Event"), serverStreaming: true }] },
   ],
 };
 
 const registry = createFileRegistry(create(FileDescriptorSetSchema, { file: [file] }));
 
 export const methods = registry.getService("telegraft.v1.Telegraft")!.method;
+export const watchMethod = registry.getService("telegraft.v1.Events")!.method.watch;
 
 export function decode<Name extends keyof Messages>(name: Name, bytes: Uint8Array): Messages[Name] {
   return fromBinary(registry.getMessage(`telegraft.v1.${name}`) as DescMessage, bytes) as unknown as Messages[Name];

@@ -25,6 +25,7 @@ use crate::{
     driver::Driver,
     kv::{GetReply, GetRequest},
     proxy::{Proxy, RETRY_DELAY, TOKEN},
+    subscriptions,
 };
 
 /// Number of concurrent writers under faults. Half of them share a client with a stream, the others one without.
@@ -48,6 +49,7 @@ pub async fn all(driver: &Driver, cluster: &mut Cluster) -> Result<()> {
     writes_go_to_the_leader(driver, cluster).await?;
     each_machine_has_its_own_index(driver, cluster).await?;
     each_write_is_applied_once_while_leaders_fail(driver, cluster).await?;
+    subscriptions::all(driver, cluster).await?;
     certificates_and_tokens_are_verified(driver, cluster).await
 }
 

@@ -6,11 +6,13 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import grpc
+from beacon.v1.beacon_client import BeaconClient
+from beacon.v1.beacon_pb2 import ListenRequest, Script
 from kv.v1.kv_client import KvClient
 from kv.v1.kv_pb2 import GetRequest, PutRequest
-from telegraft_client import Client, Consistency, Error
+from telegraft_client import Client, Consistency, Error, Event, State
 
-clients, printing = {}, threading.Lock()
+clients, subscriptions, printing = {}, {}, threading.Lock()
 
 
 def connect(settings):
@@ -23,14 +25,43 @@ def connect(settings):
     return client.machine(settings["machine"]) if "machine" in settings else client
 
 
+def subscribe(client, asked):
+    key, after = asked["key"], asked["after"]
+
+    def read(client):
+        index = BeaconClient(client).try_(Script()).index
+        BeaconClient(client).run(Script(steps=[{"send": {"key": key, "text": "while reading"}}]))
+        return index
+
+    if asked["kind"] == "topics":
+        events = client.watch(key, after=after)
+    else:
+        events = BeaconClient(client).listen(ListenRequest(key=key, after=after))
+    subscriptions[asked["subscription"]] = events.with_state(read) if asked["kind"] == "state" else events
+    return {"position": events.position}
+
+
+def next_update(name):
+    match next(subscriptions[name]):
+        case State(index):
+            return {"state": index}
+        case Event(position=position, payload=payload):
+            return {"position": position, "event": payload.decode()}
+        case signal:
+            return {"position": signal.position, "event": signal.text}
+
+
 def call(client, asked):
     client.observe(asked.get("observe", 0))
     if asked.get("linearizable"):
         client = client.with_consistency(Consistency.LINEARIZABLE)
     kv = KvClient(client.with_timeout(asked["timeout_ms"] / 1000))
     try:
-        reply = kv.put(PutRequest(key=asked["key"])) if asked["put"] else kv.get(GetRequest(key=asked["key"]))
-        answer = {"version": reply.version}
+        if "subscription" in asked:
+            answer = subscribe(client, asked) if "kind" in asked else next_update(asked["subscription"])
+        else:
+            reply = kv.put(PutRequest(key=asked["key"])) if asked["put"] else kv.get(GetRequest(key=asked["key"]))
+            answer = {"version": reply.version}
     except Error as error:
         answer = {
             "code": error.code.value[0],

@@ -6,7 +6,9 @@
 //! |---|---|
 //! | call | `client`, `key`, `put` (otherwise it is a `Get`), `timeout_ms`; optional: `observe`, `linearizable` |
 //! | its `client` | `hosts`, `stream`; optional: `token`, `ca` with `cert` and `key`, `machine`, `grpc`, `attempt_ms`. Equal objects are the same client |
-//! | answer | `index` and `host` of the client; `version`, or the error's `code`, `reason`, `applied` and `text` |
+//! | call that subscribes | `client`, `subscription` (a name for it), `key`, `after`, `kind`: `topics`, `method` (beacon's `Listen`), or `state` (the same with the index of a read as its state; then it sends "while reading" to the key) |
+//! | call for its next update | `client`, `subscription` |
+//! | answer | `index` and `host` of the client; `version`, or `position` and the text of an `event`, or `state`; or the error's `code`, `reason`, `applied` and `text` |
 
 use std::{
     collections::HashMap,
@@ -20,28 +22,34 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
-use telegraft_client::{Certificate, Client, ClientTlsConfig, Consistency, Identity, Options};
+use telegraft_client::{Certificate, Client, ClientTlsConfig, Consistency, Error, Identity, Options, Topics, Update};
 use telegraft_tests::polling::PATIENCE;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
     process::{Child, Command},
-    sync::{Mutex, oneshot},
+    sync::{Mutex, mpsc, oneshot},
     time::timeout,
 };
 
-use crate::kv::{GetRequest, KvClient, PutRequest};
+use crate::{
+    beacon::{BeaconClient, ListenRequest, Script, Signal},
+    kv::{GetRequest, KvClient, PutRequest},
+    subscriptions::script,
+};
 
 type Callers = Arc<Mutex<HashMap<u64, oneshot::Sender<Value>>>>;
+/// Asks the task of each subscription for its next update.
+type Subscriptions = Arc<Mutex<HashMap<String, mpsc::Sender<oneshot::Sender<Result<Value, Error>>>>>>;
 
 #[derive(Clone)]
 pub enum Driver {
-    Rust(Arc<Mutex<HashMap<String, Client>>>),
+    Rust(Arc<Mutex<HashMap<String, Client>>>, Subscriptions),
     Process(Arc<Mutex<Child>>, Callers),
 }
 
 impl Driver {
     pub fn rust() -> Self {
-        Self::Rust(Arc::default())
+        Self::Rust(Arc::default(), Arc::default())
     }
 
     pub fn process(command: &mut Command) -> Result<Self> {
@@ -75,14 +83,14 @@ impl Driver {
         call["id"] = id.into();
         call["timeout_ms"] = call["timeout_ms"].as_u64().unwrap_or(PATIENCE.as_secs() * 1_000).into();
         match self {
-            Self::Rust(clients) => {
+            Self::Rust(clients, subscriptions) => {
                 let (mut clients, name) = (clients.lock().await, call["client"].to_string());
                 if !clients.contains_key(&name) {
                     clients.insert(name.clone(), connect(&call["client"])?);
                 }
                 let client = clients[&name].clone();
                 drop(clients);
-                Ok(call_in_rust(client, &call).await)
+                timeout(2 * PATIENCE, call_in_rust(client, subscriptions, &call)).await.context("the library hangs")?
             }
             Self::Process(child, callers) => {
                 let (caller, answer) = oneshot::channel();
@@ -118,25 +126,83 @@ fn connect(settings: &Value) -> Result<Client> {
     Ok(settings["machine"].as_str().map_or_else(|| client.clone(), |name| client.machine(name)))
 }
 
-async fn call_in_rust(mut client: Client, call: &Value) -> Value {
+async fn call_in_rust(mut client: Client, subscriptions: &Subscriptions, call: &Value) -> Result<Value> {
     client.observe(call["observe"].as_u64().unwrap_or_default());
     if call["linearizable"] == true {
         client = client.with_consistency(Consistency::Linearizable);
     }
     let kv = KvClient(client.with_timeout(Duration::from_millis(call["timeout_ms"].as_u64().unwrap_or_default())));
     let key = call["key"].as_str().unwrap_or_default().to_owned();
-    let version = if call["put"] == true {
-        kv.put(PutRequest { key, value: Vec::new() }).await.map(|reply| reply.version)
-    } else {
-        kv.get(GetRequest { key }).await.map(|reply| reply.version)
+    let answer = match call["subscription"].as_str() {
+        Some(name) if call["kind"].is_string() => {
+            let (asker, asked) = mpsc::channel(1);
+            subscriptions.lock().await.insert(name.to_owned(), asker);
+            subscribe(kv.0, call, asked).await.map(|position| json!({ "position": position }))
+        }
+        Some(name) => {
+            let (caller, update) = oneshot::channel();
+            subscriptions.lock().await[name].try_send(caller).ok().context("the subscription has ended")?;
+            update.await?
+        }
+        None if call["put"] == true => {
+            kv.put(PutRequest { key, value: Vec::new() }).await.map(|reply| json!({ "version": reply.version }))
+        }
+        None => kv.get(GetRequest { key }).await.map(|reply| json!({ "version": reply.version })),
     };
-    let mut answer = match version {
-        Ok(version) => json!({ "version": version }),
+    let mut answer = match answer {
+        Ok(answer) => answer,
         Err(error) => json!({
             "code": error.code as i32, "reason": error.reason, "text": error.to_string(),
             "applied": format!("{:?}", error.applied).to_lowercase(),
         }),
     };
     (answer["index"], answer["host"]) = (client.index().into(), client.host().into());
-    answer
+    Ok(answer)
+}
+
+/// Subscribes, and starts a task that answers with the next updates. Returns the first position.
+async fn subscribe(
+    client: Client,
+    call: &Value,
+    mut asked: mpsc::Receiver<oneshot::Sender<Result<Value, Error>>>,
+) -> Result<String, Error> {
+    macro_rules! answer_with {
+        ($updates:ident, $to_json:expr) => {
+            tokio::spawn(async move {
+                while let Some(caller) = asked.recv().await {
+                    let _ = caller.send($updates.next().await.map($to_json));
+                }
+            })
+        };
+    }
+    let [key, after] = ["key", "after"].map(|name| call[name].as_str().unwrap_or_default().to_owned());
+    if call["kind"] == "topics" {
+        let mut events = client.watch(Topics { topics: vec![key], ..Topics::default() }, &after).await?;
+        let position = events.position().to_owned();
+        answer_with!(
+            events,
+            |event| json!({ "position": event.position, "event": String::from_utf8_lossy(&event.payload) })
+        );
+        return Ok(position);
+    }
+    let mut signals =
+        BeaconClient(client).listen(ListenRequest { key: key.clone(), after, prefixes: Vec::new() }).await?;
+    let position = signals.position().to_owned();
+    let of_signal = |signal: Signal| json!({ "position": signal.position, "event": signal.text });
+    if call["kind"] == "method" {
+        answer_with!(signals, of_signal);
+        return Ok(position);
+    }
+    let mut updates = signals.with_state(move |client| {
+        let (beacon, write) = (BeaconClient(client), script(&key, &["while reading"]));
+        async move {
+            let index = beacon.r#try(Script::default()).await?.index;
+            beacon.run(write).await.map(|_| index)
+        }
+    });
+    answer_with!(updates, |update| match update {
+        Update::State(index) => json!({ "state": index }),
+        Update::Event(signal) => of_signal(signal),
+    });
+    Ok(position)
 }

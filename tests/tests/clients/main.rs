@@ -2,10 +2,12 @@
 //! examples of their READMEs. Installs them as users do, so it needs python3 with venv, node and npm, and their packages
 //! from the network.
 
+mod beacon;
 mod checks;
 mod driver;
 mod kv;
 mod proxy;
+mod subscriptions;
 
 use std::{
     fs,
@@ -48,6 +50,7 @@ impl Project {
     fn new() -> Result<Self> {
         let project = Self(tempfile::tempdir()?);
         fs::write(project.path("mirror.wasm"), telegraft_modules::MIRROR)?;
+        fs::write(project.path("beacon.wasm"), telegraft_modules::BEACON)?;
         Ok(project)
     }
 
@@ -72,10 +75,10 @@ impl Project {
         Ok(printed)
     }
 
-    /// Generates the stubs of the active module, and those of the file of a module with every form of message and name.
+    /// Generates the stubs of the active module, of a module with every form of message and name, and of one with a subscription.
     async fn generate(&self, cluster: &Cluster, language: &str, out: &str) -> Result<()> {
         let (telegraft, host) = (host::binary()?, cluster.client(1)?.address().to_string());
-        for source in [&["--host", &host][..], &["mirror.wasm"]] {
+        for source in [&["--host", &host][..], &["mirror.wasm"], &["beacon.wasm"]] {
             self.run(&telegraft, &[&["module", "client", "--language", language, "--out", out], source].concat())
                 .await?;
         }
@@ -113,11 +116,13 @@ async fn example_in_rust(hosts: Vec<String>) -> Result<()> {
 async fn the_rust_library_applies_each_write_once() -> Result<()> {
     let (project, mut cluster) = (Project::new()?, cluster_with_kv().await?);
     project.generate(&cluster, "rust", ".").await?;
-    let generated = fs::read_to_string(project.path("kv.rs"))?;
-    if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
-        fs::write(in_repository("tests/tests/clients/kv.rs"), &generated)?;
+    for (file, compiled) in [("kv.rs", include_str!("kv.rs")), ("beacon.rs", include_str!("beacon.rs"))] {
+        let generated = fs::read_to_string(project.path(file))?;
+        if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
+            fs::write(in_repository(&format!("tests/tests/clients/{file}")), &generated)?;
+        }
+        ensure!(generated == compiled, "{file} is outdated; UPDATE_GOLDENFILES=1 writes it");
     }
-    ensure!(generated == include_str!("kv.rs"), "kv.rs is outdated; UPDATE_GOLDENFILES=1 writes it");
     syn::parse_file(&fs::read_to_string(project.path("mirror.rs"))?)?;
 
     let lines: Vec<&str> = include_str!("main.rs").lines().map(str::trim).collect();

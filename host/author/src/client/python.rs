@@ -67,9 +67,13 @@ fn services(file: &FileDescriptorProto, files: &[FileDescriptorProto]) -> Result
         classes.push_str("    def __init__(self, client: _Client) -> None:\n        self._client = client\n");
         for method in &service.method {
             let (request, reply) = (class_of(method.input_type())?, class_of(method.output_type())?);
-            let kind = if is_read(method.options.as_ref()) { "read" } else { "write" };
+            let (kind, result) = match (method.server_streaming(), is_read(method.options.as_ref())) {
+                (true, _) => ("subscribe", format!("_Subscription[{reply}]")),
+                (false, true) => ("read", reply.clone()),
+                (false, false) => ("write", reply.clone()),
+            };
             let (function, name) = (function_name(method.name()), method.name());
-            let _ = writeln!(classes, "\n    def {function}(self, request: {request}) -> {reply}:");
+            let _ = writeln!(classes, "\n    def {function}(self, request: {request}) -> {result}:");
             let _ = writeln!(classes, "        return self._client.{kind}(\"{path}/{name}\", request, {reply})");
         }
     }
@@ -77,7 +81,7 @@ fn services(file: &FileDescriptorProto, files: &[FileDescriptorProto]) -> Result
     for (module, alias) in imports {
         let _ = writeln!(text, "import {module} as {alias}");
     }
-    Ok(format!("{text}from telegraft_client import Client as _Client\n{classes}"))
+    Ok(format!("{text}from telegraft_client import Client as _Client, Subscription as _Subscription\n{classes}"))
 }
 
 /// The file of the message with this full name, and its name within the file.

@@ -67,6 +67,17 @@ impl ServiceGenerator for Stubs {
         let _ = writeln!(text, "pub struct {name}Client(pub ::telegraft_client::Client);\nimpl {name}Client {{");
         for method in &service.methods {
             method.comments.append_with_indent(1, text);
+            if method.server_streaming {
+                let output = &method.output_type;
+                let _ = writeln!(
+                    text,
+                    "    pub async fn {}(&self, request: {}) -> ::core::result::Result<::telegraft_client::Subscription<{output}>, \
+                     ::telegraft_client::Error> {{\n        \
+                     self.0.subscribe::<{output}>(\"{path}/{}\", &request, &request.after, |message| &mut message.position).await\n    }}",
+                    method.name, method.input_type, method.proto_name
+                );
+                continue;
+            }
             let kind = if is_read(Some(&method.options)) { "read" } else { "write" };
             let _ = writeln!(
                 text,

@@ -1,0 +1,156 @@
+"""Subscriptions to a machine's events: their position, and how they resume at another host."""
+
+from __future__ import annotations
+
+import dataclasses
+import random
+import threading
+import time
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+import grpc
+
+from ._error import Applied, Error, is_transient
+from ._host import PAUSES
+
+if TYPE_CHECKING:
+    from ._client import Client
+
+Item = TypeVar("Item")
+Value = TypeVar("Value")
+
+
+@dataclasses.dataclass(frozen=True)
+class Event:
+    """An event of `Client.watch`."""
+
+    position: str
+    topic: str
+    payload: bytes
+    time_us: int
+    """The time of its entry, in microseconds since the Unix epoch."""
+
+
+@dataclasses.dataclass(frozen=True)
+class State(Generic[Value]):
+    """The state that `Subscription.with_state` has read. It replaces everything before it."""
+
+    value: Value
+
+
+class Subscription(Generic[Item]):
+    """Iterates over the events of a subscription, in their order, each once, until it is closed.
+
+    Raises `Error`: with the reason `POSITION_TOO_OLD` if events have left the machine's window (see `with_state`), for
+    the module's rejection, for a refusal that no retry can change, or if no host has accepted the subscription within the
+    time limit. After an error, iterating tries again.
+    """
+
+    def __init__(self, client: Client, asked, decode: Callable[..., Item]) -> None:
+        self._client, self._asked, self._decode = client, asked, decode
+        self._host, self._stream, self._closed = client._machine.host, None, threading.Event()
+        self._open()
+
+    @property
+    def position(self) -> str:
+        """The position up to which all events have been returned. Another subscription can continue after it."""
+        return self._asked.after
+
+    def with_state(self, read: Callable[[Client], Value]) -> Iterator[State[Value] | Item]:
+        """Begins with the machine's state instead, and continues with the events after it. Whenever events have left the
+        machine's window, it reads the state again. `read` must read with the client that it gets. If it reads several
+        times, events continue after the oldest reply."""
+        with self:
+            while not self._closed.is_set():
+                self._drop_stream()
+                # The client's own index is not that of the reply if it has other calls.
+                indexes: list[int] = []
+                state = read(self._client._with(_read_indexes=indexes))
+                if not indexes:
+                    message = "the function of `with_state` must get a reply to a read, with the client that it is given"
+                    raise Error(grpc.StatusCode.FAILED_PRECONDITION, message, Applied.NO)
+                self._pass(str(min(indexes)))
+                yield State(state)
+                try:
+                    yield from self
+                except Error as error:
+                    if error.reason != "POSITION_TOO_OLD":
+                        raise
+                    # Otherwise a host that is behind could answer with a state that is too old as well.
+                    self._client.observe(_index_of(error.metadata.get("oldest", "")))
+
+    def close(self) -> None:
+        """Ends the subscription. Another thread may call this to end an iteration."""
+        self._closed.set()
+        self._drop_stream()
+
+    def __enter__(self) -> Subscription[Item]:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __iter__(self) -> Subscription[Item]:
+        return self
+
+    def __next__(self) -> Item:
+        while not self._closed.is_set():
+            stream = self._stream
+            if stream is None:
+                self._open()
+                continue
+            try:
+                event = self._host.next_event(stream)
+            except Error as error:
+                self._drop_stream()
+                self._move_on(error)
+                self._closed.wait(PAUSES[0] * random.uniform(0.5, 1))
+                continue
+            self._pass(event.position)
+            if event.topic:
+                return self._decode(event)
+        self._drop_stream()
+        raise StopIteration
+
+    def _open(self) -> None:
+        deadline = time.monotonic() + self._client._timeout
+        limit, pause = self._client._attempt_timeout, PAUSES[0]
+        while not self._closed.is_set():
+            begun = time.monotonic()
+            try:
+                stream = self._stream = self._host.watch(self._asked)
+                return self._pass(self._host.first_event(stream, min(deadline, begun + limit)).position)
+            except Error as error:
+                self._drop_stream()
+                self._move_on(error)
+                wait = pause * random.uniform(0.5, 1) + (error.retry_delay or 0)
+                if deadline - time.monotonic() <= wait:
+                    raise
+            if time.monotonic() - begun >= limit / 2:
+                limit *= 2
+            pause = min(pause * 2, PAUSES[1])
+            self._closed.wait(wait)
+
+    def _move_on(self, error: Error) -> None:
+        """Chooses the next host. Raises the error if no host would answer otherwise."""
+        error.applied = Applied.NO
+        if not is_transient(error):
+            raise error
+        hosts = self._client._hosts
+        self._host = hosts[(hosts.index(self._host) + 1) % len(hosts)]
+
+    def _drop_stream(self) -> None:
+        stream, self._stream = self._stream, None
+        if stream is not None:
+            stream.cancel()
+
+    def _pass(self, position: str) -> None:
+        self._client.observe(_index_of(position))
+        self._asked.after = position
+
+
+def _index_of(position: str) -> int:
+    """The index of the entry that a position is in."""
+    index = position.partition(".")[0]
+    return int(index) if index.isdecimal() else 0

@@ -1,0 +1,239 @@
+//! Subscriptions to a machine's events: their position, and how they resume at another host.
+
+use std::{
+    fmt,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
+
+use prost::{DecodeError, Message};
+use telegraft_proto::v1::{Event, WatchEvents};
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Streaming};
+
+use crate::{
+    client::{Client, PAUSES, TIMEOUT_MAX},
+    error::{Applied, Error},
+    host::next_event,
+};
+
+/// Selects the events with one of `topics`, or with a topic that begins with one of `prefixes`. Without both, it selects all.
+#[derive(Clone, Debug, Default)]
+pub struct Topics {
+    /// Whole topics.
+    pub topics: Vec<String>,
+    /// Beginnings of topics.
+    pub prefixes: Vec<String>,
+}
+
+impl Client {
+    /// Subscribes to topics, after a position; if that is empty, after the newest committed entry. Returns when a host has
+    /// accepted the subscription.
+    ///
+    /// # Errors
+    ///
+    /// Like [`Subscription::next`].
+    pub async fn watch(&self, Topics { topics, prefixes }: Topics, after: &str) -> Result<Subscription<Event>, Error> {
+        let asked = WatchEvents { topics, prefixes, after: after.to_owned(), ..WatchEvents::default() };
+        Subscription::begin(self, asked, Box::new(Ok)).await
+    }
+
+    /// Like [`Client::watch`], for a streaming method of the module. `method` is a full name, such as
+    /// `chat.v1.Chat/Subscribe`. `position` returns the field of that name, which gets each message's position.
+    ///
+    /// # Errors
+    ///
+    /// Like [`Subscription::next`].
+    pub async fn subscribe<M: Message + Default + 'static>(
+        &self,
+        method: &str,
+        request: &impl Message,
+        after: &str,
+        position: fn(&mut M) -> &mut String,
+    ) -> Result<Subscription<M>, Error> {
+        let (method, request) = (method.to_owned(), request.encode_to_vec().into());
+        let asked = WatchEvents { method, request, after: after.to_owned(), ..WatchEvents::default() };
+        let decode = move |event: Event| {
+            let mut message = M::decode(event.payload)?;
+            *position(&mut message) = event.position;
+            Ok(message)
+        };
+        Subscription::begin(self, asked, Box::new(decode)).await
+    }
+}
+
+type Decode<M> = Box<dyn Fn(Event) -> Result<M, DecodeError> + Send + Sync>;
+
+/// The events of a subscription, in their order, each once. It ends when it is dropped.
+pub struct Subscription<M> {
+    client: Client,
+    /// Its `after` is the position.
+    asked: WatchEvents,
+    decode: Decode<M>,
+    /// The host that has the stream, or is asked next.
+    host: usize,
+    stream: Option<Streaming<Event>>,
+}
+
+impl<M> Subscription<M> {
+    async fn begin(client: &Client, asked: WatchEvents, decode: Decode<M>) -> Result<Self, Error> {
+        let asked = WatchEvents { machine: client.machine.name.clone(), ..asked };
+        let mut subscription = Self { client: client.clone(), asked, decode, host: client.current().0, stream: None };
+        subscription.open().await?;
+        Ok(subscription)
+    }
+
+    /// The position up to which all events have been returned. Another subscription can continue after it.
+    pub fn position(&self) -> &str {
+        &self.asked.after
+    }
+
+    /// Waits for the next event. If the future is dropped, no event is lost. After an error, a further call tries again.
+    ///
+    /// # Errors
+    ///
+    /// The reason `POSITION_TOO_OLD` if events have left the machine's window (see [`Subscription::with_state`]), the module's
+    /// rejection, a refusal that no retry can change, or the last failure if no host has accepted it within the time limit.
+    pub async fn next(&mut self) -> Result<M, Error> {
+        loop {
+            let Some(stream) = &mut self.stream else {
+                self.open().await?;
+                continue;
+            };
+            match next_event(stream).await {
+                Ok(event) => {
+                    let position = event.position.clone();
+                    let message = (!event.topic.is_empty()).then(|| (self.decode)(event)).transpose();
+                    let undecodable = |e| Error::new(Code::Internal, format!("the event {position}: {e}"), Applied::No);
+                    let message = message.map_err(undecodable);
+                    self.pass(position);
+                    if let Some(message) = message? {
+                        return Ok(message);
+                    }
+                }
+                Err(error) => {
+                    self.stream = None;
+                    self.move_on(error)?;
+                    sleep(PAUSES.0.mul_f64(rand::random_range(0.5..1.0))).await;
+                }
+            }
+        }
+    }
+
+    /// Begins with the machine's state instead, and continues with the events after it. Whenever events have left the machine's
+    /// window, it reads the state again. `read` must read with the client that it gets. If it reads several times, events
+    /// continue after the oldest reply.
+    pub fn with_state<S, F, R>(self, read: F) -> WithState<M, F>
+    where
+        F: FnMut(Client) -> R,
+        R: Future<Output = Result<S, Error>>,
+    {
+        WithState { events: Self { stream: None, ..self }, read, needs_state: true }
+    }
+
+    async fn open(&mut self) -> Result<(), Error> {
+        let cluster = self.client.cluster.clone();
+        let deadline = Instant::now() + self.client.time_limit();
+        let (mut limit, mut pause) = (cluster.options.attempt_timeout.min(TIMEOUT_MAX), PAUSES.0);
+        loop {
+            let begun = Instant::now();
+            let error = match cluster.hosts[self.host].watch(self.asked.clone(), deadline.min(begun + limit)).await {
+                Ok((first, stream)) => {
+                    self.pass(first.position);
+                    self.stream = Some(stream);
+                    return Ok(());
+                }
+                Err(error) => self.move_on(error)?,
+            };
+            let wait =
+                pause.mul_f64(rand::random_range(0.5..1.0)).saturating_add(error.retry_delay.unwrap_or_default());
+            if deadline.saturating_duration_since(Instant::now()) <= wait {
+                return Err(error);
+            }
+            if begun.elapsed() >= limit / 2 {
+                limit = (limit * 2).min(TIMEOUT_MAX);
+            }
+            pause = (pause * 2).min(PAUSES.1);
+            sleep(wait).await;
+        }
+    }
+
+    /// Chooses the next host. Fails if no host would answer otherwise.
+    fn move_on(&mut self, error: Error) -> Result<Error, Error> {
+        let error = Error { applied: Applied::No, ..error };
+        if !error.is_transient() {
+            return Err(error);
+        }
+        self.host = (self.host + 1) % self.client.cluster.hosts.len();
+        Ok(error)
+    }
+
+    fn pass(&mut self, position: String) {
+        self.client.observe(index_of(&position));
+        self.asked.after = position;
+    }
+}
+
+/// The index of the entry that a position is in.
+fn index_of(position: &str) -> u64 {
+    position.split('.').next().and_then(|index| index.parse().ok()).unwrap_or(0)
+}
+
+impl<M> fmt::Debug for Subscription<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Subscription").field("position", &self.position()).finish_non_exhaustive()
+    }
+}
+
+/// What [`WithState`] returns.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Update<S, M> {
+    /// The state, which replaces everything before it.
+    State(S),
+    /// The next event after the state.
+    Event(M),
+}
+
+/// A subscription that begins with the machine's state; see [`Subscription::with_state`].
+pub struct WithState<M, F> {
+    events: Subscription<M>,
+    read: F,
+    needs_state: bool,
+}
+
+impl<M, S, F, R> WithState<M, F>
+where
+    F: FnMut(Client) -> R,
+    R: Future<Output = Result<S, Error>>,
+{
+    /// Waits for the next update. If the future is dropped, no update is lost.
+    ///
+    /// # Errors
+    ///
+    /// Those of `read`, and those of [`Subscription::next`] other than `POSITION_TOO_OLD`.
+    pub async fn next(&mut self) -> Result<Update<S, M>, Error> {
+        if !self.needs_state {
+            match self.events.next().await {
+                Err(error) if error.reason == "POSITION_TOO_OLD" => {
+                    // Otherwise a host that is behind could answer with a state that is too old as well.
+                    self.events.client.observe(error.metadata.get("oldest").map_or(0, |oldest| index_of(oldest)));
+                    self.needs_state = true;
+                }
+                other => return other.map(Update::Event),
+            }
+        }
+        // The client's own index is not that of the reply if it has other calls.
+        let oldest = Arc::new(AtomicU64::new(u64::MAX));
+        let state = (self.read)(Client { oldest_read: Some(oldest.clone()), ..self.events.client.clone() }).await?;
+        let index = oldest.load(Relaxed);
+        if index == u64::MAX {
+            let message = "the function of `with_state` must get a reply to a read, with the client that it is given";
+            return Err(Error::new(Code::FailedPrecondition, message, Applied::No));
+        }
+        self.events.pass(index.to_string());
+        self.needs_state = false;
+        Ok(Update::State(state))
+    }
+}

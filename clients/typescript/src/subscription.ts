@@ -1,0 +1,187 @@
+// Subscriptions to a machine's events: their position, and how they resume at another host.
+
+import { Code } from "@connectrpc/connect";
+import type { Client } from "./client.js";
+import { failed, isTransient, TelegraftError } from "./error.js";
+import { type Host, PAUSES_MS, sleep, type Watch } from "./host.js";
+import type { Event, WatchEvents } from "./wire.js";
+
+/** What `withState` yields: a state, which replaces everything before it, or the next event after the state. */
+export type Update<State, Item> = { kind: "state"; state: State } | { kind: "event"; event: Item };
+
+/** What a subscription uses of its client and its caller. */
+export interface Source {
+  client: Client;
+  /** A view of the client that reports the index of each reply to a read. */
+  reporting(onRead: (index: bigint) => void): Client;
+  hosts: Host[];
+  first: Host;
+  timeoutMs: number;
+  attemptTimeoutMs: number;
+  /** Those that the client closes when it is closed. */
+  subscriptions: Set<{ close(): void }>;
+  signal: AbortSignal | undefined;
+  isCanceled(): boolean;
+  header: HeadersInit | undefined;
+}
+
+/**
+ * Iterates over the events of a subscription, in their order, each once, until it is closed. Leaving a loop closes it.
+ *
+ * Throws a `TelegraftError`, and is closed then: with the reason `POSITION_TOO_OLD` if events have left the machine's
+ * window (see `withState`), for the module's rejection, for a refusal that no retry can change, if it is canceled, or if
+ * no host has accepted it within the time limit.
+ */
+export class Subscription<Item> implements AsyncIterable<Item> {
+  readonly #source: Source;
+  readonly #asked: WatchEvents;
+  readonly #decode: (event: Event) => Item;
+  readonly #closer = new AbortController();
+  readonly #close = () => this.close();
+  #host: Host;
+  #stream?: Watch;
+
+  private constructor(source: Source, asked: WatchEvents, decode: (event: Event) => Item) {
+    [this.#source, this.#asked, this.#decode, this.#host] = [source, asked, decode, source.first];
+    source.subscriptions.add(this);
+    source.signal?.addEventListener("abort", this.#close);
+    if (source.isCanceled()) this.close();
+  }
+
+  /** For `Client`. */
+  static async begin<Item>(source: Source, asked: WatchEvents, decode: (event: Event) => Item) {
+    const subscription = new Subscription(source, asked, decode);
+    try {
+      await subscription.#open();
+      subscription.#checkCanceled();
+      return subscription;
+    } catch (error) {
+      subscription.close();
+      throw error;
+    }
+  }
+
+  /** The position up to which all events have been yielded. Another subscription can continue after it. */
+  get position(): string {
+    return this.#asked.after;
+  }
+
+  /** Ends the subscription, and an iteration over it. */
+  close(): void {
+    this.#source.subscriptions.delete(this);
+    this.#source.signal?.removeEventListener("abort", this.#close);
+    this.#closer.abort();
+    this.#dropStream();
+  }
+
+  async *[Symbol.asyncIterator](): AsyncGenerator<Item, void> {
+    try {
+      yield* this.#events();
+    } finally {
+      this.close();
+    }
+  }
+
+  /**
+   * Begins with the machine's state instead, and continues with the events after it. Whenever events have left the
+   * machine's window, it reads the state again. `read` must read with the client that it gets. If it reads several times,
+   * events continue after the oldest reply.
+   */
+  async *withState<State>(read: (client: Client) => Promise<State>): AsyncGenerator<Update<State, Item>, void> {
+    try {
+      while (!this.#closer.signal.aborted) {
+        this.#dropStream();
+        // The client's own index is not that of the reply if it has other calls.
+        const indexes: bigint[] = [];
+        const state = await read(this.#source.reporting((index) => indexes.push(index)));
+        if (indexes.length === 0) {
+          const message = "the function of `withState` must get a reply to a read, with the client that it is given";
+          throw failed(message, Code.FailedPrecondition, "no");
+        }
+        this.#pass(`${indexes.reduce((one, other) => (one < other ? one : other))}`);
+        yield { kind: "state", state };
+        try {
+          for await (const event of this.#events()) yield { kind: "event", event };
+        } catch (error) {
+          if (!(error instanceof TelegraftError) || error.reason !== "POSITION_TOO_OLD") throw error;
+          // Otherwise a host that is behind could answer with a state that is too old as well.
+          this.#source.client.observe(indexOf(error.info.oldest ?? ""));
+        }
+      }
+      this.#checkCanceled();
+    } finally {
+      this.close();
+    }
+  }
+
+  async *#events(): AsyncGenerator<Item, void> {
+    while (!this.#closer.signal.aborted) {
+      if (!this.#stream) {
+        await this.#open();
+        continue;
+      }
+      let event: Event;
+      try {
+        // `fetch` sends no pings, so a host that is gone may be as silent as an idle machine.
+        event = await this.#stream.next(performance.now() + this.#source.timeoutMs);
+      } catch (error) {
+        this.#moveOn(error);
+        await sleep((PAUSES_MS[0] * (1 + Math.random())) / 2, this.#closer.signal);
+        continue;
+      }
+      this.#pass(event.position);
+      if (event.topic !== "") yield this.#decode(event);
+    }
+    this.#checkCanceled();
+  }
+
+  async #open(): Promise<void> {
+    const deadline = performance.now() + this.#source.timeoutMs;
+    let [limit, pause] = [this.#source.attemptTimeoutMs, PAUSES_MS[0]];
+    while (!this.#closer.signal.aborted) {
+      const begun = performance.now();
+      try {
+        this.#stream = this.#host.watch({ ...this.#asked }, this.#source.header);
+        return this.#pass((await this.#stream.next(Math.min(deadline, begun + limit))).position);
+      } catch (failure) {
+        const error = this.#moveOn(failure);
+        const wait = (pause * (1 + Math.random())) / 2 + (error.retryDelayMs ?? 0);
+        if (deadline - performance.now() <= wait) throw error;
+        if (performance.now() - begun >= limit / 2) limit *= 2;
+        pause = Math.min(pause * 2, PAUSES_MS[1]);
+        await sleep(wait, this.#closer.signal);
+      }
+    }
+  }
+
+  /** Chooses the next host. Throws the error if no host would answer otherwise. */
+  #moveOn(error: unknown): TelegraftError {
+    this.#dropStream();
+    if (!(error instanceof TelegraftError)) throw error;
+    error.applied = "no";
+    if (!isTransient(error)) throw error;
+    const { hosts } = this.#source;
+    this.#host = hosts[(hosts.indexOf(this.#host) + 1) % hosts.length];
+    return error;
+  }
+
+  #checkCanceled(): void {
+    if (this.#source.isCanceled())
+      throw failed("the subscription was canceled, or the client is closed", Code.Canceled, "no");
+  }
+
+  #dropStream(): void {
+    this.#stream?.close();
+    this.#stream = undefined;
+  }
+
+  #pass(position: string): void {
+    this.#source.client.observe(indexOf(position));
+    this.#asked.after = position;
+  }
+}
+
+/** The index of the entry that a position is in. */
+function indexOf(position: string): bigint {
+  return BigInt(/^\d+/.exec(position)?.[0] ?? 0);
+}
