@@ -11,6 +11,7 @@ mod engines;
 mod failures;
 mod golden;
 mod guests;
+mod live;
 mod modules;
 mod probe;
 mod reading;
