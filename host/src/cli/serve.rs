@@ -6,11 +6,12 @@ use std::{io::IsTerminal, path::PathBuf, sync::LazyLock};
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use serde_json::json;
 use telegraft_ports::chain;
+use tracing_appender::non_blocking::WorkerGuard;
 use tracing_subscriber::{EnvFilter, fmt::writer::MakeWriterExt as _};
 
 use super::{failure::Failure, output::Output, streams::stderr_line};
 use crate::{
-    server::RecentLines,
+    server::{RecentLines, stderr_for_log},
     settings::{KEYS, Key, Loaded, LogFormat, Settings, Sources, TelemetrySettings, load},
 };
 
@@ -112,19 +113,20 @@ pub fn serve(args: &ServeArgs) -> Result<(), Failure> {
         telegraft_machine::rename_engine(suffix);
     }
     let loaded = args.settings.load()?;
-    start_log(&loaded.settings.telemetry)?;
+    let _queue = start_log(&loaded.settings.telemetry)?;
     crate::server::serve(loaded.settings)
         .map_err(|error| Failure::refused(format!("the host stopped: {}", chain(&*error))))
 }
 
-/// Starts the host's log, on stderr.
-fn start_log(telemetry: &TelemetrySettings) -> Result<(), Failure> {
+/// Starts the host's log, on stderr. Dropping the result writes the lines that are still queued.
+fn start_log(telemetry: &TelemetrySettings) -> Result<Option<WorkerGuard>, Failure> {
     // The check of the settings has already parsed the level.
     let filter = EnvFilter::try_new(&telemetry.log_level)
         .map_err(|error| Failure::usage(format!("telemetry.log_level: {error}")))?;
+    let (stderr, queue) = stderr_for_log();
     let lines = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr.and((|| RecentLines).with_filter(RecentLines::keeps)))
+        .with_writer(stderr.and((|| RecentLines).with_filter(RecentLines::keeps)))
         // Otherwise the logger would report a closed stderr on stderr, and panic.
         .log_internal_errors(false)
         .with_ansi(std::io::stderr().is_terminal());
@@ -132,7 +134,7 @@ fn start_log(telemetry: &TelemetrySettings) -> Result<(), Failure> {
         LogFormat::Text => lines.try_init(),
         LogFormat::Json => lines.json().flatten_event(true).try_init(),
     };
-    started.map_err(|error| Failure::refused(format!("cannot start the log: {error}")))
+    started.map(|()| queue).map_err(|error| Failure::refused(format!("cannot start the log: {error}")))
 }
 
 /// Makes the kernel kill this process when its parent ends, so that no host of `dev` keeps running unnoticed. The

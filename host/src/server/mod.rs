@@ -68,7 +68,11 @@ use tokio::{
     sync::{mpsc, watch},
 };
 
-pub use self::{listen::Remote, peers::wire, state::telemetry::recent::RecentLines};
+pub use self::{
+    listen::Remote,
+    peers::wire,
+    state::telemetry::{recent::RecentLines, stderr::stderr_for_log},
+};
 
 use self::{
     access::credentials::Authenticator,

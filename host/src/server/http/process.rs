@@ -13,7 +13,7 @@ use nix::sys::{
 };
 
 use super::page::{Page, labels, seconds};
-use crate::server::state::host::HostState;
+use crate::server::state::{host::HostState, telemetry::stderr::dropped_lines};
 
 /// The CPU time of this process, in microseconds.
 pub fn cpu_us() -> u64 {
@@ -41,6 +41,8 @@ pub fn render(host: &HostState, page: &mut Page<'_>) {
         now.saturating_sub(host.started.elapsed()).as_secs()
     });
     page.one("process_cpu_seconds_total", "CPU time of this process, in user and system mode.", seconds(cpu_us()));
+    let help = "Lines of the log that were lost, because the reader of stderr is too slow.";
+    page.one("telegraft_log_lines_dropped_total", help, dropped_lines());
     let open = fs::read_dir("/proc/self/fd").ok().map(|files| files.count() as u64);
     for (name, help, value) in [
         ("process_start_time_seconds", "When this host started, since the Unix epoch.", Some(started)),

@@ -7,7 +7,7 @@
 //! | `context` | the request id and the trace of the call that a task works for |
 //! | `calls`, `guests` | what is recorded of a client's write or read, and of the guest that runs for it |
 //! | `slow` | the threshold and the rate of the slow-command log |
-//! | `recent` | the newest lines of the host's own log |
+//! | `stderr`, `recent` | the host's own log: its way to stderr, and its newest lines |
 //! | `traces`, `entries` | spans and their export; the traced log entries |
 
 pub mod calls;
@@ -19,4 +19,5 @@ pub mod meters;
 pub mod methods;
 pub mod recent;
 pub mod slow;
+pub mod stderr;
 pub mod traces;
