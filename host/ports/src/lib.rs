@@ -11,6 +11,7 @@
 //! - [`cause`]: the reason for a rejection, its text, and which of its values are results.
 //! - [`cancel`]: a read may be [canceled](Cancellation); an entry never.
 //! - [`digest`]: the SHA-256 that names a module.
+//! - [`opaque`]: a shared value that keeps builds short.
 //! - [`conf_state`]: the members of a group, to and from protobuf.
 //! - [`log`]: the durable log, [writing](LogWriter) and [reading](LogReader).
 //! - [`machine`]: the replicated state machine, [applying](Machine) and [answering reads](Queries).
@@ -31,6 +32,7 @@ pub mod fault;
 pub mod log;
 pub mod machine;
 pub mod node;
+pub mod opaque;
 pub mod outcome;
 
 pub use cancel::Cancellation;
@@ -42,4 +44,5 @@ pub use fault::{FaultKind, LogFault, MachineFault};
 pub use log::{ConfAt, LogReader, LogWrite, LogWriter};
 pub use machine::{Machine, ModuleStore, Queries, WaitsFor};
 pub use node::Ports;
+pub use opaque::Opaque;
 pub use outcome::{Ended, Outcome, Rejection, cut};

@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use telegraft_ports::Opaque;
 use wasmtime::component::{ComponentExportIndex, InstancePre};
 
 use crate::{
@@ -14,7 +15,7 @@ use crate::{
 /// A module that can be instantiated.
 #[derive(Clone)]
 pub struct Prepared {
-    pub(crate) pre: InstancePre<GuestState>,
+    pub(crate) pre: Opaque<InstancePre<GuestState>>,
     pub(crate) functions: Arc<Functions>,
     pub(crate) imports: Arc<[String]>,
     pub(crate) exports: Arc<[String]>,
@@ -64,7 +65,7 @@ impl Prepared {
     pub(crate) fn new(pre: InstancePre<GuestState>, interfaces: Interfaces) -> wasmtime::Result<Self> {
         let Interfaces { contract, imports, exports } = interfaces;
         let (functions, known) = (Arc::new(Functions::of(&pre, contract)?), Arc::default());
-        Ok(Self { pre, functions, imports: imports.into(), exports: exports.into(), known })
+        Ok(Self { pre: Opaque::new(pre), functions, imports: imports.into(), exports: exports.into(), known })
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {

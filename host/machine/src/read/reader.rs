@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use telegraft_ports::{Cancellation, Cause, Digest, MachineFault, Outcome, Queries};
+use telegraft_ports::{Cancellation, Cause, Digest, MachineFault, Opaque, Outcome, Queries};
 use telegraft_proto::{
     internal::{Caller, Remove},
     v1::RemovedModules,
@@ -39,7 +39,7 @@ const PUBLICATION_WAIT: Duration = Duration::from_secs(10);
 /// time, and the others wait.
 #[derive(Clone)]
 pub struct MachineReader {
-    inner: Arc<Inner>,
+    inner: Opaque<Inner>,
 }
 
 struct Inner {
@@ -56,7 +56,7 @@ impl MachineReader {
         connections: Arc<Connections>,
         published: Arc<Published>,
     ) -> Self {
-        MachineReader { inner: Arc::new(Inner { compiler, options, published, connections }) }
+        MachineReader { inner: Opaque::new(Inner { compiler, options, published, connections }) }
     }
 
     /// Index of the newest entry that is committed to the database and visible to readers.

@@ -11,11 +11,11 @@ mod process;
 use std::{
     fmt,
     path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
-use telegraft_ports::{Advised, Cancellation, Digest, MachineFault, chain};
+use telegraft_ports::{Advised, Cancellation, Digest, MachineFault, Opaque, chain};
 use wasmtime::{
     Engine,
     component::{Component, Linker},
@@ -67,7 +67,7 @@ impl CompilerOptions {
 /// The engine, the linker and the compiled modules. Cheap to clone; one per process.
 #[derive(Clone)]
 pub struct Compiler {
-    inner: Arc<Inner>,
+    inner: Opaque<Inner>,
 }
 
 struct Inner {
@@ -101,7 +101,7 @@ impl Compiler {
             .map_err(|error| Advised::new(error, "Make it writable or name another"))
             .map_err(|error| CompilerError::Cache(options.cache_dir.display().to_string(), error))?;
         Ok(Compiler {
-            inner: Arc::new(Inner {
+            inner: Opaque::new(Inner {
                 engine,
                 linker,
                 cache,
