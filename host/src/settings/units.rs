@@ -14,8 +14,11 @@ const SIZE_UNITS: [(&str, u32); 4] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("K
 ///
 /// Returns a message for the person who wrote the value.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    humantime::parse_duration(text.trim())
-        .map_err(|_| format!("{text:?} is not a duration: write, for example, 150ms, 5s or 1m"))
+    // humantime panics at some durations near 2^64 seconds, which cannot be written with so few digits.
+    let numbers = || text.split(|letter: char| !letter.is_ascii_digit()).map(str::len);
+    let is_short = numbers().all(|digits| digits <= 11) && numbers().sum::<usize>() <= 30;
+    let parsed = is_short.then(|| humantime::parse_duration(text.trim()).ok()).flatten();
+    parsed.ok_or_else(|| format!("{text:?} is not a duration: write, for example, 150ms, 5s or 1m"))
 }
 
 /// Formats a duration exactly, as [`parse_duration`] accepts it: `1m 30s`, `2 days 3h`.
@@ -88,6 +91,13 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn a_duration_that_would_overflow_is_refused() {
+        for text in ["18446744073709551615s1000ms", "584542046090y 7months 15days 17h 5m 3s 1000ms"] {
+            assert!(parse_duration(text).is_err(), "{text}");
+        }
+    }
 
     #[test]
     fn sizes_are_parsed_with_and_without_units() {

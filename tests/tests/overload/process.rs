@@ -1,6 +1,12 @@
-//! The process of a host: how it stops while it has much work, what it deletes, and the priority of its threads.
+//! The process of a host: how it stops while it has much work, what it deletes, the priority of its threads, its log
+//! and its probes.
 
-use std::{collections::BTreeSet, fs, process::Command, time::Duration};
+use std::{
+    collections::BTreeSet,
+    fs,
+    process::{Command, Stdio},
+    time::Duration,
+};
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
@@ -12,6 +18,7 @@ use telegraft_tests::{
     probe::{PROBE, RUN},
     process,
 };
+use tokio::{io::AsyncWriteExt as _, net::TcpStream};
 
 use crate::{cluster_with, metric, until_metric};
 
@@ -101,5 +108,43 @@ async fn the_threads_of_consensus_keep_the_normal_priority_where_that_is_permitt
     host.kill()?;
     host.wait()?;
     found?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_serves_although_nobody_reads_its_log() -> Result<()> {
+    let tables = "[telemetry]\nlog_level = \"info,telegraft::calls=debug\"\n".to_owned();
+    let mut cluster = Cluster::start_with(Plan { hosts: 1, tables, ..Plan::default() }).await?;
+    cluster.kill(1)?;
+    let mut command = Command::new(binary()?);
+    command.arg("serve").arg("--config").arg(cluster.host(1)?.config()).stderr(Stdio::piped());
+    process::prepare(&mut command);
+    let mut host = process::spawn(command)?;
+    // Each call is logged.
+    let found = until("lost lines", 4 * PATIENCE, async || {
+        for _ in 0..500 {
+            cluster.client(1)?.status(false).await?;
+        }
+        ensure!(metric(&cluster, 1, "log_lines_dropped_total").await? > 0);
+        Ok(())
+    })
+    .await;
+    host.kill()?;
+    host.wait()?;
+    found?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn probes_are_answered_while_somebody_holds_all_connections_for_monitoring() -> Result<()> {
+    let cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    let (address, mut held) = (cluster.host(1)?.addresses().http, Vec::new());
+    for _ in 0..40 {
+        let mut stream = TcpStream::connect(address).await?;
+        stream.write_all(b"GET /li").await?;
+        held.push(stream);
+    }
+    ensure!(telegraft_tests::http::get(address, "/livez").await?.status == 200);
+    ensure!(metric(&cluster, 1, "refused_total{bound=\"monitoring\"}").await? >= 9);
     cluster.passed()
 }

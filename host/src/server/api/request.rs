@@ -83,6 +83,16 @@ pub fn timeout(metadata: &MetadataMap) -> Option<Duration> {
 mod tests {
     use super::*;
 
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn other_tasks_run_while_a_database_is_read() {
+        let reading = tokio::spawn(async {
+            let (ran, has_run) = std::sync::mpsc::channel();
+            tokio::spawn(async move { ran.send(()) });
+            read_blocking(|| Ok(has_run.recv_timeout(Duration::from_secs(30))))
+        });
+        assert_eq!(reading.await.unwrap(), Ok(Ok(())));
+    }
+
     fn parse(text: &str) -> Option<Duration> {
         let mut metadata = MetadataMap::new();
         metadata.insert("grpc-timeout", text.parse().unwrap());

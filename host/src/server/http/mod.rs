@@ -19,6 +19,7 @@ use axum::{
     response::{IntoResponse, Redirect},
     routing::get,
 };
+use tokio::sync::Mutex;
 
 use crate::server::machines::Machines;
 
@@ -46,7 +47,13 @@ async fn ready(State(machines): State<Arc<Machines>>, uri: Uri) -> impl IntoResp
 }
 
 async fn metrics(State(machines): State<Arc<Machines>>) -> Result<impl IntoResponse, StatusCode> {
-    // It looks at every machine and at files, which must not delay Raft's messages.
-    let text = tokio::task::spawn_blocking(move || metrics::render(&machines)).await;
+    // It looks at every machine and at files, which must not delay Raft's messages, nor take many threads.
+    static TURN: Mutex<()> = Mutex::const_new(());
+    let turn = TURN.lock().await;
+    let render = move || {
+        let _turn = turn;
+        metrics::render(&machines)
+    };
+    let text = tokio::task::spawn_blocking(render).await;
     Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4")], text.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?))
 }

@@ -2,10 +2,11 @@
 //! client notices instead of waiting.
 
 use std::{
+    collections::VecDeque,
     io,
     net::SocketAddr,
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, Weak},
     task::{Context, Poll},
     time::Duration,
 };
@@ -26,6 +27,7 @@ use crate::{
     server::state::{
         bounds::{Bound, Bounds},
         connections::{Place, Port},
+        memory::Account,
     },
     tls::stream::Stream as Socket,
 };
@@ -52,6 +54,8 @@ pub struct Incoming {
     port: Arc<Port>,
     silence: Silence,
     handshakes: Handshakes,
+    /// The open connections, the oldest first, if a new one may replace it.
+    replaceable: Option<VecDeque<Weak<Account>>>,
 }
 
 impl Incoming {
@@ -67,12 +71,36 @@ impl Incoming {
 
     /// Creates the stream of connections. Nothing is accepted until it is polled.
     pub fn new(listener: TcpListener, port: Arc<Port>, silence: Silence) -> Self {
-        Self { listener, port, silence, handshakes: Handshakes::default() }
+        Self { listener, port, silence, handshakes: Handshakes::default(), replaceable: None }
+    }
+
+    /// Lets a connection beyond the limit replace the oldest one. For a port whose requests are short, and must be answered
+    /// even if somebody holds all of its connections.
+    pub fn replacing_oldest(self) -> Self {
+        Self { replaceable: Some(VecDeque::new()), ..self }
+    }
+
+    /// If the port is full, closes its oldest connection, and waits for that one's place.
+    async fn make_room(&mut self) {
+        let is_full = || self.port.open() >= self.port.max;
+        let Some(open) = self.replaceable.as_mut().filter(|_| is_full()) else { return };
+        let Some(oldest) = std::iter::from_fn(|| open.pop_front()).find_map(|account| account.upgrade()) else {
+            return;
+        };
+        oldest.close(Bound::Monitoring, "the oldest connection for monitoring was closed: all of them are in use");
+        let end = Instant::now() + PAUSE;
+        while is_full() && Instant::now() < end {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
     }
 
     async fn next(&mut self) -> (Connection, SocketAddr) {
         let accepted = self.admit().await;
         let address = accepted.remote.address();
+        if let Some(open) = &mut self.replaceable {
+            open.retain(|account| account.strong_count() > 0);
+            open.push_back(Arc::downgrade(accepted.remote.account()));
+        }
         (Connection::new(accepted, self.silence), address)
     }
 
@@ -89,6 +117,7 @@ impl Incoming {
             };
             match socket {
                 Ok((stream, address)) => {
+                    self.make_room().await;
                     if let Some(place) = self.port.admit() {
                         // Replies are small and must not wait for each other. If the socket has already failed, reading
                         // from it reports that.

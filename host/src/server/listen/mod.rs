@@ -8,8 +8,12 @@ mod remote;
 use std::{convert::Infallible, net::SocketAddr, os::fd::AsFd as _, time::Duration};
 
 use anyhow::Context as _;
-use axum::Router;
-use http::{Request, Response};
+use axum::{
+    Router,
+    middleware::{Next, from_fn},
+    response::IntoResponse as _,
+};
+use http::{Request, Response, StatusCode, Version};
 use tokio::{
     net::{TcpListener, TcpSocket},
     sync::watch,
@@ -115,7 +119,15 @@ pub async fn serve_peers(incoming: Incoming, routes: Routes) -> anyhow::Result<(
 ///
 /// Fails if the socket fails.
 pub async fn serve_http(incoming: Incoming, router: Router, stopped: Stopped) -> anyhow::Result<()> {
-    axum::serve(incoming, router).with_graceful_shutdown(until(stopped)).await.context("the HTTP server failed")
+    // With HTTP/2, each of the port's few connections could have hundreds of requests under way.
+    let router = router.layer(from_fn(async |request: axum::extract::Request, next: Next| match request.version() {
+        Version::HTTP_2 => (StatusCode::HTTP_VERSION_NOT_SUPPORTED, "this port serves HTTP/1.1\n").into_response(),
+        _ => next.run(request).await,
+    }));
+    axum::serve(incoming.replacing_oldest(), router)
+        .with_graceful_shutdown(until(stopped))
+        .await
+        .context("the HTTP server failed")
 }
 
 /// Maximum size of a request's headers for the transport, in bytes. It is larger than the limit of metadata, which is checked

@@ -42,6 +42,8 @@ pub enum Bound {
     UnreadReply,
     /// A new connection has not begun its protocol in time.
     Handshake,
+    /// The number of connections for monitoring.
+    Monitoring,
     /// A peer's message has a term that no elections can have reached.
     PeerTerm,
     /// A peer's snapshot is not a state that this host can continue from.
@@ -55,7 +57,7 @@ pub enum Bound {
 }
 
 /// All bounds, with their names in metrics.
-const NAMES: [(Bound, &str); 14] = [
+const NAMES: [(Bound, &str); 15] = [
     (Bound::Memory, "memory"),
     (Bound::ConnectionMemory, "connection_memory"),
     (Bound::QueueTime, "queue_time"),
@@ -65,6 +67,7 @@ const NAMES: [(Bound, &str); 14] = [
     (Bound::SlowRequest, "slow_request"),
     (Bound::UnreadReply, "unread_reply"),
     (Bound::Handshake, "handshake"),
+    (Bound::Monitoring, "monitoring"),
     (Bound::PeerTerm, "peer_term"),
     (Bound::PeerSnapshot, "peer_snapshot"),
     (Bound::PeerCommand, "peer_command"),

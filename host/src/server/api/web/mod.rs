@@ -40,10 +40,13 @@ use tower::{Layer as _, Service, service_fn};
 
 use self::{browsers::Browsers, failure::Failure, inside::Inside, methods::Methods};
 use super::{
-    admission::{self, header_bytes},
+    admission::{self, account_of, header_bytes},
     request::{message_bytes_max, timeout},
 };
-use crate::{server::machines::Machines, settings::Settings};
+use crate::{
+    server::{machines::Machines, state::bounds::Bound},
+    settings::Settings,
+};
 
 /// The content types of gRPC-Web.
 const GRPC_WEB: [&str; 4] = [
@@ -153,6 +156,9 @@ fn check_headers(request: &Request<Body>, max: u64) -> Result<(), Failure> {
     if bytes > max {
         let message =
             format!("the headers have {bytes} bytes, at most {max} are allowed (overload.metadata_bytes_max)");
+        if let Ok(account) = account_of(request.extensions()) {
+            account.bounds().count(Bound::Metadata, &message);
+        }
         return Err(Failure::of_http(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, message));
     }
     Ok(())
