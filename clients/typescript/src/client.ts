@@ -94,6 +94,8 @@ export class Client implements Transport {
     const all = hosts.map((address) => new Host(address, transport(`${scheme}://${address}`), options.token));
     // `crypto.randomUUID` is missing in pages that were loaded without TLS.
     const clientId = Array.from(crypto.getRandomValues(new Uint32Array(4)), (part) => part.toString(16)).join("-");
+    // Only the hosts keep the token, in a field that is not printed.
+    options = { ...options, token: undefined };
     this.cluster = { hosts: all, options, clientId, lastRequestId: 0n, isClosed: false, subscriptions: new Set() };
     this.state = { machine: "", host: all[0], index: 0n, locatedAt: -Infinity };
   }

@@ -296,7 +296,12 @@ impl Writes {
     fn outcome(&self, outcome: WriteOutcome) -> Attempt {
         match outcome {
             WriteOutcome::Applied { index, outcome } => {
-                Attempt::Answered(outcome.map(|reply| (index, reply)).map_err(Refusal::rejected))
+                Attempt::Answered(outcome.map(|reply| (index, reply)).map_err(|rejection| {
+                    // The client's next read must see what made the machine reject the write, or what the write has done.
+                    let mut refusal = Refusal::rejected(rejection);
+                    refusal.metadata.insert(INDEX_KEY.to_owned(), index.to_string());
+                    refusal
+                }))
             }
             WriteOutcome::NotLeader { .. } | WriteOutcome::Replaced => Attempt::NotApplied,
             WriteOutcome::Unknown => Attempt::Unknown(

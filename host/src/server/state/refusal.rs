@@ -26,7 +26,8 @@ pub const LIMIT_KEY: &str = "limit";
 /// Key of the machine's own cause ([`telegraft_ports::Cause::name`]) in the metadata of an `ErrorInfo`.
 pub const CAUSE_KEY: &str = "cause";
 
-/// Key of the leader's commit index in the metadata of the `ErrorInfo` of [`Cause::WriteExpired`].
+/// Key of an index in the metadata of an `ErrorInfo`: the entry of a write that the machine has rejected, or for
+/// [`Cause::WriteExpired`] the leader's commit index.
 pub const INDEX_KEY: &str = "index";
 
 /// Key of the oldest position after which a stream can begin, in the metadata of [`Cause::PositionTooOld`].
