@@ -1,7 +1,7 @@
 //! The alert rules and the dashboard's queries, in a real Prometheus that scrapes a real cluster. `make alerts-check` runs
 //! these tests, because they need the programs `prometheus` and `promtool`.
 
-use std::{collections::BTreeSet, fs, process::Stdio, time::Duration};
+use std::{collections::BTreeSet, fs, path::Path, process::Stdio, time::Duration};
 
 use telegraft_proto::beacon::step::Action;
 use telegraft_tests::{alarms, process};
@@ -83,6 +83,35 @@ impl Prometheus {
     }
 }
 
+/// The disk of the hosts, with watermarks a little below its free space, and a file without a name that fills it.
+struct Disk {
+    filler: fs::File,
+    free_alarm: u64,
+    free_min: u64,
+}
+
+impl Disk {
+    /// Distance between the watermarks, in bytes. Other programs use the disk too.
+    const STEP: u64 = 1 << 30;
+
+    fn of(folder: &Path) -> Result<Self> {
+        let filler = tempfile::tempfile_in(folder)?;
+        let free = Self::free(&filler)?;
+        ensure!(free > 3 * Self::STEP, "this test needs 3 GiB of free space in {}", folder.display());
+        Ok(Self { filler, free_alarm: free - Self::STEP, free_min: free - 2 * Self::STEP })
+    }
+
+    fn free(file: &fs::File) -> Result<u64> {
+        let disk = nix::sys::statvfs::fstatvfs(file)?;
+        Ok(disk.blocks_available() * disk.fragment_size())
+    }
+
+    fn fill_below(&self, watermark: u64) -> Result<()> {
+        let missing = (Self::free(&self.filler)? + Self::STEP / 2).saturating_sub(watermark);
+        Ok(nix::fcntl::posix_fallocate(&self.filler, 0, (self.filler.metadata()?.len() + missing).try_into()?)?)
+    }
+}
+
 #[tokio::test]
 #[ignore = "needs promtool: make alerts-check"]
 async fn the_rules_pass_their_tests() -> Result<()> {
@@ -99,6 +128,8 @@ async fn every_panel_has_data_and_every_alert_is_fired_by_a_fault() -> Result<()
         "[raft]\nelection_min = \"500ms\"\nelection_max = \"1s\"\n[machine]\ndigest_interval = \"200ms\"\n\
          [backups]\nfolder = {backups:?}\ninterval = \"1s\"\n[clock]\nmax_offset = \"1h\"\n"
     );
+    let disk = Disk::of(folder.path())?;
+    let tables = tables + &format!("[disk]\nfree_alarm = {}\nfree_min = {}\n", disk.free_alarm, disk.free_min);
     let certs = folder.path().join("certs");
     let tables = tables + &with_certificate(&certs, "365d").await?;
     let mut cluster = start(&tables, telegraft_modules::KV).await?;
@@ -110,10 +141,8 @@ async fn every_panel_has_data_and_every_alert_is_fired_by_a_fault() -> Result<()
     fs::write(folder.path().join("metrics"), get(&cluster, 1, "/metrics").await?.body)?;
     promtool(&["check", "metrics"], fs::File::open(folder.path().join("metrics"))?.into()).await?;
 
-    // The disk and the clock belong to the whole computer, so the host is told what they would show.
+    // The system's clock belongs to the whole computer, so the host adds an offset to each of its readings.
     let host = cluster.host(1)?;
-    prometheus.fires(&["DiskLow"], async || host.simulate("free_bytes = 800_000_000")).await?;
-    prometheus.fires(&["DiskFull"], async || host.simulate("free_bytes = 400_000_000")).await?;
     prometheus.fires(&["ClockOff"], async || host.simulate("clock_ahead_s = -60")).await?;
     host.simulate("")?;
     let limit = ["--json", "machine", "limits", "--set", "database_bytes=10KiB"];
@@ -133,6 +162,8 @@ async fn every_panel_has_data_and_every_alert_is_fired_by_a_fault() -> Result<()
     prometheus.fires(&["CertificateExpiring"], async || with_certificate(&certs, "1d").await.map(drop)).await?;
     park_an_alarm(&cluster, &mut prometheus).await?;
     break_hosts(&mut cluster, &mut prometheus).await?;
+    prometheus.fires(&["DiskLow"], async || disk.fill_below(disk.free_alarm)).await?;
+    prometheus.fires(&["DiskFull"], async || disk.fill_below(disk.free_min)).await?;
     ensure!(prometheus.left.is_empty(), "no fault has fired {:?}", prometheus.left);
     cluster.passed()
 }

@@ -43,7 +43,8 @@ impl Core {
         let Some(alarm) = batch.now().live.due_alarm(conn, now_us)? else { return Ok(()) };
         let why = rejection.message();
         if batch.live_mut().postpone(conn, &alarm, now_us, &why)? {
-            tracing::warn!(index, alarm = alarm.name, why, "an alarm has failed too often, and is parked");
+            // The name and the reason are the machine's data, which the host's own lines must not have.
+            tracing::warn!(target: "telegraft::guest", index, alarm = alarm.name, why, "an alarm has failed too often, and is parked");
         }
         Ok(())
     }
