@@ -88,7 +88,7 @@ pub struct BenchArgs {
     /// Activate the module with reuse: one guest instance for many entries
     #[arg(long, requires = "module")]
     pub(super) reuse: bool,
-    /// Messages (of 1,000 users in 200 chats) or keys to write first [default: 100,000 for a scenario on an own cluster]
+    /// Messages (of 1,000 users in 200 chats) or keys to write first [default: 100,000 for most scenarios on an own cluster]
     #[arg(long, value_name = "N")]
     preload: Option<u32>,
     /// Numbers of clients, each with one call in flight [default: 64; ramp: 100; overload: 256; stream: 1024]
@@ -177,7 +177,9 @@ impl BenchArgs {
 
     /// The data that all these runs need.
     pub(super) fn data(&self, plans: &[Plan]) -> Data {
-        let preload = self.preload.unwrap_or(if self.own_cluster && self.scenario.is_some() { 100_000 } else { 0 });
+        // Memory that a host has freed after preloading would hide that of subscribers.
+        let preloads = self.own_cluster && self.scenario.is_some_and(|scenario| scenario != Scenario::Subscribers);
+        let preload = self.preload.unwrap_or(if preloads { 100_000 } else { 0 });
         let clients = plans.iter().map(|plan| plan.clients).max().unwrap_or(1);
         let data = Data::new(clients, preload as usize, self.payload.into());
         Data { chats: self.chats.map_or(data.chats, |chats| data.users.min(chats as usize)), ..data }

@@ -272,7 +272,9 @@ async fn suggestions(cluster: &LocalCluster, has_module: bool, connection: &Conn
         return lines;
     }
     let service = Service::active(connection).await.ok().flatten();
-    if let Some(method) = service.as_ref().and_then(|service| service.methods().find(|method| !method.query)) {
+    if let Some(method) =
+        service.as_ref().and_then(|service| service.methods().find(|method| !method.query && !method.streams))
+    {
         let example = method.example();
         lines.push(format!("telegraft call {} '{example}'{host}", method.name));
         let transport = if cluster.client_files.is_some() { "-cacert \"$TELEGRAFT_CA\"" } else { "-plaintext" };

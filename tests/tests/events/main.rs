@@ -31,10 +31,9 @@ async fn a_subscriber_gets_the_committed_events_of_its_topics_after_any_position
     let host = cluster.client(1)?;
     let before = write(&cluster, [emit("a", "before")]).await?;
     let chosen = |after: &str| WatchEvents { prefixes: vec!["b/".into(), "a".into()], ..topics(&["a", "c"], after) };
-    let (mut live, mut quiet) = (watch(host, chosen("")).await?, watch(host, topics(&["quiet"], "")).await?);
+    let mut live = watch(host, chosen("")).await?;
     let first = next(&mut live).await?;
     ensure!(first.topic.is_empty() && first.position.parse::<u64>()? >= before, "{first:?}");
-    ensure!(next(&mut quiet).await?.topic.is_empty());
     let reads = metric(&cluster, 1, "telegraft_event_reads_total").await?;
 
     let index = write(&cluster, [emit("a", "1"), emit("b", "no"), emit("b/x", "2"), emit("c", "3")]).await?;
@@ -56,7 +55,8 @@ async fn a_subscriber_gets_the_committed_events_of_its_topics_after_any_position
         ensure!(events(&mut watch(host, chosen(position)).await?, 4 - had).await? == all[had..], "after {position}");
     }
     ensure!(texts(&mut watch(host, topics(&[], 0)).await?, 3).await? == ["before", "1", "no"]);
-    for wrong in [topics(&[], "soon"), WatchEvents { topics: vec!["a".into()], ..of_method("a", "") }] {
+    let many = WatchEvents { prefixes: vec!["a".into(); 65], ..topics(&[], "") };
+    for wrong in [topics(&[], "soon"), many, WatchEvents { topics: vec!["a".into()], ..of_method("a", "") }] {
         refused(watch(host, wrong).await, Code::InvalidArgument, "BAD_CALL")?;
     }
     refused(watch(host, topics(&[], last + 1_000)).await, Code::OutOfRange, "POSITION_AHEAD")?;
@@ -65,14 +65,7 @@ async fn a_subscriber_gets_the_committed_events_of_its_topics_after_any_position
     brief.set_timeout(Duration::from_secs(3));
     let (_, end) = rest(EventsClient::new(host.channel()).watch(brief).await?.into_inner()).await?;
     ensure!(because(&end, Code::DeadlineExceeded, "DEADLINE")?["position"].parse::<u64>()? >= last);
-    loop {
-        let progress = next(&mut quiet).await?;
-        ensure!(progress.topic.is_empty(), "{progress:?}");
-        if progress.position.parse::<u64>()? >= last {
-            break;
-        }
-    }
-    drop((live, quiet));
+    drop(live);
     until_metric(&cluster, 1, "telegraft_subscribers", 0).await?;
     until_metric(&cluster, 1, "telegraft_subscriber_bytes", 0).await?;
     cluster.passed()

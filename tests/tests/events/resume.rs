@@ -103,6 +103,7 @@ async fn a_host_that_is_cut_off_ends_its_streams_and_then_serves_the_events_of_a
     let hosts = others.clone().map(|id| cluster.client(id).cloned()).collect::<Result<Vec<_>>>()?;
     let before = write(&cluster, [emit("t", "before")]).await?;
     let stream = watch(&host, topics(&["t"], before)).await?;
+    let mut quiet = watch(&hosts[0], topics(&["quiet"], before)).await?;
     cut_off(&cluster, away)?;
     let mut written = Vec::new();
     until("the others to compact their logs", PATIENCE, async || {
@@ -119,6 +120,10 @@ async fn a_host_that_is_cut_off_ends_its_streams_and_then_serves_the_events_of_a
     let (messages, end) = rest(stream).await?;
     because(&end, Code::Unavailable, "NO_LEADER")?;
     ensure!(messages.iter().all(|event| event.topic.is_empty()), "{messages:?}");
+    // Meanwhile, another host reports progress to a subscriber without events.
+    ensure!(next(&mut quiet).await?.position == before.to_string());
+    let progress = next(&mut quiet).await?;
+    ensure!(progress.topic.is_empty() && progress.position.parse::<u64>()? > before, "{progress:?}");
 
     // This subscription is live when the snapshot arrives, unless that takes so long that it ends too.
     let mut stream = watch(&host, topics(&["t"], before)).await?;

@@ -52,6 +52,7 @@ impl Events for EventsService {
         let permission = if asked.method.is_empty() { Permission::Sql } else { Permission::Read };
         let caller = who.calling(host, permission, &asked.machine)?;
         check_selection(&asked)?;
+        host.subscribers.check_topics(asked.topics.len(), asked.prefixes.len(), &host.ports.bounds)?;
         let WatchEvents { machine, topics, after, prefixes, method, request } = asked;
         let after = position(&after)?;
         let calls = Calls(self.machines.named_for_calls(&machine).await?);

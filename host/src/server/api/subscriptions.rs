@@ -115,6 +115,8 @@ impl OfMethod {
             Refusal::new(Cause::BadModule, format!("the module's answer to `{method}` is not a selection of topics"))
                 .caused_by(error)
         })?;
+        let host = &calls.host;
+        host.subscribers.check_topics(selection.topics.len(), selection.prefixes.len(), &host.ports.bounds)?;
         let mut subscription = Subscription::of_method(&method, selection, reply.index);
         if let Some(after) = after {
             subscription = calls.events.rewind(subscription, after, deadline).await?;

@@ -19,6 +19,8 @@ use crate::settings::{EventSettings, Settings, format_size};
 
 /// Bytes with which a selected topic counts in addition to two copies of its text.
 const TOPIC_BYTES: usize = 192;
+/// Maximum number of prefixes of a subscription. An I/O thread compares each with the topic of every event.
+const PREFIXES_MAX: usize = 64;
 /// Pause after which a subscriber that was refused may try again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -69,6 +71,23 @@ impl Subscribers {
         Ok(seat)
     }
 
+    /// Checks the numbers of a subscription's topics and prefixes.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the client.
+    pub fn check_topics(&self, topics: usize, prefixes: usize, bounds: &Bounds) -> Result<(), Refusal> {
+        let max = self.settings.topics_max;
+        if (topics + prefixes) as u64 <= max && prefixes <= PREFIXES_MAX {
+            return Ok(());
+        }
+        let message = format!(
+            "the subscription has {topics} topics and {prefixes} prefixes; at most {max} in all are allowed \
+             (events.topics_max), and at most {PREFIXES_MAX} prefixes"
+        );
+        Err(bounds.refuse(Bound::Subscribers, Cause::BadCall, message))
+    }
+
     /// Counts events for queues; `None` if there is no room.
     pub fn queue(self: &Arc<Self>, bytes: u64) -> Option<Queued> {
         let queued = Queued(self.clone(), bytes);
@@ -103,14 +122,8 @@ impl Seat {
     ///
     /// Returns the refusal to send to the client.
     pub fn select(&mut self, subscription: &Subscription, bounds: &Bounds) -> Result<(), Refusal> {
-        let EventSettings { topics_max, memory_max, .. } = self.of.settings;
-        let count = subscription.topics().len() + subscription.prefixes().len();
-        if count as u64 > topics_max {
-            let message = format!(
-                "the subscription has {count} topics and prefixes, at most {topics_max} are allowed (events.topics_max)"
-            );
-            return Err(bounds.refuse(Bound::Subscribers, Cause::BadCall, message));
-        }
+        self.of.check_topics(subscription.topics().len(), subscription.prefixes().len(), bounds)?;
+        let memory_max = self.of.settings.memory_max;
         let texts = subscription.topics().iter().chain(subscription.prefixes());
         let bytes = texts.map(|text| (TOPIC_BYTES + 2 * text.len()) as u64).sum();
         let before = std::mem::replace(&mut self.selected_bytes, bytes);
