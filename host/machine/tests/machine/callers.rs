@@ -104,9 +104,10 @@ fn a_machine_changes_between_the_contracts_with_its_data() {
     // A message of the old version is found by its id, and the rollback cancels the alarm of a reminder.
     let old = chat::GetMessagesReply::decode(messages.clone()).unwrap().messages.remove(0);
     let reminder = chat::SetReminderRequest { user_id: old.sender_id.clone(), content: "x".into(), in_us: 1, at_us: 0 };
-    logged.write_as(&None, "chat.v1.Chat/SetReminder", &reminder).unwrap();
+    logged.rig.one(call("chat.v1.Chat/SetReminder", reminder.encode_to_vec())).unwrap();
     let mark = chat::MarkReadRequest { user_id: old.sender_id, chat_id: old.chat_id, message_id: old.message_id };
-    logged.write_as(&None, "chat.v1.Chat/MarkRead", &mark).unwrap();
+    logged.rig.one(call("chat.v1.Chat/MarkRead", mark.encode_to_vec())).unwrap();
+    assert_eq!(logged.rig.reader.alarm_summary().count, 1);
     let set_mode = |rig: &mut Rig, self_only| {
         let body = call("chat.v1.Chat/SetMode", chat::SetModeRequest { self_only }.encode_to_vec());
         rig.command(Command { caller: named("root", Kind::Token, &["admin"]), ..command(rig.next(), body) }).unwrap();
@@ -118,7 +119,7 @@ fn a_machine_changes_between_the_contracts_with_its_data() {
     assert!(message(&rig.one(back.clone())).contains("switch that off with SetMode"));
     set_mode(rig, false);
     rig.one(back).unwrap();
-    assert_eq!(read(rig, "bob"), Ok(messages));
+    assert_eq!((read(rig, "bob"), rig.reader.alarm_summary().count), (Ok(messages), 0));
 }
 
 #[test]
