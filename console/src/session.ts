@@ -20,7 +20,11 @@ const WRITE_LIFE = 32_768n;
 
 /** The members when the page was loaded. Its Content-Security-Policy allows calls only to these. */
 export const members = document.querySelector<HTMLMetaElement>("meta[name=telegraft-hosts]")!.content.split(" ");
-const addresses = [...new Set([location.host, ...members.filter(Boolean)])];
+const isOwn = (address: string) => address === location.host.replace(/^localhost:/, "127.0.0.1:");
+const addresses = [
+  location.host,
+  ...members.filter((address) => address && address !== location.host && !isOwn(address)),
+];
 
 export const host = new Store({ address: location.host, answers: true });
 /** Who the cluster takes the user for: `undefined` before its answer, an error while the user must sign in. */
@@ -40,8 +44,13 @@ export const target = (timeoutMs?: number, signal?: AbortSignal): Target => ({
   signal,
 });
 
+/** Ends the calls that are safe to repeat when the page leaves their host, so that they do not wait for their deadlines. */
+let stay = new AbortController();
+
 function leave(address: string) {
   if (host.value.address !== address) return;
+  stay.abort(new CallError("unreachable", `${address} does not answer`));
+  stay = new AbortController();
   host.set({ address: addresses[(addresses.indexOf(address) + 1) % addresses.length], answers: false });
 }
 
@@ -74,7 +83,8 @@ export async function ask<I extends DescMessage, O extends DescMessage>(
   const deadline = Date.now() + PATIENCE_MS;
   for (let to = target(TIMEOUT_MS); ; await sleep(RETRY_PAUSE_MS)) {
     try {
-      return await attempt(to, (to) => unary<I, O>(to, method, request));
+      const signal = to.address === host.value.address ? stay.signal : undefined;
+      return await attempt({ ...to, signal }, (to) => unary<I, O>(to, method, request));
     } catch (error) {
       if (!isOfHost(error) || Date.now() > deadline) throw error;
       to = { ...to, address: afterFailure(to.address, error) };

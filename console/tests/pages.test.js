@@ -197,6 +197,18 @@ test("plots show the figures of each host", async () => {
   await seen(card(page, "Disk"), "iB");
 });
 
+test("the page leaves a host that hangs", async () => {
+  const own = await stage.open(stage.hosts[2], "/ui");
+  await signIn(own, ADMIN);
+  await seen(own, "3 of 3");
+  stage.hosts[2].process.kill("SIGSTOP");
+  await seen(own.getByRole("banner"), stage.hosts[0].client);
+  await seen(own.getByRole("log"), /Host 3 is (down|not reachable)/);
+  stage.hosts[2].process.kill("SIGCONT");
+  await seen(own.getByRole("log"), "Host 3 is up");
+  await own.close();
+});
+
 test("two people on different hosts see every message once and in order, while the leader is killed", async () => {
   await visit(page, "Cluster");
   await until(() => stage.call("telegraft.v1.Cluster/TransferLeader", { to: 1 }));
