@@ -12,6 +12,9 @@ use crate::{settings::Micros, world::World};
 
 /// Maximum number of entries that a leader proposes at once.
 const ROUND_ENTRIES_MAX: u64 = 4;
+/// Number of entries that a leader has not applied, above which it proposes no more in the simulator's own worlds. Some of them
+/// replicate one entry at a time, and would not recover within their time limit.
+const BACKLOG_MAX: u64 = 16;
 /// One in so many looks at an alarm that is not due proposes an entry all the same.
 const EARLY_ONE_IN: u8 = 16;
 
@@ -27,6 +30,7 @@ impl World {
         let proposes = match self.external {
             // A driver waits for an idle group at the end, and its module may set one alarm after the other.
             Some(_) => is_due && !self.healed,
+            None if running.node.raft().last_index() > running.machine.applied_index() + BACKLOG_MAX => false,
             None => is_due || self.rng.u8(..EARLY_ONE_IN) == 0,
         };
         if proposes {

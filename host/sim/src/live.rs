@@ -84,14 +84,18 @@ impl World {
     /// What the subscribers and the module `beacon` have observed up to now.
     ///
     /// # Errors
-    /// Fails if the leader does not list the alarms that have fired.
+    /// Fails if no node lists the alarms that have fired.
     pub fn observed(&mut self) -> Result<Observed, Violation> {
-        let (leader, request) = (self.leader().unwrap_or_default(), FiredRequest::default().encode_to_vec());
-        let reply = match self.query(leader, scripts::FIRED, &request, None)? {
+        // The leader may be one that was removed, and is behind.
+        let applied =
+            self.processes.values().filter_map(|it| Some((it.running.as_ref()?.machine.applied_index(), it.id)));
+        let (_, node) = applied.max().unwrap_or_default();
+        let request = FiredRequest::default().encode_to_vec();
+        let reply = match self.query(node, scripts::FIRED, &request, None)? {
             Some(Reply::Read { outcome: Ok(reply), .. }) => FiredReply::decode(reply).ok(),
             _ => None,
         };
-        let Some(FiredReply { firings }) = reply else { return violation('A', "the leader does not list its alarms") };
+        let Some(FiredReply { firings }) = reply else { return violation('A', "no node lists its alarms") };
         Ok(Observed { subscribers: self.subscribers().cloned().collect(), firings })
     }
 }

@@ -35,6 +35,9 @@ pub struct Arguments {
     /// The first seed; the others follow it. By default one is drawn at random, and printed.
     #[arg(long)]
     first: Option<u64>,
+    /// Distance between two seeds. With `--first 0 --step 4`, all Wasm worlds have events and alarms.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
+    step: u64,
     /// The machine of the nodes.
     #[arg(long, value_enum, default_value = "wasm")]
     machine: Machine,
@@ -53,7 +56,7 @@ pub fn run(arguments: &Arguments) -> Result<bool> {
     // Draw a number that is small enough to be typed by hand.
     let first = arguments.first.unwrap_or_else(|| fastrand::u64(..1_000_000_000));
     let machine = MachineKind::from(arguments.machine);
-    let Some(last) = first.checked_add(arguments.seeds - 1) else {
+    let Some(last) = first.checked_add((arguments.seeds - 1).saturating_mul(arguments.step)) else {
         bail!("--first {first} and --seeds {} go beyond the largest seed, {}", arguments.seeds, u64::MAX);
     };
     if !arguments.json {
@@ -122,7 +125,10 @@ fn all(arguments: &Arguments, first: u64, machine: MachineKind) -> Result<(Tally
             if number >= arguments.seeds {
                 return Ok(());
             }
-            let run = Run { voters: arguments.voters, ..Run::of(first.wrapping_add(number), machine) };
+            let run = Run {
+                voters: arguments.voters,
+                ..Run::of(first.wrapping_add(number.wrapping_mul(arguments.step)), machine)
+            };
             let report = run.report()?;
             let mut collected = collected.lock().unwrap_or_else(PoisonError::into_inner);
             collected.0.add(&report.tally);
