@@ -17,7 +17,10 @@ use telegraft_tests::{
     polling::{PATIENCE, until},
 };
 
-use crate::load::{Key, MACHINES, Observed, WRITTEN_ONCE};
+use crate::{
+    live::LIVE,
+    load::{Key, MACHINES, Observed, WRITTEN_ONCE},
+};
 
 /// Number of keys on a page of a scan: the most that the module allows.
 const PAGE: u32 = 1_000;
@@ -62,7 +65,7 @@ pub async fn replicas_are_equal(cluster: &Cluster) -> Result<()> {
                 found.entry(machine.machine).or_default().push((machine.applied_index, id, machine.digest));
             }
         }
-        for name in MACHINES {
+        for name in MACHINES.into_iter().chain([LIVE]) {
             let replicas = found.get(name).with_context(|| format!("no replica of {name}"))?;
             let indexes: BTreeSet<u64> = replicas.iter().map(|(index, ..)| *index).collect();
             ensure!(replicas.len() > 1 && indexes.len() == 1, "{name}: {replicas:?}");

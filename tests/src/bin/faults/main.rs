@@ -10,6 +10,7 @@
 //! | `points.rs`, `failpoints.rs` | the points of the persistence path; how a host is made to fail there |
 //! | `damage.rs` | damaged files that a host must notice |
 //! | `load.rs` | the clients, and what they see |
+//! | `live.rs` | subscribers and alarms, and their checks |
 //! | `checks.rs` | what must hold after a round |
 //! | `report.rs` | the output |
 
@@ -19,6 +20,7 @@ mod checks;
 mod damage;
 mod failpoints;
 mod faults;
+mod live;
 mod load;
 mod operations;
 mod plan;
@@ -35,8 +37,8 @@ const USAGE: &str = "\
 usage: faults [--rounds N] [--seed SEED] [--only TEXT | --ignore-log-syncs] [--json]
 
 Kills, pauses and cuts off the hosts of real clusters under load, and lets their disks fail, while an operator changes
-them. Checks that no acknowledged write is lost, that the clients' history is linearizable, and that all replicas are
-equal.
+them. Checks that no acknowledged write is lost, that the clients' history is linearizable, that all replicas are
+equal, that subscribers receive each event once, and that each alarm fires once.
 
   --rounds N    number of rounds, each with a cluster of its own (default: 5)
   --seed SEED   seed of the first round; the others follow it (default: drawn at random, and printed)

@@ -11,6 +11,7 @@ use serde_json::json;
 
 use crate::{
     faults::Struck,
+    live::Checked,
     load::Observed,
     plan::{Damage, DiskFault, Fault, Operation, Plan, Step},
     points::{FAILURES, POINTS, cells},
@@ -33,6 +34,7 @@ pub struct Report {
     unknown: usize,
     /// Number of acknowledged writes that were looked for on every host.
     written_once: usize,
+    live: Checked,
 }
 
 impl Report {
@@ -50,6 +52,7 @@ impl Report {
             checked: 0,
             unknown: 0,
             written_once: 0,
+            live: Checked::default(),
         }
     }
 
@@ -125,6 +128,14 @@ impl Report {
         self.written_once += observed.written_once.len();
     }
 
+    /// Counts the events and alarms of a round.
+    pub fn live(&mut self, Checked { events, streams, alarms }: Checked) {
+        self.say(&format!("           {events} events received in {streams} streams; {alarms} alarms fired"));
+        self.live.events += events;
+        self.live.streams += streams;
+        self.live.alarms += alarms;
+    }
+
     /// Ends a round. `choice` has the variables of `make faults` that have chosen its steps.
     pub fn ended(&mut self, seed: u64, choice: &str, outcome: Result<(), Error>, lasted: Duration) {
         match outcome {
@@ -163,6 +174,7 @@ impl Report {
                 "seconds": self.begun.elapsed().as_secs_f64(), "faults": self.faults, "operations": self.operations,
                 "damage": self.damage, "failpoints": self.failpoints,
                 "checked": self.checked, "unknown": self.unknown, "written_once": self.written_once,
+                "events": self.live.events, "streams": self.live.streams, "alarms": self.live.alarms,
             });
             println!("{line}");
             return self.failed.is_empty();
@@ -179,6 +191,8 @@ impl Report {
             "\n{} operations of clients checked, {} of unknown outcome; {} acknowledged writes found on every host",
             self.checked, self.unknown, self.written_once
         );
+        let Checked { events, streams, alarms } = self.live;
+        println!("{events} events received once and in order, in {streams} streams; {alarms} alarms fired once");
         let seeds: Vec<String> = self.failed.iter().map(|(seed, _)| seed.to_string()).collect();
         println!(
             "{} passed, {} failed{}{} in {:.0} s",

@@ -4,12 +4,13 @@ use std::time::Instant;
 
 use anyhow::{Context, Result};
 use fastrand::Rng;
-use telegraft_modules::KV;
+use telegraft_modules::{BEACON, KV};
 use telegraft_tests::cluster::{Cluster, Plan as ClusterPlan};
 
 use crate::{
     checks, damage, failpoints,
     faults::Struck,
+    live::{LIVE, Live},
     load::Load,
     operations::{Begun, MAIN, MODULE_FILE, SECOND, complete, leader, succeed},
     plan::{DiskFault, Plan, Step},
@@ -61,11 +62,16 @@ async fn begin(cluster: &mut Cluster) -> Result<()> {
     cluster.install(KV).await?;
     std::fs::write(cluster.folder()?.join(MODULE_FILE), KV)?;
     let create = ["machine", "create", SECOND, "--from", MAIN].map(str::to_owned);
-    succeed(cluster.clients(), &create).await
+    succeed(cluster.clients(), &create).await?;
+    let beacon = cluster.folder()?.join("beacon.wasm");
+    std::fs::write(&beacon, BEACON)?;
+    succeed(cluster.clients(), &["machine", "create", LIVE].map(str::to_owned)).await?;
+    succeed(cluster.clients(), &["module", "activate", &beacon.to_string_lossy(), "--machine", LIVE].map(str::to_owned))
+        .await
 }
 
 async fn steps(cluster: &mut Cluster, plan: &Plan, seed: u64, report: &mut Report) -> Result<()> {
-    let load = Load::start(cluster.clients(), seed);
+    let (load, live) = (Load::start(cluster.clients(), seed), Live::start(cluster.clients(), seed));
     let mut rng = Rng::with_seed(seed);
     for step in &plan.steps {
         tokio::time::sleep(step.pause).await;
@@ -78,7 +84,9 @@ async fn steps(cluster: &mut Cluster, plan: &Plan, seed: u64, report: &mut Repor
     }
     complete(cluster).await?;
     load.until_served().await?;
-    let observed = load.end().await?;
+    let (observed, checked) = tokio::join!(load.end(), live.end());
+    let observed = observed?;
+    report.live(checked?);
     checks::replicas_are_equal(cluster).await?;
     checks::no_write_is_lost(cluster, &observed).await?;
     checks::no_crash_has_damaged_data(cluster)?;
