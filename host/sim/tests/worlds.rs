@@ -106,7 +106,8 @@ fn lost_and_repeated_events_and_early_repeated_and_lost_alarms_are_found() {
     let committed = &world.judge().committed;
     assert!(observed.firings.len() > 5 && observed.firings.iter().any(|firing| firing.failures > 0), "{observed:?}");
     assert!(observed.subscribers.iter().all(|seen| seen.received.len() > 5 && seen.streams > 5), "{observed:?}");
-    let mistakes: [(char, fn(&mut Observed)); 9] = [
+    type Mistake = fn(&mut Observed);
+    let mistakes: [(char, Mistake); 9] = [
         ('N', |it| drop(it.subscribers[0].received.remove(2))),
         ('N', |it| drop(it.subscribers[1].received.pop())),
         ('N', |it| it.subscribers[2].received.swap(2, 3)),

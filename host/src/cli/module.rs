@@ -456,7 +456,7 @@ fn inspect(file: &Path, output: Output) -> Result<(), Failure> {
         let methods: Vec<Value> = seen
             .methods
             .iter()
-            .map(|method| json!({ "name": method.name, "input": method.input, "output": method.output, "query": method.query }))
+            .map(|method| json!({ "name": method.name, "input": method.input, "output": method.output, "query": method.query, "streams": method.stream.is_some() }))
             .collect();
         return output.json(&json!({
             "digest": seen.digest.to_string(), "size": seen.size, "name": seen.name, "version": seen.version, "schema": seen.schema,
@@ -482,7 +482,11 @@ fn inspect(file: &Path, output: Output) -> Result<(), Failure> {
     output.line("");
     let mut table = output.table(&["method", "request", "reply", "kind"]);
     for method in &seen.methods {
-        let kind = if method.query { "read" } else { "write" };
+        let kind = match method {
+            _ if method.stream.is_some() => "subscription",
+            _ if method.query => "read",
+            _ => "write",
+        };
         table.add_row(vec![method.name.as_str(), method.input.as_str(), method.output.as_str(), kind]);
     }
     output.print_table(&table);

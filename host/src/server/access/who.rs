@@ -103,7 +103,7 @@ impl Who {
 
     /// The caller, for a command of the directory. `None` while some host would not understand it.
     pub fn actor_in(&self, host: &HostState) -> Option<Actor> {
-        self.actor().filter(|_| host.directory.borrow().level >= ACCESS_LEVEL)
+        self.actor().filter(|_| host.directory.current().level >= ACCESS_LEVEL)
     }
 
     /// The caller's own grants, and those of everyone.
@@ -127,12 +127,13 @@ impl Who {
     /// Whether the caller has a permission for a machine.
     pub fn may(&self, host: &HostState, permission: Permission, machine: &str) -> bool {
         let settings = &host.settings.access;
-        !settings.required || self.has((settings, &host.directory.borrow().access), permission, Scope::Machine(machine))
+        !settings.required
+            || self.has((settings, &host.directory.current().access), permission, Scope::Machine(machine))
     }
 
     /// Whether the caller has a permission for the whole cluster.
     pub fn may_everywhere(&self, host: &HostState, permission: Permission) -> bool {
-        self.has((&host.settings.access, &host.directory.borrow().access), permission, Scope::Cluster)
+        self.has((&host.settings.access, &host.directory.current().access), permission, Scope::Cluster)
     }
 
     /// Refuses a caller that lacks a permission for a machine. Call this before the machine is looked up, so that the
@@ -161,7 +162,7 @@ impl Who {
         let here = grants.filter(|grant| Scope::Machine(machine).is_within(*grant));
         let mut roles: Vec<String> = here.map(|grant| grant.role.to_owned()).collect();
         let identity = self.identity();
-        if (identity.is_none() && roles.is_empty()) || host.directory.borrow().level < ACCESS_LEVEL {
+        if (identity.is_none() && roles.is_empty()) || host.directory.current().level < ACCESS_LEVEL {
             return Ok(None);
         }
         roles.sort_unstable();

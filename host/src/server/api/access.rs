@@ -48,7 +48,7 @@ pub struct AccessService {
 impl AccessService {
     /// Has the directory make a change, and waits until this host has applied it.
     pub(super) async fn change(&self, who: &Who, body: Body, timeout: Option<Duration>) -> Result<(), Refusal> {
-        if self.host.directory.borrow().level < ACCESS_LEVEL {
+        if self.host.directory.current().level < ACCESS_LEVEL {
             let message =
                 "tokens, roles, signers and webhooks can be changed when all hosts of the cluster run this version";
             return Err(Refusal::new(Cause::NotChanged, message));
@@ -103,7 +103,7 @@ impl Access for AccessService {
     }
 
     async fn list(&self, request: Request<ListAccessEntries>) -> Result<Response<AccessEntries>, Status> {
-        let (kind, directory) = (kind(request.get_ref().kind())?, self.host.directory.borrow().clone());
+        let (kind, directory) = (kind(request.get_ref().kind())?, self.host.directory.current());
         let built_in =
             BUILT_IN_ROLES.iter().filter(|_| kind == AccessKind::Role).map(|(name, permissions)| AccessEntry {
                 kind: Kind::Role.into(),
@@ -120,7 +120,7 @@ impl Access for AccessService {
         if limit > PAGE_MAX {
             return Err(Refusal::bad_call(format!("`limit` is at most {PAGE_MAX}")).into());
         }
-        let (limit, directory) = (if limit == 0 { PAGE } else { limit }, self.host.directory.borrow().clone());
+        let (limit, directory) = (if limit == 0 { PAGE } else { limit }, self.host.directory.current());
         let after = after.unwrap_or_else(|| directory.audit.last().saturating_sub(limit.into()));
         Ok(Response::new(AuditLog {
             entries: directory.audit.after(after).take(limit as usize).map(audit_entry).collect(),
@@ -134,7 +134,7 @@ impl Access for AccessService {
 ///
 /// Returns the refusal to send to the client.
 pub fn check_signature(host: &HostState, module: &[u8]) -> Result<Option<String>, Refusal> {
-    let directory = host.directory.borrow().clone();
+    let directory = host.directory.current();
     let mut signers = directory.access.list(AccessKind::Signer).peekable();
     if signers.peek().is_none() {
         return Ok(None);

@@ -75,7 +75,7 @@ impl Alarms for AlarmsService {
             return Err(Refusal::bad_call(message).into());
         }
         // Hosts of older versions would halt at the entry.
-        if host.directory.borrow().level < ACCESS_LEVEL {
+        if host.directory.current().level < ACCESS_LEVEL {
             let message = "machines can have alarms when all hosts of the cluster run this version";
             return Err(Refusal::new(Cause::NotChanged, message).into());
         }

@@ -46,7 +46,7 @@ impl Action<'_> {
         work: impl Future<Output = Result<T, Refusal>>,
     ) -> Result<T, Refusal> {
         let is_named = self.who.identity().is_some() || host.settings.access.required;
-        let actor = self.who.actor().filter(|_| is_named && host.directory.borrow().level >= ACCESS_LEVEL);
+        let actor = self.who.actor().filter(|_| is_named && host.directory.current().level >= ACCESS_LEVEL);
         if actor.is_none() {
             return work.await;
         }

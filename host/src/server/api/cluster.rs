@@ -86,7 +86,7 @@ impl Cluster for ClusterService {
     }
 
     async fn hosts(&self, _: Request<ListHosts>) -> Result<Response<HostList>, Status> {
-        let (directory, groups) = (self.host.directory.borrow().clone(), self.machines.members());
+        let (directory, groups) = (self.host.directory.current(), self.machines.members());
         let count = |is: &dyn Fn(&GroupMembers) -> bool| {
             u32::try_from(groups.iter().filter(|group| is(group)).count()).unwrap_or(u32::MAX)
         };

@@ -83,7 +83,7 @@ impl Events for EventsService {
         let timeout = timeout(request.metadata());
         let ConfigureEvents { machine, events_bytes, events_age_us, add_tables, remove_tables } = request.into_inner();
         let set = SetEvents { events_bytes, events_age_us, add_tables, remove_tables };
-        if host.directory.borrow().level < ACCESS_LEVEL {
+        if host.directory.current().level < ACCESS_LEVEL {
             let message = "not all hosts of the cluster know events yet: upgrade the remaining hosts";
             return Err(Refusal::new(Cause::NotChanged, message).into());
         }

@@ -246,7 +246,7 @@ impl MachinesApi for MachinesService {
             limit if limit <= PAGE_MAX => limit,
             _ => return Err(Refusal::bad_call(format!("`limit` is at most {PAGE_MAX}")).into()),
         };
-        let state = host.directory.borrow().clone();
+        let state = host.directory.current();
         let after = if page_token.is_empty() { None } else { Some(&*page_token) };
         let visible = state.named(&prefix, after).filter(|one| who.may(host, Permission::Inspect, &one.name));
         let mut machines: Vec<MachineInfo> = visible.take(limit + 1).map(|one| info(one)).collect();
@@ -343,7 +343,7 @@ impl MachinesApi for MachinesService {
         let RestoreMachine { name, replicas, data } = stream.message().await?.unwrap_or_default();
         let host = &self.machines.shared().host;
         who.permit(host, Permission::Restore, &name)?;
-        let directory = host.directory.borrow().clone();
+        let directory = host.directory.current();
         // The backup may have a module of a contract that older hosts cannot run.
         if directory.level < ACCESS_LEVEL {
             let message = "a machine can be restored when all hosts of the cluster run this version";

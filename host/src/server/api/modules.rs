@@ -84,7 +84,7 @@ impl Modules for ModulesService {
         let signer = if is_host { None } else { block_in_place(|| check_signature(&of.host, &bytes))? };
         let inspection = self.inspect(bytes.clone()).await?;
         let streams = inspection.methods.iter().any(|method| method.stream.is_some());
-        check_contract(inspection.contract, streams, of.host.directory.borrow().level)?;
+        check_contract(inspection.contract, streams, of.host.directory.current().level)?;
         let mut uploaded = UploadedModule {
             digest: inspection.digest.to_string(),
             size: inspection.size,
@@ -98,7 +98,7 @@ impl Modules for ModulesService {
             uploaded.existed = true;
             uploaded.index = known.uploaded_index;
             let host = &of.host;
-            if host.directory.borrow().has_module(&known.digest) {
+            if host.directory.current().has_module(&known.digest) {
                 // Its file may be lost or damaged on this host. Reading it sets a damaged one aside.
                 let (files, digest) = (module_files(&host.settings.data_dir), known.digest);
                 let _ = tokio::task::spawn_blocking(move || files.bytes(&digest).map(drop)).await;
@@ -292,7 +292,7 @@ fn check_contract(contract: Contract, streams: bool, level: u32) -> Result<(), R
 
 /// Whether machines can get a module without storing it again. A file that is lost on this host is replaced by storing it.
 fn is_stored(host: &HostState, digest: &Digest) -> bool {
-    let (state, files) = (host.directory.borrow(), module_files(&host.settings.data_dir));
+    let (state, files) = (host.directory.current(), module_files(&host.settings.data_dir));
     state.offers_module(digest) && state.modules.get(digest).is_some_and(|module| files.has(digest, module))
 }
 
@@ -330,7 +330,7 @@ impl Calls {
         bytes: impl FnOnce() -> Result<Bytes, Refusal>,
         timeout: Option<Duration>,
     ) -> Result<Index, Refusal> {
-        let state = self.host.directory.borrow().clone();
+        let state = self.host.directory.current();
         if state.level >= MODULES_LEVEL {
             // The directory does not know the machine's limit.
             let max = read_blocking(|| self.reader.limits())?.1.module_bytes;

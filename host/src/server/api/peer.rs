@@ -62,7 +62,7 @@ impl PeerService {
         let Ok(digest) = name.parse() else { return Ok(None) };
         let files = self.machines.module_files().clone();
         let path = files.path(&digest);
-        let is_complete = self.host.directory.borrow().has_module(&digest);
+        let is_complete = self.host.directory.current().has_module(&digest);
         if is_complete && offset == 0 {
             let checked = tokio::task::spawn_blocking(move || files.bytes(&digest).map(drop)).await;
             let checked = checked.map_err(|e| Refusal::defect("the check of a module panicked").caused_by(e))?;

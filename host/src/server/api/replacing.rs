@@ -20,7 +20,7 @@ const LAG_MAX: u64 = 10_000;
 
 /// Refuses a replacement by the machine `name` if its data is not on a majority of its voters yet.
 pub async fn check(machines: &Machines, name: &str) -> Result<(), Refusal> {
-    let Some(record) = machines.shared().host.directory.borrow().machine(name).cloned() else {
+    let Some(record) = machines.shared().host.directory.current().machine(name).cloned() else {
         // The directory refuses this, with similar names.
         return Ok(());
     };

@@ -63,7 +63,7 @@ impl WebhooksService {
         if let Some(replica) = self.machines.replica(DIRECTORY_GROUP) {
             replica.until_current(host, directory.deadline(timeout)).await?;
         }
-        Ok(host.directory.borrow().clone())
+        Ok(host.directory.current())
     }
 
     fn shown(&self, record: &WebhookRecord) -> Webhook {

@@ -70,7 +70,7 @@ pub fn render(all: &Machines) -> String {
 /// Metrics of the directory.
 fn in_directory(host: &HostState, group: Option<&GroupState>) -> [(&'static str, &'static str, u64); 2] {
     let first = group.map_or(0, |group| group.positions.first.load(Relaxed));
-    let bytes = host.directory.borrow().modules.values().map(|module| module.stored).sum();
+    let bytes = host.directory.current().modules.values().map(|module| module.stored).sum();
     [
         ("directory_first_index", "Oldest entry in the log of the cluster's directory.", first),
         ("modules_bytes", "Size of the modules that the directory keeps for all machines.", bytes),

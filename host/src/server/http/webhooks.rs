@@ -8,7 +8,7 @@ use crate::server::state::host::HostState;
 
 /// Renders the metrics of all webhooks of the cluster.
 pub fn render(host: &HostState, page: &mut Page<'_>) {
-    let (directory, now_us) = (host.directory.borrow().clone(), host.clock.now_us());
+    let (directory, now_us) = (host.directory.current(), host.clock.now_us());
     let all = || {
         let webhooks = directory.webhooks.values();
         webhooks.filter_map(|webhook| Some((labels(&[("webhook", &webhook.name)]), webhook.progress.as_ref()?)))

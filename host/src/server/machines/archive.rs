@@ -84,7 +84,7 @@ impl Progress {
     /// Archives a machine's new entries, and publishes the outcome. Returns the machine's group, and what is known now.
     async fn attempt(mut self, location: &Location, machines: &Machines, machine: Arc<Machine>) -> (u64, Self) {
         let (host, group) = (&machine.host, machine.group.id);
-        let Some(record) = host.directory.borrow().machines.get(&group).cloned() else { return (group, self) };
+        let Some(record) = host.directory.current().machines.get(&group).cloned() else { return (group, self) };
         let replica = Arc::downgrade(&machine);
         if !self.of.0.ptr_eq(&replica) || self.of.1 != record.name {
             self = Self { of: (replica, record.name.clone()), ..Self::default() };
@@ -189,7 +189,7 @@ async fn write(
     let fill = move || {
         // The directory keeps a module while a log has the entry that added it, unless the machine refused that entry.
         let exists = |digest: &Digest| {
-            machine.reader.module_digests().contains(digest) || machine.host.directory.borrow().has_module(digest)
+            machine.reader.module_digests().contains(digest) || machine.host.directory.current().has_module(digest)
         };
         let segment =
             Segment::of_log(&*machine.log, wanted, |digest| exists(digest).then(|| files.bytes(digest)).transpose())?;

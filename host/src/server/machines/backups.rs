@@ -75,10 +75,10 @@ async fn write_to(location: &Location, machines: &Arc<Machines>) {
         looked.retain(|group, _| !groups.contains(group));
         let looks_at_all = ended.elapsed() >= INTERVAL.min(interval);
         if looks_at_all {
-            groups = host.directory.borrow().machines.keys().copied().collect();
+            groups = host.directory.current().machines.keys().copied().collect();
         }
         for group in groups.into_iter().filter(|group| *group != DIRECTORY_GROUP) {
-            let Some(record) = host.directory.borrow().machines.get(&group).cloned() else { continue };
+            let Some(record) = host.directory.current().machines.get(&group).cloned() else { continue };
             if looked.get(&group).copied().flatten().is_some_and(|at: Instant| at.elapsed() < pause) {
                 continue;
             }
@@ -87,7 +87,7 @@ async fn write_to(location: &Location, machines: &Arc<Machines>) {
             looked.insert(group, outcome.is_ok().then(Instant::now));
             host.backups.set(group, &record.name, current_at, outcome.err().map(|error| chain(&*error)));
         }
-        host.backups.keep_only(|group| host.directory.borrow().machines.contains_key(&group));
+        host.backups.keep_only(|group| host.directory.current().machines.contains_key(&group));
         host.backups.log_failures();
         if looks_at_all {
             ended = Instant::now();

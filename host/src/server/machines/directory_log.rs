@@ -31,7 +31,7 @@ pub async fn keep_short(machines: Arc<Machines>) {
 
 async fn compact(machines: &Machines) {
     let Some(directory) = machines.replica(DIRECTORY_GROUP) else { return };
-    let (state, group) = (machines.shared.host.directory.borrow().clone(), &directory.group);
+    let (state, group) = (machines.shared.host.directory.current(), &directory.group);
     let (snapshots, positions) = (&group.snapshots, &group.positions);
     let before = snapshots.index();
     let applied_bytes = positions.applied_bytes.load(Relaxed);

@@ -33,7 +33,7 @@ impl Machines {
     /// stands for `main`, which every host answers.
     pub fn elsewhere(&self, name: &str, comes_from_host: bool) -> Option<Arc<PeerState>> {
         let host = &self.shared.host;
-        let directory = host.directory.borrow().clone();
+        let directory = host.directory.current();
         let record = directory.machine(name)?;
         let replica = self.replica(record.group);
         if is_everywhere(record) && replica.is_some() {
@@ -74,7 +74,7 @@ impl Machines {
     /// The members of all groups of the cluster, as far as this host knows. Of those that do not run here, it only knows who
     /// should be one.
     pub fn members(&self) -> Vec<GroupMembers> {
-        let directory = self.shared.host.directory.borrow().clone();
+        let directory = self.shared.host.directory.current();
         let of = |record: &Arc<MachineRecord>| match self.replica(record.group) {
             Some(replica) => GroupMembers { group: record.group, members: replica.group.members() },
             None => GroupMembers::wanted(record),
@@ -94,7 +94,7 @@ impl Machines {
             self.replica(group).ok_or_else(missing)
         };
         find(DIRECTORY_GROUP)?.until_current(host, deadline).await?;
-        let state = host.directory.borrow().clone();
+        let state = host.directory.current();
         let (here, elsewhere): (Vec<_>, Vec<_>) =
             state.machines.values().partition(|record| has_replica(record, host.id()));
         let replicas = here.into_iter().map(|record| find(record.group)).collect::<Result<Vec<_>, _>>()?;
@@ -141,6 +141,6 @@ impl Machines {
         let host = &self.shared.host;
         let members = members_elsewhere(host, &[group], Instant::now() + MEMBERS_TIMEOUT).await;
         members.first().is_none_or(|members| members.has_replica(host.id()))
-            || host.directory.borrow().machines.get(&group).is_none_or(|record| has_replica(record, host.id()))
+            || host.directory.current().machines.get(&group).is_none_or(|record| has_replica(record, host.id()))
     }
 }

@@ -65,7 +65,7 @@ pub async fn follow_versions(machines: Arc<Machines>, fetches: Fetches) {
 async fn set_engine(machine: &Machine) {
     let (host, group) = (&machine.host, &machine.group);
     // While replicas differ, it is unknown whose state is right.
-    if !group.leads() || group.unsettled().is_some() || host.directory.borrow().level < ENGINES_LEVEL {
+    if !group.leads() || group.unsettled().is_some() || host.directory.current().level < ENGINES_LEVEL {
         return;
     }
     let Some(active) = machine.reader.active() else { return };

@@ -154,7 +154,7 @@ impl Machines {
             failed: Mutex::default(),
         };
         machines.start_directory()?;
-        let state = machines.shared.host.directory.borrow().clone();
+        let state = machines.shared.host.directory.current();
         machines.clear_dropped(&state)?;
         // The host is ready with this one; `follow_directory` starts the others. If modules must be fetched first, it starts this
         // one too.
@@ -178,7 +178,7 @@ impl Machines {
             // A host that has just joined replays the directory's log from its beginning. The early entries have
             // outdated information about the other hosts.
             if state.index >= told.member.as_of {
-                told.directory.send_replace(Arc::new(state.clone()));
+                told.directory.replace(Arc::new(state.clone()));
             }
         });
         let (founder, directory) = ([host.member.founder], Box::new(directory?));
@@ -410,7 +410,7 @@ impl Machines {
     }
 
     fn main_group(&self) -> Option<u64> {
-        self.shared.host.directory.borrow().machine(MAIN_NAME).map(|main| main.group)
+        self.shared.host.directory.current().machine(MAIN_NAME).map(|main| main.group)
     }
 
     /// The machine of a group, if it runs on this host.
@@ -447,7 +447,7 @@ impl Machines {
     ///
     /// Fails if no machine has this name, or if it cannot be started on this host.
     pub async fn named_for_calls(&self, name: &str) -> Result<Arc<Machine>, Refusal> {
-        let state = self.shared.host.directory.borrow().clone();
+        let state = self.shared.host.directory.current();
         let Some(record) = state.machine(name) else {
             return Err(self.shared.host.unknown_machine(name));
         };
@@ -506,7 +506,7 @@ impl Machines {
     /// Whether a group runs on this host, or is about to.
     pub fn will_run(&self, group: u64) -> bool {
         let has_failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&group);
-        let (directory, own) = (self.shared.host.directory.borrow(), self.shared.host.id());
+        let (directory, own) = (self.shared.host.directory.current(), self.shared.host.id());
         !has_failed && directory.machines.get(&group).is_some_and(|record| has_replica(record, own))
     }
 

@@ -89,7 +89,7 @@ impl Machines {
 
     /// The machine with this name, if it runs on this host now.
     pub fn running_as(&self, name: &str) -> Option<Arc<Machine>> {
-        let group = self.shared.host.directory.borrow().machine(name)?.group;
+        let group = self.shared.host.directory.current().machine(name)?.group;
         self.of_group(group)
     }
 
@@ -97,7 +97,7 @@ impl Machines {
     /// forwards its calls, and only knows whether it reaches them.
     pub fn checks(&self, name: &str) -> Option<Vec<Check>> {
         let host = &self.shared.host;
-        let Some(record) = host.directory.borrow().machine(name).cloned() else {
+        let Some(record) = host.directory.current().machine(name).cloned() else {
             return (name == MAIN_NAME).then(|| vec![("started", self.not_ready())]);
         };
         if let Some(machine) = self.of_group(record.group) {

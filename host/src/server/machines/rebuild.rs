@@ -121,7 +121,7 @@ impl Machines {
 /// Fails if the machine has no replica on this host, if it cannot be rebuilt, or if that is not done before the deadline.
 pub async fn rebuild_now(machines: &Arc<Machines>, name: &str, deadline: Instant) -> Result<Index, Refusal> {
     let host = &machines.shared.host;
-    let directory = host.directory.borrow().clone();
+    let directory = host.directory.current();
     let Some(record) = directory.machine(name) else {
         return Err(host.unknown_machine(name));
     };
@@ -142,7 +142,7 @@ pub async fn rebuild_now(machines: &Arc<Machines>, name: &str, deadline: Instant
         if let Some(machine) = rebuilt {
             return Ok(machine.group.applied_index());
         }
-        if !host.directory.borrow().machines.contains_key(&group) {
+        if !host.directory.current().machines.contains_key(&group) {
             return Err(Refusal::new(Cause::NoSuchTarget, format!("the machine {name} was dropped meanwhile")));
         }
         if Instant::now() >= deadline {

@@ -91,7 +91,7 @@ pub async fn take_now(machines: &Arc<Machines>, machine: Arc<Machine>) -> Result
     if let Some(why) = machine.group.unsettled() {
         return Err(Refusal::new(Cause::Unsettled, why));
     }
-    if machine.host.directory.borrow().level < SNAPSHOTS_LEVEL {
+    if machine.host.directory.current().level < SNAPSHOTS_LEVEL {
         let message = "a snapshot can be taken when all hosts of the cluster run this version";
         return Err(Refusal::new(Cause::NotChanged, message));
     }
@@ -139,7 +139,7 @@ async fn take_and_compact(machines: &Arc<Machines>, machine: &Machine) -> Result
         taken => taken,
     };
     let group = machine.group.id;
-    if !machines.shared.host.directory.borrow().machines.contains_key(&group) {
+    if !machines.shared.host.directory.current().machines.contains_key(&group) {
         // It was dropped meanwhile.
         let machines = machines.clone();
         let _ = spawn_blocking(move || machines.remove_data(group)).await;
@@ -185,7 +185,7 @@ fn entries_due(configured: u64, database_bytes: u64) -> u64 {
 
 /// Whether the machine's state is sound, and all hosts can fetch snapshots.
 fn may_take(Machine { host, group, .. }: &Machine) -> bool {
-    group.halted().is_none() && group.unsettled().is_none() && host.directory.borrow().level >= SNAPSHOTS_LEVEL
+    group.halted().is_none() && group.unsettled().is_none() && host.directory.current().level >= SNAPSHOTS_LEVEL
 }
 
 /// Takes a snapshot and publishes it. Returns `None` if that was not possible at this moment.
@@ -215,7 +215,7 @@ async fn take(machine: &Machine) -> Result<Option<SnapshotInfo>, MachineFault> {
     let info = SnapshotInfo {
         term: meta.term,
         conf_state: Some(conf_state::to_proto(meta.conf_state)),
-        directory_index: machine.host.directory.borrow().index,
+        directory_index: machine.host.directory.current().index,
         ..info
     };
     let (folder, completed) = (machine.snapshots.clone(), info.clone());

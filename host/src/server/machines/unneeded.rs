@@ -50,7 +50,7 @@ pub async fn remove_from_directory(machines: Arc<Machines>, directory: Writes) {
     loop {
         tokio::time::sleep(host.settings.requests.timeout_max).await;
         let leads = machines.replica(DIRECTORY_GROUP).is_some_and(|directory| directory.group.leads());
-        if !leads || host.directory.borrow().level < COMPACTION_LEVEL {
+        if !leads || host.directory.current().level < COMPACTION_LEVEL {
             known.clear();
             continue;
         }
@@ -68,7 +68,7 @@ async fn remove(
     known: &mut Known,
     in_flight: Duration,
 ) -> anyhow::Result<()> {
-    let state = machines.shared.host.directory.borrow().clone();
+    let state = machines.shared.host.directory.current();
     let mut unneeded: BTreeSet<Digest> = state.modules.keys().copied().collect();
     for machine in machines.all() {
         unneeded.retain(|digest| !machine.reader.module_digests().contains(digest));
@@ -116,7 +116,7 @@ async fn needed_on(machines: &Arc<Machines>, id: NodeId, asked: &BTreeSet<Digest
 /// from a time when it had other modules, it may need any.
 pub async fn needed_here(machines: &Arc<Machines>, asked: &BTreeSet<Digest>) -> Needed {
     let host = &machines.shared.host;
-    let state = host.directory.borrow().clone();
+    let state = host.directory.current();
     let size = |digest| state.modules.get(digest).map_or(0, |module| module.size);
     let bytes: u64 = asked.iter().map(size).sum();
     let restores = fs::read_dir(host.settings.data_dir.join(RESTORES_FOLDER));

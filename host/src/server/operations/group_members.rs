@@ -46,7 +46,7 @@ impl GroupMembers {
 /// Asks the other hosts for the current members of `groups`. The result lacks the groups of which no host knows them for
 /// certain.
 pub async fn members_elsewhere(host: &HostState, groups: &[u64], deadline: Instant) -> Vec<GroupMembers> {
-    let directory = host.directory.borrow().clone();
+    let directory = host.directory.current();
     let mut found = BTreeMap::new();
     for (id, (peer, _)) in host.peers().iter().filter(|(_, (peer, _))| peer.connected()) {
         let votes = |group: &u64| directory.machines.get(group).is_some_and(|machine| machine.voters.contains(id));

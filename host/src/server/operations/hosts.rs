@@ -86,7 +86,7 @@ impl Hosts {
             );
             return Err(Refusal::new(Cause::NoMember, message));
         }
-        let state = self.host.directory.borrow().clone();
+        let state = self.host.directory.current();
         if certificate_name.is_some() && state.cluster_id.is_empty() {
             return Err(Refusal::new(Cause::Stopping, "it is a member and is still starting"));
         }
@@ -98,7 +98,7 @@ impl Hosts {
             return Err(Refusal::new(Cause::NotChanged, format!("a cluster has at most {HOSTS_MAX} hosts")));
         }
         let host = self.announce(host, deadline).await?;
-        let state = self.host.directory.borrow().clone();
+        let state = self.host.directory.current();
         let hosts = state.present().map(|host| HostRecord::clone(host)).collect();
         Ok(JoinReply {
             cluster_id: self.host.member.cluster_id.to_string(),
@@ -195,7 +195,7 @@ impl Hosts {
             }
             Change::Drain | Change::Remove => {
                 let mut groups = current().await?;
-                let state = self.host.directory.borrow().clone();
+                let state = self.host.directory.current();
                 let standing = state.hosts.get(&id).map(|host| host.state());
                 if change == Change::Drain || matches!(standing, Some(Standing::Active | Standing::Draining)) {
                     self.check_others(id, &state)?;
@@ -223,7 +223,7 @@ impl Hosts {
     ///
     /// Returns the refusal to send to the operator.
     pub async fn balance(&self, groups: &[GroupMembers], deadline: Instant) -> Result<u32, Refusal> {
-        let state = self.host.directory.borrow().clone();
+        let state = self.host.directory.current();
         if state.level < BALANCE_LEVEL {
             let message = "replicas can be balanced when all hosts of the cluster run this version";
             return Err(Refusal::new(Cause::NotChanged, message));
@@ -300,7 +300,7 @@ impl Hosts {
                     voters.len()
                 )
             } else {
-                let record = self.host.directory.borrow().machines.get(group).cloned();
+                let record = self.host.directory.current().machines.get(group).cloned();
                 let other = match record {
                     Some(record) if !is_everywhere(&record) => ", or drop the machine if its data is lost for good",
                     _ => "",

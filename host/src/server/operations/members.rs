@@ -74,7 +74,7 @@ pub async fn follow_directory(host: Arc<HostState>, group: Arc<GroupState>, node
 
 /// The members that the directory wants for the group. `None` if it does not know the group.
 fn wanted(host: &HostState, group: &GroupState) -> Option<Members> {
-    host.directory.borrow().machines.get(&group.id).map(|machine| Members::from(&**machine))
+    host.directory.current().machines.get(&group.id).map(|machine| Members::from(&**machine))
 }
 
 /// Whether the group's members already are those wanted.

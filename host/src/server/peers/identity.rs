@@ -119,7 +119,7 @@ pub fn add_identity(metadata: &mut MetadataMap, host: &HostState) {
         }
     }
     metadata.insert(FROM_KEY, host.id().into());
-    metadata.insert(DIRECTORY_KEY, host.directory.borrow().index.into());
+    metadata.insert(DIRECTORY_KEY, host.directory.current().index.into());
 }
 
 /// The name of the caller's engine. Empty if the caller's version does not say it.
@@ -158,7 +158,7 @@ pub fn identify(metadata: &MetadataMap, host: &HostState) -> Result<Caller, Refu
     if id == 0 || id == host.id() {
         return Err(refuse(format!("the caller claims to be host {id}, which is this host")));
     }
-    let directory = host.directory.borrow().clone();
+    let directory = host.directory.current();
     if let Some(known) = directory.hosts.get(&id) {
         if known.state() == Standing::Removed {
             return Err(removed(id));
@@ -208,11 +208,11 @@ mod tests {
         let caller = Caller { address: HostAddress { id: 2, ..host.address.clone() }, as_of: 0 };
         let asked = |host: &HostState| identify(request.metadata(), host);
         assert_eq!(asked(&host), Ok(caller.clone()), "unknown, and of this cluster");
-        host.directory.send_replace(directory(Standing::Active, host.folder_id.to_string()));
+        host.directory.replace(directory(Standing::Active, host.folder_id.to_string()));
         assert_eq!(asked(&host), Ok(caller));
         for (standing, folder) in [(Standing::Removed, host.folder_id.to_string()), (Standing::Active, "other".into())]
         {
-            host.directory.send_replace(directory(standing, folder));
+            host.directory.replace(directory(standing, folder));
             assert_eq!(asked(&host).unwrap_err().cause, Cause::NoMember);
         }
         let other = HostState::alone(Settings::default());

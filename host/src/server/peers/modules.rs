@@ -32,7 +32,7 @@ impl Fetches {
     pub async fn fetch_missing_modules(self) {
         let mut told = None;
         loop {
-            let state = self.host.directory.borrow().clone();
+            let state = self.host.directory.current();
             // A snapshot's modules may be on their way.
             if let Some(_running) = self.enter(DIRECTORY_GROUP) {
                 let failed = self.fetch_modules(&state, None).await;

@@ -84,7 +84,7 @@ impl Roster {
             );
             return Err(Refusal::new(Cause::NoMember, message));
         }
-        self.know(address, (*as_of).max(self.host.directory.borrow().index));
+        self.know(address, (*as_of).max(self.host.directory.current().index));
         Ok(())
     }
 

@@ -14,7 +14,7 @@ pub struct DirectoryCopy(watch::Sender<Arc<State>>);
 
 impl DirectoryCopy {
     /// The current state.
-    pub fn borrow(&self) -> Arc<State> {
+    pub fn current(&self) -> Arc<State> {
         self.0.borrow().clone()
     }
 
@@ -24,7 +24,7 @@ impl DirectoryCopy {
     }
 
     /// Replaces the state.
-    pub fn send_replace(&self, state: Arc<State>) {
+    pub fn replace(&self, state: Arc<State>) {
         self.0.send_replace(state);
     }
 }
@@ -36,8 +36,10 @@ mod tests {
     #[test]
     fn a_reader_that_keeps_the_state_holds_up_nobody() {
         let copy = DirectoryCopy::default();
-        let kept = copy.borrow();
-        copy.send_replace(Arc::new(State { index: 7, ..State::default() }));
-        assert_eq!((kept.index, copy.borrow().index), (0, 7));
+        let kept = copy.current();
+        let mut next = State::default();
+        next.index = 7;
+        copy.replace(Arc::new(next));
+        assert_eq!((kept.index, copy.current().index), (0, 7));
     }
 }

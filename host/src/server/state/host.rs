@@ -216,12 +216,12 @@ impl HostState {
 
     /// The current name of a group's machine. Empty for the directory and for a dropped machine.
     pub fn machine_name(&self, group: u64) -> String {
-        self.directory.borrow().machines.get(&group).map(|machine| machine.name.clone()).unwrap_or_default()
+        self.directory.current().machines.get(&group).map(|machine| machine.name.clone()).unwrap_or_default()
     }
 
     /// The refusal of a call to a machine that does not exist. It suggests similar names only if every caller may know them.
     pub fn unknown_machine(&self, name: &str) -> Refusal {
-        let directory = if self.settings.access.required { Arc::default() } else { self.directory.borrow().clone() };
+        let directory = if self.settings.access.required { Arc::default() } else { self.directory.current() };
         Refusal::new(Cause::NoSuchTarget, directory.unknown_machine(name))
     }
 

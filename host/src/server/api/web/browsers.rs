@@ -50,7 +50,7 @@ impl Browsers {
 
     /// The client addresses of the cluster's hosts, without those that could not be written into a page as they are.
     pub fn members(&self) -> Vec<Authority> {
-        let Some(directory) = self.host.as_ref().map(|host| host.directory.borrow().clone()) else { return Vec::new() };
+        let Some(directory) = self.host.as_ref().map(|host| host.directory.current()) else { return Vec::new() };
         let is_plain = |address: &&str| address.chars().all(|c| c.is_ascii_alphanumeric() || ".:-_[]".contains(c));
         let addresses = directory.present().map(|host| host.client_address.as_str()).filter(is_plain);
         addresses.filter_map(|address| address.parse().ok()).collect()
