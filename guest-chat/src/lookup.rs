@@ -37,7 +37,8 @@ macro_rules! chats_before {
 
 pub const ALL_CHATS: &str = chats_before!("chats LEFT JOIN rules", "id", "");
 /// SQL leaves out the other chats, so that no page token has the id of one: it would let anyone join.
-pub const PUBLIC_CHATS: &str = chats_before!("rules CROSS JOIN chats", "rules.chat", "is_public AND ");
+pub const PUBLIC_CHATS: &str =
+    chats_before!("rules INDEXED BY public_chats CROSS JOIN chats", "rules.chat", "is_public AND ");
 
 telegraft_guest::row! {
     /// A row of [`MY_CHATS`], [`ALL_CHATS`] and [`PUBLIC_CHATS`].

@@ -197,7 +197,11 @@ pub fn remove_member(cx: &Command<'_>, request: RemoveMemberRequest) -> Result<D
         true => "INSERT INTO bans VALUES (?1, ?2) ON CONFLICT DO NOTHING",
         false => "DELETE FROM bans WHERE chat = ?1 AND user = ?2",
     };
-    Ok(Done { changed: cx.execute(sql, params![acting.chat, user])? > 0 || was_member })
+    let has_changed_ban = cx.execute(sql, params![acting.chat, user])? > 0;
+    if has_changed_ban && !request.ban {
+        acting.require(Role::Owner, "only the owner can lift a ban")?;
+    }
+    Ok(Done { changed: has_changed_ban || was_member })
 }
 
 fn needs_owner() -> Failure {

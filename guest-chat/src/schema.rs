@@ -43,6 +43,7 @@ pub const MIGRATIONS: &[Migration] = &[
          PRIMARY KEY (chat, user)) WITHOUT ROWID",
         "CREATE TABLE rules (chat BLOB NOT NULL PRIMARY KEY, rate_messages INTEGER NOT NULL, \
          rate_window_us INTEGER NOT NULL, expire_after_us INTEGER NOT NULL, is_public INTEGER NOT NULL) WITHOUT ROWID",
+        "CREATE INDEX public_chats ON rules (chat) WHERE is_public",
         // The messages that a user has written since the window of the rate limit began. The row stays when the user
         // leaves, so that joining again does not begin a new window.
         "CREATE TABLE rates (chat BLOB NOT NULL, user BLOB NOT NULL, since_us INTEGER NOT NULL, written INTEGER NOT NULL, \

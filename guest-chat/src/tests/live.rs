@@ -285,6 +285,7 @@ fn members_are_removed_and_banned_by_those_who_rank_above_them() {
     assert!(world.remove("bob", "eve", true).unwrap() && !world.remove("bob", "eve", true).unwrap());
     refused(world.join("eve"), PermissionDenied, "is banned");
     refused(world.newest("eve", 0, ""), PermissionDenied, "is not in chat");
+    refused(world.remove("bob", "eve", false), PermissionDenied, "only the owner can lift");
     assert!(world.remove("ada", "eve", false).unwrap() && world.join("eve").unwrap());
 }
 

@@ -21,7 +21,7 @@ fn listings_use_their_keys() {
         (messages::BY_ID, "SEARCH messages USING PRIMARY KEY (chat=? AND time_us=?)"),
         (lookup::MY_CHATS, "SEARCH members USING PRIMARY KEY (user=? AND chat<?)"),
         (lookup::ALL_CHATS, "SEARCH chats USING PRIMARY KEY (id<?)"),
-        (lookup::PUBLIC_CHATS, "SEARCH rules USING PRIMARY KEY (chat<?)"),
+        (lookup::PUBLIC_CHATS, "SEARCH rules USING INDEX public_chats (chat<?)"),
     ] {
         let plan = machine.store().plan(sql).unwrap();
         assert_eq!(plan[0], first, "{plan:?}");

@@ -50,6 +50,12 @@ fn invalid<T>(message: impl Into<String>) -> Result<T, Rejection> {
 }
 
 impl Access {
+    /// Whether nothing was changed since one was cloned from the other. Unlike `==`, it does not look at the records.
+    #[must_use]
+    pub fn is_clone_of(&self, other: &Self) -> bool {
+        self.records.ptr_eq(&other.records)
+    }
+
     /// Finds a record by its kind and name.
     #[must_use]
     pub fn get(&self, kind: AccessKind, name: &str) -> Option<&AccessRecord> {

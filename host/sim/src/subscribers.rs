@@ -172,7 +172,8 @@ impl Subscriber {
             }
         };
         let Some(reader) = machine.reader() else { return Ok(None) };
-        Ok(reader.rewind(selected, after)?.map_err(|outside| self.skip(outside)).ok())
+        let rewound = reader.rewind(selected, after, &Default::default())?;
+        Ok(rewound.and_then(|rewound| rewound.map_err(|outside| self.skip(outside)).ok()))
     }
 
     /// Sends a part of the events that the stream lacks, and that readers of the machine can see.

@@ -44,6 +44,7 @@ impl Core {
     /// Sets and cancels the alarms among a guest's outputs. Returns the others.
     fn store_alarms(&self, batch: &mut Batch, outputs: Vec<Output>) -> Result<Vec<StoredEvent>, Ended> {
         let (conn, mut events, mut grown) = (self.conn()?, Vec::new(), 0);
+        let now_us = batch.meta().time_us;
         let change = |kind: Kind, topic, other| StoredEvent { topic, other, kind: kind.into(), payload: Bytes::new() };
         for output in outputs {
             match output {
@@ -53,7 +54,7 @@ impl Core {
                 Output::Follow { topic, other } => events.push(change(Kind::Follow, topic, other)),
                 Output::Unfollow { topic, other } => events.push(change(Kind::Unfollow, topic, other)),
                 Output::SetAlarm { name, at_us, payload } => {
-                    grown += batch.live_mut().set_alarm(conn, &name, at_us, &payload)?;
+                    grown += batch.live_mut().set_alarm(conn, &name, (at_us, now_us), &payload)?;
                 }
                 Output::CancelAlarm { name } => grown += batch.live_mut().remove_alarm(conn, &name)?,
             }
@@ -118,12 +119,16 @@ fn changes(
     let (mut events, mut known) = (Vec::new(), BTreeMap::<String, Vec<String>>::new());
     let (mut unlisted, mut bytes) = (unlisted.clone(), 0);
     for ChangedRow { table, old, new } in rows {
+        // After DDL the name may be that of a view, whose columns SQLite may be unable to find.
+        if unlisted.contains(&table) {
+            continue;
+        }
         if !known.contains_key(&table) {
             known.insert(table.clone(), columns(conn, &table)?);
         }
         let columns = known.get(&table).map(Vec::as_slice).unwrap_or_default();
         bytes += columns.iter().map(String::len).sum::<usize>();
-        if unlisted.contains(&table) || bytes > COLUMNS_BYTES_MAX {
+        if bytes > COLUMNS_BYTES_MAX {
             unlisted.insert(table);
             continue;
         }

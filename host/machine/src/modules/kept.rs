@@ -4,8 +4,8 @@
 //! The file is made from the last commit before the activation, and synced before the activation commits. Which
 //! activations have a kept state is replicated. A host whose disk has no room for the copy halts before the activation:
 //! it can neither apply it nor reject it alone. A rollback restores the guest's tables, views, indexes and triggers,
-//! and the schema versions of all module names, which describe these tables, and the alarms. The host's other
-//! tables stay unchanged.
+//! and the schema versions of all module names, which describe these tables, and the alarms. It removes the
+//! events. The host's other tables stay unchanged.
 
 use std::{
     fs,

@@ -134,6 +134,9 @@ impl Core {
         let kept = Database::open_reader(&path)?;
         batch.live_mut().replace_alarms(self.conn()?, kept.host())?;
         kept.close()?;
+        // They tell of writes that are discarded, and a subscription that resumed would follow the topics of that state.
+        let index = batch.meta().applied;
+        batch.live_mut().clear_events(self.conn()?, index)?;
         batch.replace_data(top.data_bytes);
         Ok(())
     }

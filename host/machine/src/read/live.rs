@@ -1,6 +1,6 @@
 //! Reads a machine's events and alarms.
 
-use telegraft_ports::MachineFault;
+use telegraft_ports::{Cancellation, MachineFault};
 use telegraft_proto::v1::Alarm;
 use telegraft_raft::Index;
 
@@ -54,7 +54,7 @@ impl MachineReader {
     }
 
     /// Moves a subscription that a module has just selected back to an earlier position, with the topics that it had there.
-    /// Reads all events in between.
+    /// Reads all events in between. Returns `None` if it is canceled.
     ///
     /// # Errors
     ///
@@ -63,13 +63,17 @@ impl MachineReader {
         &self,
         selected: Subscription,
         to: Position,
-    ) -> Result<Result<Subscription, OutsideWindow>, MachineFault> {
+        cancellation: &Cancellation,
+    ) -> Result<Option<Result<Subscription, OutsideWindow>>, MachineFault> {
         let (mut after, last) = (to.complete_through(), selected.position().index);
         let mut rewind = selected.rewind(to);
         while after < last {
+            if cancellation.is_canceled() {
+                return Ok(None);
+            }
             let range = match self.events(after, REWIND_BYTES)? {
                 Ok(range) => range,
-                Err(outside) => return Ok(Err(outside)),
+                Err(outside) => return Ok(Some(Err(outside))),
             };
             if range.through == after {
                 return Err(MachineFault::new(format!("the state at index {last}, which a read has seen, is gone")));
@@ -77,7 +81,7 @@ impl MachineReader {
             range.entries.iter().for_each(|entry| rewind.see(entry));
             after = range.through;
         }
-        Ok(Ok(rewind.end()))
+        Ok(Some(Ok(rewind.end())))
     }
 
     /// The settings and summaries of events and alarms, and the index at which they hold.

@@ -4,7 +4,11 @@
 use bytes::Bytes;
 use prost::Message;
 use telegraft_ports::{Cause, Code, Machine, Outcome, Rejection};
-use telegraft_proto::{internal::command::Body, v1::RolledBack};
+use telegraft_proto::{
+    ON_ALARM,
+    internal::{Call, command::Body},
+    v1::RolledBack,
+};
 use telegraft_raft::{Entry, EntryKind, Index};
 use telegraft_wasm::Cost;
 
@@ -146,10 +150,17 @@ impl SideBySide {
                 self.left_out -= 1;
                 switch = Some(Switch { at: entry.index, rolled_back: rolled_back(body.as_ref(), &before.0) });
             }
-            let Some(Body::Call(call)) = body else { continue };
-            self.commands += 1;
-            self.before.add(&before.0, &before.1);
-            self.after.add(&after.0, &after.1);
+            let call = match body {
+                Some(Body::Call(call)) => {
+                    self.commands += 1;
+                    self.before.add(&before.0, &before.1);
+                    self.after.add(&after.0, &after.1);
+                    call
+                }
+                // It is compared, but is not one of the writes that were asked for.
+                Some(Body::FireAlarm(_)) => Call { method: ON_ALARM.to_owned(), payload: Bytes::new() },
+                _ => continue,
+            };
             if before.0 != after.0 {
                 self.differing += 1;
                 on(Difference {

@@ -218,7 +218,7 @@ fn a_subscription_resumes_at_any_position_with_the_topics_that_it_had_there() {
         assert_eq!(all.iter().map(|(_, text)| &**text).collect::<Vec<_>>(), ["1", "2", "3", "4", "5"]);
         for (number, (at, _)) in all.iter().enumerate() {
             assert_eq!(at.to_string().parse(), Ok(*at));
-            let resumed = rig.reader.rewind(select(&rig), *at).unwrap().unwrap();
+            let resumed = rig.reader.rewind(select(&rig), *at, &Default::default()).unwrap().unwrap().unwrap();
             assert_eq!(take(&rig, resumed), all[number + 1..], "after {at}");
         }
     }
@@ -242,6 +242,10 @@ fn the_changes_of_a_watched_table_are_those_that_took_effect() {
     for unlisted in ["INSERT OR FAIL INTO t VALUES (7, 0), (3, 0)", many, "ALTER TABLE t DROP COLUMN v"] {
         assert_eq!(rig.changes(run([sql(unlisted)])), [(Reset, None, None)], "{unlisted}");
     }
+    let replaced =
+        ["INSERT INTO t VALUES (8)", "ALTER TABLE t RENAME TO old", "CREATE VIEW t AS SELECT * FROM missing"];
+    assert_eq!(rig.changes(run(replaced.map(sql))), [(Reset, None, None)]);
+    rig.one(run(["DROP VIEW t", "ALTER TABLE old RENAME TO t"].map(sql))).unwrap();
     rig.one(Body::SetEvents(SetEvents { remove_tables: vec!["t".to_owned()], ..SetEvents::default() })).unwrap();
     assert_eq!(rig.changes(run([sql("DELETE FROM t WHERE k = 3")])), []);
 }
@@ -261,6 +265,13 @@ fn alarms_fire_once_in_their_order_and_never_early() {
     let times = [5 * SECOND - 1, 5 * SECOND, 5 * SECOND, 6 * SECOND, 8 * SECOND, 10 * SECOND];
     assert_eq!(times.map(|time_us| rig.fire(time_us)), ["", "a", "b", "", "b", ""]);
     assert_eq!(rig.reader.alarm_summary(), Default::default());
+}
+
+#[test]
+fn an_alarm_for_a_past_time_does_not_overtake_those_that_are_due() {
+    let mut rig = beacon(false);
+    rig.one(run([alarm("a", 2 * SECOND, [alarm("a", 1, [])]), alarm("b", 2 * SECOND, [])])).unwrap();
+    assert_eq!([3 * SECOND; 3].map(|time_us| rig.fire(time_us)), ["a", "b", "a"]);
 }
 
 #[test]
@@ -295,14 +306,16 @@ fn alarms_count_as_data() {
 }
 
 #[test]
-fn a_rollback_to_the_kept_state_restores_its_alarms() {
+fn a_rollback_to_the_kept_state_restores_its_alarms_and_removes_the_events() {
     let mut rig = beacon(false);
-    rig.one(run([alarm("a", 5 * SECOND, [])])).unwrap();
+    rig.one(run([alarm("a", 5 * SECOND, []), emit("a", "")])).unwrap();
     let bytes = rig.reader.data_bytes();
     let other = PROBE.build();
     rig.batch([whole(&other), activation(&other, false)]);
     rig.one(Body::ChangeAlarms(ChangeAlarms { name: "a".to_owned(), cancel: true })).unwrap();
     let digest = telegraft_ports::Digest::of(BEACON).0.to_vec().into();
     rig.one(Body::Rollback(Rollback { digest, way: Way::KeptState.into(), ..Rollback::default() })).unwrap();
+    let oldest = Position::end_of(rig.machine.applied_index());
+    assert_eq!(rig.reader.events(oldest.index - 1, 1).unwrap(), Err(OutsideWindow { oldest }));
     assert_eq!((rig.reader.data_bytes(), rig.fire(5 * SECOND)), (bytes, "a".to_owned()));
 }

@@ -114,6 +114,8 @@ fn need(path: &str) -> Need {
 pub struct Proven {
     credentials: Credentials,
     who: Who,
+    /// The directory when the call was admitted.
+    directory: Arc<State>,
 }
 
 /// Checks calls. Cheap to clone.
@@ -164,7 +166,7 @@ impl Guard {
             if need == Need::Stream {
                 request.extensions_mut().insert(Renewal { guard: self.clone(), credentials });
             } else if matches!(need, Need::OfModule | Need::Watch) {
-                proven = Some(Proven { credentials, who: who.clone() });
+                proven = Some(Proven { credentials, who: who.clone(), directory: self.directory.borrow().clone() });
             }
             request.extensions_mut().insert(who.clone());
             who
@@ -184,21 +186,24 @@ impl Guard {
     }
 
     /// Waits until the credentials of a subscription are no longer valid, or its caller's roles have changed.
-    pub fn until_changed(&self, Proven { credentials, who }: Proven) -> impl Future<Output = Refusal> + use<> {
-        let mut guard = self.clone();
-        let allowed = guard.allowed(&who);
+    pub fn until_changed(&self, proven: Proven) -> impl Future<Output = Refusal> + use<> {
+        let (mut guard, Proven { credentials, who, directory }) = (self.clone(), proven);
+        let allowed = guard.allowed(&who, &directory.access);
         async move {
             loop {
-                guard.directory.mark_unchanged();
+                let access = guard.directory.borrow_and_update().access.clone();
                 match guard.verify(&credentials, None).await {
-                    Ok(now) if now.identity() == who.identity() && guard.allowed(&now) == allowed => {}
+                    Ok(now) if now.identity() == who.identity() && guard.allowed(&now, &access) == allowed => {}
                     Ok(_) => return ended(Cause::Resume, "its caller's roles have changed"),
                     Err(refusal) => return refusal,
                 }
                 let expires_us = who.identity().map(|identity| identity.expires_us).filter(|at| *at > 0);
                 let left = expires_us.map(|at| Duration::from_micros(at.saturating_sub(now_us())));
                 let pause = left.unwrap_or(RENEWAL_INTERVAL).min(RENEWAL_INTERVAL);
-                if let Ok(Err(_)) = tokio::time::timeout(pause, guard.directory.changed()).await {
+                // Most entries of the directory are about something else.
+                let changed =
+                    async { guard.directory.wait_for(|state| !state.access.is_clone_of(&access)).await.map(drop) };
+                if let Ok(Err(_)) = tokio::time::timeout(pause, changed).await {
                     return ended(Cause::Stopping, "this host is stopping");
                 }
             }
@@ -206,9 +211,8 @@ impl Guard {
     }
 
     /// For each grant of a caller, whether it gives the permissions that subscriptions need.
-    fn allowed(&self, who: &Who) -> Vec<[bool; 2]> {
-        let directory = self.directory.borrow().clone();
-        let gives = |grant: &String| [Read, Sql].map(|needed| directory.access.gives(Grant::of(grant), needed));
+    fn allowed(&self, who: &Who, access: &telegraft_directory::Access) -> Vec<[bool; 2]> {
+        let gives = |grant: &String| [Read, Sql].map(|needed| access.gives(Grant::of(grant), needed));
         who.grants(&self.authenticator.settings).map(gives).collect()
     }
 

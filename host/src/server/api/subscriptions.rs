@@ -178,8 +178,10 @@ pub fn respond<T: Default>(
         response.metadata_mut().insert(POSITION_METADATA, value);
     }
     let first = (form == Form::Events).then(|| Frame::data(message(&[], EVENT_POSITION, position)));
-    let next = move |state: Option<(Subscriber, Arc<HostState>)>| async move {
-        let (mut subscriber, host) = state?;
+    let next = move |state: Option<(Subscriber, Arc<HostState>, Vec<Event>)>| async move {
+        // Events count for `events.memory_max` until the transport has taken their frames.
+        let (mut subscriber, host, sent) = state?;
+        drop(sent);
         let events = match end {
             None => subscriber.next().await,
             Some(end) => Box::pin(next_before(&mut subscriber, end)).await,
@@ -187,13 +189,13 @@ pub fn respond<T: Default>(
         Some(match events {
             Ok(events) => {
                 host.subscribers.sent.fetch_add(events.len() as u64, Relaxed);
-                (frames(&events, form, subscriber.position()), Some((subscriber, host)))
+                (frames(&events, form, subscriber.position()), Some((subscriber, host, events)))
             }
             Err(refusal) => (vec![trailers(refusal)], None),
         })
     };
-    let frames =
-        stream::iter(first).chain(stream::unfold(Some((subscriber, host.clone())), next).flat_map(stream::iter));
+    let frames = stream::iter(first)
+        .chain(stream::unfold(Some((subscriber, host.clone(), Vec::new())), next).flat_map(stream::iter));
     let body = Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>)));
     response.extensions_mut().insert(Streamed(Arc::new(Mutex::new(Some(body)))));
     response

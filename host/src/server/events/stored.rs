@@ -3,12 +3,12 @@
 use std::{sync::Arc, time::Instant};
 
 use telegraft_machine::{MachineReader, OutsideWindow, Position, Subscription};
-use telegraft_ports::MachineFault;
+use telegraft_ports::{Cancellation, MachineFault};
 use telegraft_proto::v1::Consistency;
 use telegraft_raft::Index;
 use tokio::task::JoinSet;
 
-use super::event::{Event, SharedEntry};
+use super::event::{Event, SharedEntry, bytes_of};
 use crate::server::{
     calls::reads::Reads,
     state::{
@@ -20,6 +20,9 @@ use crate::server::{
 
 /// Size of the events at which a read ends, in bytes.
 const PAGE_BYTES: usize = 128 << 10;
+
+/// The result of a read; `None` if it was canceled.
+type Found<T> = Result<Option<Result<T, OutsideWindow>>, MachineFault>;
 
 /// A machine, as subscriptions read it.
 pub struct Stored {
@@ -52,17 +55,20 @@ impl Stored {
         deadline: Instant,
     ) -> Result<Page, Refusal> {
         let after = subscription.position();
-        let read = move |reader: &MachineReader| {
-            Ok(reader.events(after.complete_through(), PAGE_BYTES)?.map(|range| {
+        let host = self.host.clone();
+        let read = move |reader: &MachineReader, _: &Cancellation| {
+            Ok(Some(reader.events(after.complete_through(), PAGE_BYTES)?.map(|range| {
                 let (mut events, mut has_changed) = (Vec::new(), false);
                 for entry in range.entries {
-                    has_changed |= SharedEntry::new(entry, 1, None).deliver(&mut subscription, &mut events);
+                    // The entry counts twice, for its encoding.
+                    let queued = host.subscribers.hold(2 * bytes_of(&entry), &host.ports.bounds)?;
+                    has_changed |= SharedEntry::new(entry, 1, Some(queued)).deliver(&mut subscription, &mut events);
                 }
                 subscription.pass(range.through);
-                Page { subscription, events, has_changed }
-            }))
+                Ok(Page { subscription, events, has_changed })
+            })))
         };
-        self.read(after, needed, deadline, read).await
+        self.read(after, needed, deadline, read).await?
     }
 
     /// See [`MachineReader::rewind`].
@@ -72,7 +78,8 @@ impl Stored {
         to: Position,
         deadline: Instant,
     ) -> Result<Subscription, Refusal> {
-        self.read(to, selected.position().index, deadline, move |reader| reader.rewind(selected, to)).await
+        let needed = selected.position().index;
+        self.read(to, needed, deadline, move |reader, canceled| reader.rewind(selected, to, canceled)).await
     }
 
     /// Runs a read in a task of its own: a stream that its transport does not poll must not keep a turn.
@@ -81,7 +88,7 @@ impl Stored {
         after: Position,
         needed: Index,
         deadline: Instant,
-        read: impl FnOnce(&MachineReader) -> Result<Result<T, OutsideWindow>, MachineFault> + Send + 'static,
+        read: impl FnOnce(&MachineReader, &Cancellation) -> Found<T> + Send + 'static,
     ) -> Result<T, Refusal> {
         let (stored, mut task) = (self.clone(), JoinSet::new());
         task.spawn(async move {
@@ -89,9 +96,9 @@ impl Stored {
             stored.group.until_visible(needed, deadline).await;
             let turn = stored.host.subscribers.turn_to_read(deadline).await?;
             let reader = stored.reader.clone();
-            let query = Box::new(move |_: &_| {
+            let query = Box::new(move |canceled: &Cancellation| {
                 let _turn = turn;
-                read(&reader).map(|found| Some((needed, found)))
+                Ok(read(&reader, canceled)?.map(|found| (needed, found)))
             });
             stored.reads.run("events".to_owned(), query, Consistency::AtLeast, needed.max(1), deadline).await
         });

@@ -95,6 +95,16 @@ impl Subscribers {
         (held <= self.settings.memory_max).then_some(queued)
     }
 
+    /// Counts events that a subscriber has read from a database.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the client if there is no room.
+    pub fn hold(self: &Arc<Self>, bytes: u64, bounds: &Bounds) -> Result<Queued, Refusal> {
+        let max = || format_size(self.settings.memory_max);
+        self.queue(bytes).ok_or_else(|| full(bounds, &format!("uses all of events.memory_max ({})", max())))
+    }
+
     /// Waits until a subscriber may read a database.
     ///
     /// # Errors

@@ -48,20 +48,22 @@ impl Live {
         sql("alarms", || conn.prepare_cached(&select)?.query_row([due(now_us)], alarm).optional())
     }
 
+    /// An alarm for a past time is due now, behind those that are waiting: otherwise one that sets itself again could keep all
+    /// others from firing.
     pub(crate) fn set_alarm(
         &mut self,
         conn: &Connection,
         name: &str,
-        at_us: u64,
+        (at_us, now_us): (u64, u64),
         payload: &[u8],
     ) -> Result<i64, MachineFault> {
-        let freed = self.remove_alarm(conn, name)?;
+        let (freed, due_us) = (self.remove_alarm(conn, name)?, due(at_us.max(now_us)));
         sql("alarms", || {
             let mut insert = conn.prepare_cached("INSERT INTO _telegraft_alarms VALUES (?1, ?2, ?3, 0, '', ?4)")?;
-            insert.execute(params![name, due(at_us), at_us as i64, payload])
+            insert.execute(params![name, due_us, at_us as i64, payload])
         })?;
         self.alarms.count += 1;
-        let due_us = due(at_us) as u64;
+        let due_us = due_us as u64;
         self.alarms.next_us = Some(self.alarms.next_us.map_or(due_us, |next_us| next_us.min(due_us)));
         Ok(freed + ALARM_BYTES + (name.len() + payload.len()) as i64)
     }

@@ -62,6 +62,15 @@ impl Live {
         Ok(EntryEvents { index, time_us, events: stored.events })
     }
 
+    /// Removes all events, and lets no subscription resume from before the end of the entry `index`.
+    pub(crate) fn clear_events(&mut self, conn: &Connection, index: Index) -> Result<(), MachineFault> {
+        if self.has_tables {
+            sql("events", || conn.execute_batch("DELETE FROM _telegraft_events"))?;
+            (self.bytes_used, self.removed, self.oldest_us) = (0, index, None);
+        }
+        Ok(())
+    }
+
     /// Whether events are to be removed at this time.
     pub(crate) fn exceeds_window(&self, now_us: u64) -> bool {
         let age_max_us = self.window.age_us + self.window.age_us / SLACK_DIVISOR;
