@@ -12,6 +12,9 @@ const TIMEOUT_MS = 10_000;
 /** How long a call that is safe to repeat is tried: longer than an election. */
 const PATIENCE_MS = 20_000;
 const RETRY_PAUSE_MS = 250;
+const RETRY_PAUSE_MAX_MS = 4000;
+/** A stream without a message for this long is resumed, since its host may hang. */
+const SILENCE_MS = 30_000;
 /** The host in use is probed at this interval, since one that hangs closes no connection. */
 const PROBE_PAUSE_MS = 2000;
 const PROBE_TIMEOUT_MS = 4000;
@@ -57,6 +60,13 @@ function leave(address: string) {
 const isOfHost = (error: unknown) =>
   isFailure(error, "unreachable", "unavailable", "deadline_exceeded") && error.reason !== "REJECTED";
 
+const hasReason = (error: unknown, ...reasons: string[]) =>
+  error instanceof CallError && reasons.includes(error.reason);
+
+/** Doubles with each failure. Its random part keeps pages from retrying all at once. */
+const pauseAfter = (failures: number) =>
+  Math.min(RETRY_PAUSE_MS * 2 ** failures, RETRY_PAUSE_MAX_MS) * (1 - Math.random() / 2);
+
 /** Makes an attempt, and moves the page to another host if this one does not answer. */
 async function attempt<T>(to: Target, call: (to: Target) => Promise<T>) {
   try {
@@ -75,19 +85,24 @@ function afterFailure(failed: string, error: unknown) {
   return addresses[(addresses.indexOf(failed) + 1) % addresses.length];
 }
 
-/** Makes a call that is safe to repeat, at other hosts too. */
+/** Makes a call that is safe to repeat, at other hosts too. `onFailure` gets the error of each attempt. */
 export async function ask<I extends DescMessage, O extends DescMessage>(
   method: Method<I, O>,
   request: MessageInitShape<I>,
+  onFailure?: (error: unknown) => void,
 ) {
   const deadline = Date.now() + PATIENCE_MS;
-  for (let to = target(TIMEOUT_MS); ; await sleep(RETRY_PAUSE_MS)) {
+  let overloads = 0;
+  for (let to = target(TIMEOUT_MS); ; await sleep(pauseAfter(overloads))) {
     try {
       const signal = to.address === host.value.address ? stay.signal : undefined;
       return await attempt({ ...to, signal }, (to) => unary<I, O>(to, method, request));
     } catch (error) {
-      if (!isOfHost(error) || Date.now() > deadline) throw error;
-      to = { ...to, address: afterFailure(to.address, error) };
+      onFailure?.(error);
+      if (Date.now() > deadline) throw error;
+      if (hasReason(error, "OVERLOADED")) overloads++;
+      else if (isOfHost(error)) to = { ...to, address: afterFailure(to.address, error) };
+      else throw error;
     }
   }
 }
@@ -99,9 +114,7 @@ export const askAt = <I extends DescMessage, O extends DescMessage>(
   request: MessageInitShape<I>,
 ) => unary<I, O>({ address, token, timeoutMs: PROBE_TIMEOUT_MS }, method, request);
 
-function inDoubt(error: unknown) {
-  if (!isOfHost(error)) return error;
-  const { code, message } = error as CallError;
+function inDoubt({ code, message }: CallError) {
   return new CallError(code, `${message}. The change may have been made: check that before you repeat it`);
 }
 
@@ -112,7 +125,7 @@ export const change = <I extends DescMessage, O extends DescMessage>(
   timeoutMs = 60_000,
 ) =>
   attempt(target(timeoutMs), (to) => unary<I, O>(to, method, request)).catch((error) => {
-    throw error.metadata?.applied === "no" ? error : inDoubt(error);
+    throw error.metadata?.applied === "no" || !isOfHost(error) ? error : inDoubt(error);
   });
 
 /** Calls a module's write. It has a session, so it is applied once however often it is sent. */
@@ -130,8 +143,14 @@ export async function write<I extends DescMessage, O extends DescMessage>(
     requestId: ++requestId,
     expiresIndex,
   };
-  const { payload, index } = await ask(Telegraft.method.clientRequest, call).catch((error) => {
-    throw inDoubt(error);
+  // A refusal speaks of one attempt. Only a rejection by the machine, which knows the session, speaks of all.
+  let isInDoubt = false;
+  const onFailure = (error: unknown) => {
+    isInDoubt ||= !(error instanceof CallError && error.metadata.applied === "no");
+  };
+  const { payload, index } = await ask(Telegraft.method.clientRequest, call, onFailure).catch((error) => {
+    const isKnown = !isInDoubt || hasReason(error, "REJECTED") || error.metadata?.applied === "yes";
+    throw isKnown ? error : inDoubt(error);
   });
   return { reply: fromBinary<O>(method.output, payload), index };
 }
@@ -159,25 +178,35 @@ export async function follow(
   onEvent: (event: Event) => void,
 ) {
   let after = request.after ?? "";
-  for (let address = host.value.address; !signal.aborted; await sleep(RETRY_PAUSE_MS)) {
-    const moved = new AbortController();
+  let failures = 0;
+  for (let address = host.value.address; !signal.aborted; await sleep(pauseAfter(failures++))) {
+    const [moved, silent] = [new AbortController(), new AbortController()];
+    // A host that accepts a subscription sends a first message at once.
+    let timer = setTimeout(() => silent.abort(), TIMEOUT_MS);
+    let acceptedAt: number | undefined;
     const onMove = () => host.value.answers && host.value.address !== address && moved.abort();
     host.changes.addEventListener("change", onMove);
     try {
-      await attempt({ address, token, signal: AbortSignal.any([signal, moved.signal]) }, async (to) => {
+      await attempt({ address, token, signal: AbortSignal.any([signal, moved.signal, silent.signal]) }, async (to) => {
         for await (const event of stream(to, Events.method.watch, [{ ...request, after }])) {
+          acceptedAt ??= Date.now();
+          clearTimeout(timer);
+          timer = setTimeout(() => silent.abort(), SILENCE_MS);
           after = event.position;
           onEvent(event);
         }
       });
     } catch (error) {
       if (moved.signal.aborted) address = host.value.address;
+      // An idle machine is silent too, so a host is left only if it does not accept the next subscription.
+      else if (silent.signal.aborted) address = acceptedAt ? address : afterFailure(address, error);
       else if (isOfHost(error)) address = afterFailure(address, error);
-      else if (!(error instanceof CallError && ["SUBSCRIBER_TOO_SLOW", "OVERLOADED"].includes(error.reason)))
-        throw error;
+      else if (!hasReason(error, "SUBSCRIBER_TOO_SLOW", "OVERLOADED")) throw error;
     } finally {
+      clearTimeout(timer);
       host.changes.removeEventListener("change", onMove);
     }
+    if (moved.signal.aborted || (acceptedAt && Date.now() - acceptedAt > RETRY_PAUSE_MAX_MS)) failures = 0;
   }
 }
 
