@@ -61,24 +61,15 @@ class Subscription(Generic[Item]):
         """Begins with the machine's state instead, and continues with the events after it. Whenever events have left the
         machine's window, it reads the state again. `read` must read with the client that it gets. If it reads several
         times, events continue after the oldest reply."""
-        with self:
-            while not self._closed.is_set():
-                self._drop_stream()
-                # The client's own index is not that of the reply if it has other calls.
-                indexes: list[int] = []
-                state = read(self._client._with(_read_indexes=indexes))
-                if not indexes:
-                    message = "the function of `with_state` must get a reply to a read, with the client that it is given"
-                    raise Error(grpc.StatusCode.FAILED_PRECONDITION, message, Applied.NO)
-                self._pass(str(min(indexes)))
-                yield State(state)
-                try:
-                    yield from self
-                except Error as error:
-                    if error.reason != "POSITION_TOO_OLD":
-                        raise
-                    # Otherwise a host that is behind could answer with a state that is too old as well.
-                    self._client.observe(_index_of(error.metadata.get("oldest", "")))
+        return self.resume("", read)
+
+    def resume(self, after: str, read: Callable[[Client], Value]) -> Iterator[State[Value] | Item]:
+        """Like `with_state`, but continues after a stored `position`. It reads the state only if `after` is empty, too
+        old, or beyond the machine's log. Subscribe without a position before this call."""
+        self._drop_stream()
+        # The client must not observe the position before a host has accepted it: it could not read if that is ahead.
+        self._asked.after = after
+        return self._updates(read)
 
     def close(self) -> None:
         """Ends the subscription. Another thread may call this to end an iteration."""
@@ -112,6 +103,31 @@ class Subscription(Generic[Item]):
                 return self._decode(event)
         self._drop_stream()
         raise StopIteration
+
+    def _updates(self, read: Callable[[Client], Value]) -> Iterator[State[Value] | Item]:
+        needs_state = not self.position
+        with self:
+            while not self._closed.is_set():
+                if needs_state:
+                    yield self._read_state(read)
+                try:
+                    yield from self
+                except Error as error:
+                    if error.reason not in ("POSITION_TOO_OLD", "POSITION_AHEAD"):
+                        raise
+                    # Otherwise a host that is behind could answer with a state that is too old as well.
+                    self._client.observe(_index_of(error.metadata.get("oldest", "")))
+                    needs_state = True
+
+    def _read_state(self, read: Callable[[Client], Value]) -> State[Value]:
+        # The client's own index is not that of the reply if it has other calls.
+        indexes: list[int] = []
+        state = read(self._client._with(_read_indexes=indexes))
+        if not indexes:
+            message = "the function of `with_state` must get a reply to a read, with the client that it is given"
+            raise Error(grpc.StatusCode.FAILED_PRECONDITION, message, Applied.NO)
+        self._pass(str(min(indexes)))
+        return State(state)
 
     def _open(self) -> None:
         deadline = time.monotonic() + self._client._timeout

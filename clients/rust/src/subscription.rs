@@ -130,7 +130,20 @@ impl<M> Subscription<M> {
         F: FnMut(Client) -> R,
         R: Future<Output = Result<S, Error>>,
     {
-        WithState { events: Self { stream: None, ..self }, read, needs_state: true }
+        self.resume("", read)
+    }
+
+    /// Like [`Subscription::with_state`], but continues after a stored [position](WithState::position). It reads the state
+    /// only if `after` is empty, too old, or beyond the machine's log. Subscribe without a position before this call.
+    pub fn resume<S, F, R>(mut self, after: &str, read: F) -> WithState<M, F>
+    where
+        F: FnMut(Client) -> R,
+        R: Future<Output = Result<S, Error>>,
+    {
+        self.stream = None;
+        // The client must not observe the position before a host has accepted it: it could not read if that is ahead.
+        after.clone_into(&mut self.asked.after);
+        WithState { events: self, read, needs_state: after.is_empty() }
     }
 
     async fn open(&mut self) -> Result<(), Error> {
@@ -208,15 +221,21 @@ where
     F: FnMut(Client) -> R,
     R: Future<Output = Result<S, Error>>,
 {
+    /// The position up to which all updates have been returned, for [`Subscription::resume`]. It is empty until the first
+    /// state, unless one was given.
+    pub fn position(&self) -> &str {
+        self.events.position()
+    }
+
     /// Waits for the next update. If the future is dropped, no update is lost.
     ///
     /// # Errors
     ///
-    /// Those of `read`, and those of [`Subscription::next`] other than `POSITION_TOO_OLD`.
+    /// Those of `read`, and those of [`Subscription::next`] other than `POSITION_TOO_OLD` and `POSITION_AHEAD`.
     pub async fn next(&mut self) -> Result<Update<S, M>, Error> {
         if !self.needs_state {
             match self.events.next().await {
-                Err(error) if error.reason == "POSITION_TOO_OLD" => {
+                Err(error) if matches!(error.reason.as_str(), "POSITION_TOO_OLD" | "POSITION_AHEAD") => {
                     // Otherwise a host that is behind could answer with a state that is too old as well.
                     self.events.client.observe(error.metadata.get("oldest").map_or(0, |oldest| index_of(oldest)));
                     self.needs_state = true;

@@ -87,31 +87,52 @@ export class Subscription<Item> implements AsyncIterable<Item> {
    * machine's window, it reads the state again. `read` must read with the client that it gets. If it reads several times,
    * events continue after the oldest reply.
    */
-  async *withState<State>(read: (client: Client) => Promise<State>): AsyncGenerator<Update<State, Item>, void> {
+  withState<State>(read: (client: Client) => Promise<State>): AsyncGenerator<Update<State, Item>, void> {
+    return this.resume("", read);
+  }
+
+  /**
+   * Like `withState`, but continues after a stored `position`. It reads the state only if `after` is empty, too old, or
+   * beyond the machine's log. Subscribe without a position before this call.
+   */
+  resume<State>(after: string, read: (client: Client) => Promise<State>): AsyncGenerator<Update<State, Item>, void> {
+    this.#dropStream();
+    // The client must not observe the position before a host has accepted it: it could not read if that is ahead.
+    this.#asked.after = after;
+    return this.#updates(read);
+  }
+
+  async *#updates<State>(read: (client: Client) => Promise<State>): AsyncGenerator<Update<State, Item>, void> {
+    let needsState = this.position === "";
     try {
       while (!this.#closer.signal.aborted) {
-        this.#dropStream();
-        // The client's own index is not that of the reply if it has other calls.
-        const indexes: bigint[] = [];
-        const state = await read(this.#source.reporting((index) => indexes.push(index)));
-        if (indexes.length === 0) {
-          const message = "the function of `withState` must get a reply to a read, with the client that it is given";
-          throw failed(message, Code.FailedPrecondition, "no");
-        }
-        this.#pass(`${indexes.reduce((one, other) => (one < other ? one : other))}`);
-        yield { kind: "state", state };
+        if (needsState) yield { kind: "state", state: await this.#readState(read) };
         try {
           for await (const event of this.#events()) yield { kind: "event", event };
         } catch (error) {
-          if (!(error instanceof TelegraftError) || error.reason !== "POSITION_TOO_OLD") throw error;
+          if (!(error instanceof TelegraftError)) throw error;
+          if (error.reason !== "POSITION_TOO_OLD" && error.reason !== "POSITION_AHEAD") throw error;
           // Otherwise a host that is behind could answer with a state that is too old as well.
           this.#source.client.observe(indexOf(error.info.oldest ?? ""));
+          needsState = true;
         }
       }
       this.#checkCanceled();
     } finally {
       this.close();
     }
+  }
+
+  async #readState<State>(read: (client: Client) => Promise<State>): Promise<State> {
+    // The client's own index is not that of the reply if it has other calls.
+    const indexes: bigint[] = [];
+    const state = await read(this.#source.reporting((index) => indexes.push(index)));
+    if (indexes.length === 0) {
+      const message = "the function of `withState` must get a reply to a read, with the client that it is given";
+      throw failed(message, Code.FailedPrecondition, "no");
+    }
+    this.#pass(`${indexes.reduce((one, other) => (one < other ? one : other))}`);
+    return state;
   }
 
   async *#events(): AsyncGenerator<Item, void> {

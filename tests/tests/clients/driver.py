@@ -33,11 +33,15 @@ def subscribe(client, asked):
         BeaconClient(client).run(Script(steps=[{"send": {"key": key, "text": "while reading"}}]))
         return index
 
+    if asked["kind"] == "state":
+        events = BeaconClient(client).listen(ListenRequest(key=key))
+        subscriptions[asked["subscription"]] = events.resume(after, read) if after else events.with_state(read)
+        return {"position": events.position}
     if asked["kind"] == "topics":
         events = client.watch(key, after=after)
     else:
         events = BeaconClient(client).listen(ListenRequest(key=key, after=after))
-    subscriptions[asked["subscription"]] = events.with_state(read) if asked["kind"] == "state" else events
+    subscriptions[asked["subscription"]] = events
     return {"position": events.position}
 
 

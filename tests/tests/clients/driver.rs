@@ -6,7 +6,7 @@
 //! |---|---|
 //! | call | `client`, `key`, `put` (otherwise it is a `Get`), `timeout_ms`; optional: `observe`, `linearizable` |
 //! | its `client` | `hosts`, `stream`; optional: `token`, `ca` with `cert` and `key`, `machine`, `grpc`, `attempt_ms`. Equal objects are the same client |
-//! | call that subscribes | `client`, `subscription` (a name for it), `key`, `after`, `kind`: `topics`, `method` (beacon's `Listen`), or `state` (the same with the index of a read as its state; then it sends "while reading" to the key) |
+//! | call that subscribes | `client`, `subscription` (a name for it), `key`, `after`, `kind`: `topics`, `method` (beacon's `Listen`), or `state` (the same with the index of a read as its state, unless it can resume after `after`; after each read it sends "while reading" to the key) |
 //! | call for its next update | `client`, `subscription` |
 //! | answer | `index` and `host` of the client; `version`, or `position` and the text of an `event`, or `state`; or the error's `code`, `reason`, `applied` and `text` |
 
@@ -185,6 +185,7 @@ async fn subscribe(
         );
         return Ok(position);
     }
+    let (after, stored) = if call["kind"] == "state" { (String::new(), after) } else { (after, String::new()) };
     let mut signals =
         BeaconClient(client).listen(ListenRequest { key: key.clone(), after, prefixes: Vec::new() }).await?;
     let position = signals.position().to_owned();
@@ -193,7 +194,7 @@ async fn subscribe(
         answer_with!(signals, of_signal);
         return Ok(position);
     }
-    let mut updates = signals.with_state(move |client| {
+    let mut updates = signals.resume(&stored, move |client| {
         let (beacon, write) = (BeaconClient(client), script(&key, &["while reading"]));
         async move {
             let index = beacon.r#try(Script::default()).await?.index;

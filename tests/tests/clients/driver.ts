@@ -40,7 +40,7 @@ async function subscribe(client: Client, { subscription: name, kind, key, after 
     return { position: events.position };
   }
   // Connect's own clients do not tell when a subscription has begun, which matters only without a position.
-  if (after !== "") {
+  if (kind === "method" && after !== "") {
     subscriptions.set(name, map(createClient(Beacon, client).listen({ key, after }), ofSignal));
     return { position: after };
   }
@@ -51,11 +51,12 @@ async function subscribe(client: Client, { subscription: name, kind, key, after 
     await beacon.run({ steps: [{ action: { case: "send", value: { key, text: "while reading" } } }] });
     return Number(index);
   };
+  const updates = () => (after === "" ? signals.withState(read) : signals.resume(after, read));
   subscriptions.set(
     name,
     kind === "method"
       ? map(signals, ofSignal)
-      : map(signals.withState(read), (one) => (one.kind === "state" ? { state: one.state } : ofSignal(one.event))),
+      : map(updates(), (one) => (one.kind === "state" ? { state: one.state } : ofSignal(one.event))),
   );
   return { position: signals.position };
 }

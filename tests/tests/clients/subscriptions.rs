@@ -126,7 +126,17 @@ async fn the_state_is_read_again_when_the_position_is_too_old(both: &Both<'_>, c
     let second = both.next("state").await?;
     ensure!(second["state"].as_u64() >= Some(flooded), "{first}, then {second}");
     both.write("c", &["after"]).await?;
-    both.expect("state", &["while reading", "after"]).await?;
+    let positions = both.expect("state", &["while reading", "after"]).await?;
+
+    // A process that restarts with a stored position reads the state only if it cannot continue there.
+    both.subscribe("stored", "state", "c", &positions[0]).await?;
+    both.expect("stored", &["after"]).await?;
+    for (name, stored) in [("too old", "1"), ("ahead", "1000000000")] {
+        both.subscribe(name, "state", name, stored).await?;
+        let update = both.next(name).await?;
+        ensure!(update["state"].as_u64() >= Some(flooded), "{name}: {update}");
+        both.expect(name, &["while reading"]).await?;
+    }
 
     let refused = both.subscribe("old", "topics", "a", "1").await?;
     ensure!(refused["code"] == Code::OutOfRange as i32 && refused["reason"] == "POSITION_TOO_OLD", "{refused}");
