@@ -1,9 +1,12 @@
 //! Whole-cluster tests of the chat's subscription, as any gRPC client uses it: a conversation in which a host is killed,
-//! and messages that expire and reminders, which another leader must fire.
+//! everything else that members do meanwhile, and messages that expire and reminders,
+//! which another leader must fire.
 
 use anyhow::{Context, Result, bail, ensure};
 use telegraft_proto::chat::{
-    ChatEvent, Done, Reminder, Rules, SetReminderRequest, SetRulesRequest, SubscribeRequest, chat_event::What,
+    ChatEvent, DeleteMessageRequest, Done, EditMessageRequest, LeaveChatRequest, MarkReadRequest, Reminder, Role,
+    Rules, SearchMessagesReply, SearchMessagesRequest, SetReminderRequest, SetRoleRequest, SetRulesRequest,
+    SubscribeRequest, chat_event::What,
 };
 use telegraft_tests::{
     chat::{self, Member},
@@ -171,5 +174,66 @@ async fn a_message_expires_and_a_reminder_comes_once_although_the_leader_is_kill
     ensure!(next.position == format!("{index}.0"), "{next:?}");
     let left = chat::read_all(cluster.client(leader % 3 + 1)?, &ada.user, index).await?;
     ensure!(left.is_empty(), "{left:?}");
+    cluster.passed()
+}
+
+async fn change(hosts: &[HostClient], method: &str, request: &impl prost::Message) -> Result<()> {
+    let method = format!("chat.v1.Chat/{method}");
+    ensure!(Session::new("change").write::<Done>(hosts, 0, &method, request, PATIENCE).await?.message.changed);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn roles_rules_edits_markers_and_leaving_continue_after_the_leader_is_killed() -> Result<()> {
+    let mut cluster = Cluster::start_with_chat().await?;
+    let (members, start) = three_in_a_chat(&cluster).await?;
+    let (hosts, [ada, bob, eve]) = (cluster.clients().to_vec(), [0, 1, 2].map(|number| &members[number]));
+    let ids = |member: &Member| (member.user.clone(), member.chat.clone());
+    let ((user_id, chat_id), role) = (ids(ada), Role::Moderator.into());
+    change(&hosts, "SetRole", &SetRoleRequest { user_id, chat_id, member_id: bob.user.clone(), role }).await?;
+    let (user_id, chat_id) = ids(ada);
+    let rules = Some(Rules { rate_messages: 1, rate_window_us: 3_600_000_000, ..Rules::default() });
+    change(&hosts, "SetRules", &SetRulesRequest { user_id, chat_id, rules }).await?;
+    let message_id = chat::send(&hosts, 2, eve, "tea for sale").await?.message.message_id;
+    let mut listeners = [0, 1, 2].map(|host| Listener::new(&cluster, host, &members[host], start));
+    let mut heard = Vec::new();
+    for listener in &mut listeners {
+        heard.push(vec![listener.next().await?]);
+    }
+    let leader = cluster.wait_for_leader().await?.id;
+    cluster.kill(leader)?;
+
+    let again = chat::send(&hosts, 2, eve, "more tea").await;
+    ensure!(again.is_err_and(|status| status.code() == Code::ResourceExhausted), "the rate limit was forgotten");
+    let (user_id, chat_id) = ids(bob);
+    change(&hosts, "DeleteMessage", &DeleteMessageRequest { user_id, chat_id, message_id }).await?;
+    let (user_id, chat_id) = ids(ada);
+    change(&hosts, "SetRules", &SetRulesRequest { user_id, chat_id, rules: Some(Rules::default()) }).await?;
+    let message_id = chat::send(&hosts, 0, ada, "coffee?").await?.message.message_id;
+    let (user_id, chat_id) = ids(ada);
+    let edit = EditMessageRequest { user_id, chat_id, message_id: message_id.clone(), content: "tea?".into() };
+    change(&hosts, "EditMessage", &edit).await?;
+    let (user_id, chat_id) = ids(bob);
+    change(&hosts, "MarkRead", &MarkReadRequest { user_id, chat_id, message_id: message_id.clone() }).await?;
+    let (user_id, chat_id) = ids(eve);
+    change(&hosts, "LeaveChat", &LeaveChatRequest { user_id, chat_id }).await?;
+    let last = chat::send(&hosts, 0, ada, "bye").await?.index;
+
+    for (listener, heard) in listeners.iter_mut().zip(&mut heard) {
+        while !matches!(heard.last().and_then(|event| event.what.as_ref()), Some(What::Left(_))) {
+            heard.push(listener.next().await?);
+        }
+    }
+    let whats: Vec<&What> = heard[0].iter().filter_map(|event| event.what.as_ref()).collect();
+    use What::{Deleted, Edited, Left, Read, RoleChanged, RulesChanged, Sent};
+    let is_complete = matches!(
+        whats[..],
+        [RoleChanged(_), RulesChanged(_), Sent(_), Deleted(_), RulesChanged(_), Sent(_), Edited(_), Read(_), Left(_)]
+    );
+    ensure!(is_complete && heard.iter().all(|events| *events == heard[0]), "{heard:#?}");
+    let search = SearchMessagesRequest { user_id: bob.user.clone(), words: "tea".into(), ..Default::default() };
+    let survivor = cluster.client(leader % 3 + 1)?;
+    let found: SearchMessagesReply = survivor.read("chat.v1.Chat/SearchMessages", &search, last).await?.message;
+    ensure!(found.messages.iter().map(|message| &message.message_id).eq([&message_id]), "{found:?}");
     cluster.passed()
 }
