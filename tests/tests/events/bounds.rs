@@ -109,8 +109,15 @@ async fn a_subscriber_that_does_not_read_is_disconnected_with_its_position() -> 
     }
     until_metric(&cluster, 1, SLOW, 1).await?;
     let held = metric(&cluster, 1, "telegraft_subscriber_bytes").await?;
-    ensure!(held < 1_000, "{held} bytes are kept for it");
+    // The queue is freed. The entry that the transport is sending remains: 100 kB, which count twice.
+    ensure!(held < 202_000, "{held} bytes are kept for it");
     resumes_after_slow(host, "", slow, &positions).await?;
+    until("the memory of the ended stream", PATIENCE, async || {
+        let held = metric(&cluster, 1, "telegraft_subscriber_bytes").await?;
+        ensure!(held < 1_000, "{held} bytes are kept for it");
+        Ok(())
+    })
+    .await?;
     write(&cluster, [emit("quiet", "not slow")]).await?;
     ensure!(texts(&mut idle, 1).await? == ["not slow"]);
     cluster.passed()
