@@ -1,14 +1,21 @@
 //! Sends the files of snapshots to other hosts, each at a limited rate.
 
-use std::{io::SeekFrom, path::Path, sync::Arc, time::Duration};
+use std::{
+    io::SeekFrom,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::{Bytes, BytesMut};
+use telegraft_machine::{file_digest, files_of};
 use telegraft_proto::internal::SnapshotChunk;
 use telegraft_raft::{Index, NodeId};
 use tokio::{
     fs::File,
     io::{AsyncReadExt as _, AsyncSeekExt as _},
     sync::mpsc,
+    task::spawn_blocking,
     time::Instant,
 };
 use tokio_stream::wrappers::ReceiverStream;
@@ -47,11 +54,12 @@ pub async fn send(
     file.seek(SeekFrom::Start(offset)).await.map_err(gone)?;
     group.snapshots.sending(index, to);
     let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
+    let path = path.to_owned();
     tokio::spawn(async move {
         let (begun, mut sent) = (Instant::now(), 0_u64);
         loop {
             let part = match read(&mut file).await {
-                Ok(part) if part.is_empty() => return,
+                Ok(part) if part.is_empty() => return withdraw_if_damaged(&group, index, path).await,
                 Ok(part) => part,
                 Err(error) => {
                     group.snapshots.withdraw(index);
@@ -70,6 +78,20 @@ pub async fn send(
         }
     });
     Ok(ReceiverStream::new(queue))
+}
+
+/// Withdraws a snapshot if a file that was sent has changed since it was written. The receiver refuses it, and would get the
+/// same file again and again.
+async fn withdraw_if_damaged(group: &GroupState, index: Index, path: PathBuf) {
+    let info = group.snapshots.offered(index).and_then(|snapshot| files_of(&snapshot.data));
+    let Some(file) = info.into_iter().flat_map(|info| info.files).find(|file| path.ends_with(&file.name)) else {
+        return;
+    };
+    let digest = spawn_blocking(move || file_digest(&path)).await;
+    if digest.is_ok_and(|digest| !digest.is_ok_and(|digest| digest == *file.sha256)) {
+        tracing::error!(group = group.id, index, file = file.name, "a snapshot is damaged: a new one is taken");
+        group.snapshots.withdraw(index);
+    }
 }
 
 async fn read(file: &mut File) -> std::io::Result<Bytes> {

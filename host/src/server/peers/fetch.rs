@@ -152,7 +152,7 @@ impl Fetches {
         }
         // It is committed, so it is valid whoever leads now.
         let now = *node.group().leadership.borrow();
-        if now.leader != 0 && now.leader != self.host.id() {
+        if now.leader != 0 && now.leader != self.host.id() && now.term >= message.term {
             (message.from, message.term) = (now.leader, now.term);
         }
         pass(&node, message).await?;

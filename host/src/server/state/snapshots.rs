@@ -48,6 +48,12 @@ impl Snapshots {
         usable
     }
 
+    /// The newest snapshot, if it is at this index.
+    pub fn offered(&self, index: Index) -> Option<Snapshot> {
+        let newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        newest.as_ref().filter(|snapshot| snapshot.meta.index == index).cloned()
+    }
+
     /// Withdraws a snapshot whose files are missing or damaged, and asks for a new one.
     pub fn withdraw(&self, index: Index) {
         let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
