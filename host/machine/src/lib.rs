@@ -109,7 +109,7 @@ pub use self::{
         outputs::{can_be_watched, sql_value},
     },
     modules::catalog::UPLOADS_MAX,
-    open::{open, open_with},
+    open::{open, open_or_rebuild, open_with},
     options::{IDLE_READERS_MAX, MachineOptions, engine_name, keep_temporary_files_in, rename_engine},
     read::{
         live::OutsideWindow,

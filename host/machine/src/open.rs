@@ -2,7 +2,8 @@
 
 use std::{path::Path, sync::Arc};
 
-use telegraft_ports::MachineFault;
+use telegraft_ports::{FaultKind, Machine as _, MachineFault, chain};
+use telegraft_raft::Index;
 use telegraft_sqlite::{files::file_fault, on_large_stack};
 use telegraft_wasm::Compiler;
 
@@ -14,7 +15,7 @@ use crate::{
     modules::catalog,
     options::MachineOptions,
     read::reader::MachineReader,
-    snapshots::format,
+    snapshots::{files::SnapshotFolder, format},
     state::{
         connections::Connections,
         history,
@@ -44,6 +45,43 @@ pub fn open_with(
 ) -> Result<(SqliteMachine, MachineReader), MachineFault> {
     // SQLite checks the file, and compiles the guest's generated columns for that.
     on_large_stack(|| open_here(compiler, dir, options))
+}
+
+/// Like [`open_with`], for a machine whose log begins at `first_index`. If its data is damaged or lost, rebuilds it from a
+/// snapshot. Without a usable one, the machine waits for another host's state. Also returns whether the data was rebuilt.
+///
+/// # Errors
+///
+/// As for [`open`], except for damage that can be repaired.
+pub fn open_or_rebuild(
+    compiler: &Compiler,
+    dir: &Path,
+    first_index: Index,
+    options: &MachineOptions,
+) -> Result<(SqliteMachine, MachineReader, bool), MachineFault> {
+    let snapshots = SnapshotFolder::of(dir);
+    let mut installed = snapshots.rebuild(first_index)?;
+    let mut is_damaged = installed.is_some();
+    let (mut machine, reader) = loop {
+        match open_with(compiler.clone(), dir, options.clone()) {
+            Err(fault) if fault.kind == FaultKind::Damaged && (installed.is_some() || !is_damaged) => {
+                let (folder, error) = (dir.display(), chain(&fault));
+                tracing::error!(%folder, error, "the machine's data is damaged, and is rebuilt");
+                is_damaged = true;
+                if let Some(index) = installed {
+                    // The data was damaged before this snapshot was taken.
+                    snapshots.set_aside(index)?;
+                }
+                snapshots.set_database_aside()?;
+                installed = snapshots.rebuild(first_index)?;
+            }
+            opened => break opened?,
+        }
+    };
+    if machine.applied_index() + 1 < first_index {
+        machine.await_data();
+    }
+    Ok((machine, reader, is_damaged))
 }
 
 fn open_here(

@@ -22,11 +22,15 @@
 //! The node relies on these ordering guarantees: writes are persisted in the order they were handed over, entries are
 //! applied (and snapshots restored) in the order they were handed over, and completions arrive in that order too.
 //! Between the two, the node itself keeps the order that matters (`order.rs`).
+//!
+//! Runners also share what they do for a machine that waits for another engine or for its data: [`Backlog`] and [`engines`].
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+mod backlog;
 mod contradictions;
+pub mod engines;
 mod lease;
 mod node;
 mod order;
@@ -34,6 +38,7 @@ mod pending;
 mod quiescence;
 mod reads;
 
+pub use backlog::{Backlog, Due};
 pub use contradictions::Contradiction;
 pub use node::{AppliedEntry, Input, Node, NodeConfig, NodeFault, Write};
 pub use pending::{ReadOutcome, Responder, WriteOutcome};

@@ -54,6 +54,7 @@ pub enum Defect {
     AskedBeforeDurable,
     AloneReadsEarly,
     SnapshotOfStaleTerm,
+    ArrivedSnapshotRemoved,
 }
 
 #[cfg(feature = "defects")]

@@ -25,7 +25,10 @@ use sha2::{Digest as _, Sha256};
 use telegraft_ports::Machine;
 use telegraft_ports::MachineFault;
 use telegraft_proto::internal::{SnapshotFile, SnapshotInfo};
-use telegraft_raft::Index;
+use telegraft_raft::{
+    Index,
+    defects::{self, Defect},
+};
 use telegraft_sqlite::{
     CopyOptions, Database, copy, fault,
     files::{file_fault, free_bytes, remove_database, sync_dir, with_suffix},
@@ -258,7 +261,8 @@ impl SnapshotFolder {
     }
 
     /// Whether all files of a snapshot can be read and are unchanged.
-    fn is_undamaged(&self, info: &SnapshotInfo) -> bool {
+    #[must_use]
+    pub fn is_undamaged(&self, info: &SnapshotInfo) -> bool {
         info.files.iter().all(|file| {
             let path = self.folder().join(info.index.to_string()).join(&file.name);
             let digest = file_digest(&path);
@@ -325,8 +329,9 @@ impl SnapshotFolder {
     ///
     /// If they are not such a state. Then they are removed.
     pub fn accept(&self, live: &MachineReader, info: &SnapshotInfo, files: &[PathBuf]) -> Result<(), MachineFault> {
-        // An earlier one was not needed after all.
-        clear_arrived(&self.machine)?;
+        // An earlier one stays while the machine is behind it: its restoration may be waiting for the machine's other work.
+        let through = if defects::active(Defect::ArrivedSnapshotRemoved) { Index::MAX } else { live.applied_index() };
+        clear_arrived(&self.machine, through)?;
         let folder = self.machine.join(ARRIVED_FOLDER).join(info.index.to_string());
         fs::create_dir_all(&folder).map_err(|e| file_fault("make the folder", &folder, e))?;
         for (SnapshotFile { name, .. }, from) in info.files.iter().zip(files) {
@@ -387,9 +392,15 @@ pub(super) fn check_space(folder: &Path, bytes: u64, left: u64) -> Result<(), Ma
     Err(MachineFault::new(format!("a snapshot needs {needed} MiB of free disk space, and there are {free}: free some")))
 }
 
-/// Removes the snapshots of other hosts that were not restored.
-pub(super) fn clear_arrived(dir: &Path) -> Result<(), MachineFault> {
-    remove_folder(&dir.join(ARRIVED_FOLDER))
+/// Removes the snapshots of other hosts up to the index `through`.
+pub(super) fn clear_arrived(dir: &Path, through: Index) -> Result<(), MachineFault> {
+    let Ok(entries) = fs::read_dir(dir.join(ARRIVED_FOLDER)) else { return Ok(()) };
+    for entry in entries.flatten() {
+        if entry.file_name().to_str().and_then(|name| name.parse().ok()).is_some_and(|at: Index| at <= through) {
+            remove_folder(&entry.path())?;
+        }
+    }
+    Ok(())
 }
 
 /// Moves the files of a snapshot that has arrived: the database to `database`, the kept states to their places in `dir`.
@@ -400,7 +411,7 @@ pub(super) fn move_arrived(dir: &Path, info: &SnapshotInfo, database: &Path) -> 
         let to = if name == DATABASE_FILE { database.to_owned() } else { dir.join(name) };
         fs::rename(&from, &to).map_err(|e| file_fault("rename", &from, e))?;
     }
-    remove_folder(&arrived)?;
+    clear_arrived(dir, info.index)?;
     sync_dir(dir)
 }
 

@@ -46,7 +46,7 @@ const BESIDE_FILE: &str = "machine.restoring";
 pub(crate) fn clear_leftovers(dir: &Path) -> Result<(), MachineFault> {
     remove_database(&dir.join(TAKEN_FILE))?;
     remove_database(&dir.join(BESIDE_FILE))?;
-    files::clear_arrived(dir)
+    files::clear_arrived(dir, Index::MAX)
 }
 
 /// Takes a snapshot of the database as of its newest commit. SQLite's backup API copies it to a file in `dir` first,

@@ -15,7 +15,7 @@ use std::{
 use bytes::Bytes;
 use futures::future::OptionFuture;
 use prost::Message as _;
-use telegraft_node::AppliedEntry;
+use telegraft_node::{AppliedEntry, Backlog, Due};
 use telegraft_ports::Machine;
 use telegraft_proto::{
     internal::{Command, command::Body},
@@ -65,9 +65,8 @@ pub async fn apply_loop(
     next_alarm: Option<NextAlarm>,
     (open, place): (OpenMachines, Option<Place>),
 ) -> Result<(), Fault> {
-    let (held, replacement, commit_due) = (Vec::new(), None, None);
-    let mut applier =
-        Applier { machine, done, group, proposals, next_alarm, open, place, held, replacement, commit_due };
+    let (backlog, commit_due) = (Backlog::default(), None);
+    let mut applier = Applier { machine, done, group, proposals, next_alarm, open, place, backlog, commit_due };
     let (group, mut waiting) = (applier.group.clone(), None);
     loop {
         let work = match waiting.take() {
@@ -79,7 +78,7 @@ pub async fn apply_loop(
                     continue;
                 }
                 snapshot = group.replacement.given() => {
-                    applier.replacement = Some(snapshot);
+                    applier.backlog.replace_by(snapshot);
                     MachineWork::Apply(Vec::new())
                 }
                 () = group.ahead.wanted(), if applier.commit_due.is_some() => {
@@ -133,10 +132,8 @@ struct Applier {
     open: OpenMachines,
     /// `None` while the machine's files are closed.
     place: Option<Place>,
-    /// Entries that the machine cannot apply before it has a module, or what it waits for. The core bounds them: it hands out no more than its limit of unapplied bytes.
-    held: Vec<Entry>,
-    /// Another host's state that replaces the machine's, as soon as the core has handed out its newest entry.
-    replacement: Option<Snapshot>,
+    /// Entries that the machine cannot apply before it has a module, or what it waits for.
+    backlog: Backlog,
     /// Ends when the open transaction is to be committed, although no read needs it. `None` if none is open.
     commit_due: Option<Pin<Box<Sleep>>>,
 }
@@ -223,43 +220,28 @@ impl Applier {
     }
 
     /// Keeps the entries after the first `applied` if the machine can apply them later.
-    fn hold(&mut self, mut entries: Vec<Entry>, applied: usize) {
+    fn hold(&mut self, entries: Vec<Entry>, applied: usize) {
         if applied < entries.len() && (self.machine.missing().is_some() || self.group.waits_for().is_some()) {
-            self.held = entries.split_off(applied);
+            self.backlog.hold(entries, applied);
         }
     }
 
     /// Returns the entries that are next: those that were held, and then `entries`. If another host's state has arrived,
     /// continues from it, and leaves out the entries whose effects it has.
-    fn after_replacement(&mut self, mut entries: Vec<Entry>) -> Result<Vec<Entry>, Fault> {
-        if !self.held.is_empty() {
-            self.held.append(&mut entries);
-            entries = mem::take(&mut self.held);
-        }
-        let Some(at) = self.replacement.as_ref().map(|snapshot| snapshot.meta.index) else { return Ok(entries) };
-        let rest = entries.split_off(entries.partition_point(|entry| entry.index <= at));
-        // The machine must not have this state before the core has handed out all of its entries: changes of members take
-        // effect then. The core hands out more when it sees these applied. No caller waits for their outcomes, because a
-        // halted machine proposes nothing.
-        // A machine without data does not get the entries that the log no longer has.
-        let is_before_log = at < self.group.positions.first.load(Relaxed);
-        let is_complete = is_before_log
-            || entries.last().is_some_and(|entry| entry.index == at)
-            || self.machine.applied_index() >= at;
-        let done = |Entry { index, term, .. }| AppliedEntry { index, term, outcome: Ok(Bytes::new()) };
-        let done: Vec<AppliedEntry> = entries.into_iter().map(done).collect();
-        if is_complete && let Some(snapshot) = self.replacement.take() {
+    fn after_replacement(&mut self, entries: Vec<Entry>) -> Result<Vec<Entry>, Fault> {
+        let first_index = self.group.positions.first.load(Relaxed);
+        let Due { state, skipped, entries } = self.backlog.due(entries, first_index, self.machine.applied_index());
+        if let Some(snapshot) = state {
             self.replace_state(&snapshot)?;
         }
-        if !done.is_empty() {
-            self.done.send(Done::Applied(done));
+        if !skipped.is_empty() {
+            self.done.send(Done::Applied(skipped));
         }
-        Ok(rest)
+        Ok(entries)
     }
 
     fn restore(&mut self, snapshot: &Snapshot) -> Result<(), Fault> {
-        // It has the effects of all entries that were handed out before it.
-        (self.held, self.replacement) = (Vec::new(), None);
+        self.backlog.restored(snapshot.meta.index);
         self.replace_state(snapshot)?;
         self.done.send(Done::Restored);
         Ok(())

@@ -18,7 +18,8 @@ use std::{
 use futures::StreamExt as _;
 use telegraft_directory::ENGINES_LEVEL;
 use telegraft_machine::{engine_name, files_of};
-use telegraft_ports::{WaitsFor, chain};
+use telegraft_node::engines::Standing;
+use telegraft_ports::chain;
 use telegraft_proto::internal::{SnapshotInfo, StateForRequest, peer_client::PeerClient};
 use telegraft_raft::Index;
 use tonic::{Request, transport::Channel};
@@ -49,16 +50,29 @@ pub async fn follow_versions(machines: Arc<Machines>, fetches: Fetches) {
             .for_each_concurrent(JOBS_MAX, |machine| {
                 let fetches = fetches.clone();
                 async move {
-                    match machine.group.waits_for() {
-                        Some(WaitsFor::State | WaitsFor::Named(_) | WaitsFor::Data) => {
-                            seek_state(&machine, &fetches).await
-                        }
-                        None | Some(WaitsFor::Entry) => set_engine(&machine).await,
+                    if decide(&machine, |replica| replica.seeks_state()) {
+                        seek_state(&machine, &fetches).await;
+                    } else {
+                        set_engine(&machine).await;
                     }
                 }
             })
             .await;
     }
+}
+
+/// Makes a decision that depends on the standing of this host's replica.
+fn decide<T>(Machine { group, reader, .. }: &Machine, by: impl FnOnce(&Standing<'_>) -> T) -> T {
+    let active = reader.active();
+    by(&Standing {
+        active: active.as_ref().map(|active| (&*active.record.engine, active.record.activated_index)),
+        waits_for: group.waits_for(),
+        is_halted: group.halted().is_some(),
+        applied: group.applied_index(),
+        first: group.positions.first.load(Relaxed),
+        commit: group.positions.commit.load(Relaxed),
+        last: group.positions.last.load(Relaxed),
+    })
 }
 
 /// Proposes the entry that names another engine, if this host leads and it is time.
@@ -70,12 +84,7 @@ async fn set_engine(machine: &Machine) {
     }
     let Some(active) = machine.reader.active() else { return };
     let most = engine_of_most(host, &group.members().voters);
-    let Some(engine) = most.filter(|engine| **engine != *active.record.engine) else { return };
-    // A host that only waits for this entry must not propose it before it has applied all others: they may need the engine
-    // so far.
-    if group.halted().is_some() && group.applied_index() < group.positions.last.load(Relaxed) {
-        return;
-    }
+    let Some(engine) = most.filter(|most| decide(machine, |replica| replica.proposes(most))) else { return };
     if Box::pin(machine.writes.set_engine(&engine)).await {
         tracing::info!(
             group = group.id,
@@ -91,9 +100,7 @@ async fn seek_state(machine: &Machine, fetches: &Fetches) {
     let group = &machine.group;
     for (id, channel) in machine.host.channels() {
         let Some(info) = ask(machine, channel).await else { continue };
-        // An older one has nothing new; this host's log does not reach to a newer one yet.
-        let is_usable = info.index > group.applied_index() && info.index + 1 >= group.positions.first.load(Relaxed);
-        if !is_usable || info.index > group.positions.commit.load(Relaxed) {
+        if !decide(machine, |replica| replica.can_use(info.index)) {
             continue;
         }
         match fetches.continue_from(group.id, id, info).await {
@@ -117,16 +124,6 @@ async fn ask(machine: &Machine, channel: Channel) -> Option<SnapshotInfo> {
 /// A snapshot with which a host of this engine can continue, whose log begins at `first_index`. If there is none, one is taken
 /// soon.
 pub fn state_for(machine: &Machine, engine: &str, first_index: Index) -> Option<SnapshotInfo> {
-    let group = &machine.group;
-    // The machine has this engine from the next entry on.
-    let oldest = match group.waits_for() {
-        Some(WaitsFor::Named(named)) if named == engine => group.applied_index(),
-        None if group.halted().is_none() => match machine.reader.active() {
-            Some(active) if active.record.engine == engine => active.record.activated_index.checked_sub(1)?,
-            Some(_) => return None,
-            None => 0,
-        },
-        _ => return None,
-    };
-    files_of(&group.snapshots.before(first_index.max(oldest + 1))?.data)
+    let oldest = decide(machine, |replica| replica.oldest_state_for(engine))?;
+    files_of(&machine.group.snapshots.before(first_index.max(oldest + 1))?.data)
 }

@@ -7,18 +7,16 @@ use std::{
     time::{Duration, Instant},
 };
 
+use anyhow::Context as _;
 use telegraft_directory::has_replica;
-use telegraft_machine::{MachineOptions, MachineReader, SnapshotFolder, SqliteMachine};
-use telegraft_ports::{FaultKind, Machine as _, MachineFault, WaitsFor, chain};
+use telegraft_machine::{MachineOptions, MachineReader, SnapshotFolder, SqliteMachine, open_or_rebuild};
+use telegraft_ports::{WaitsFor, chain};
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::{Index, Storage as _};
 use tokio::task::spawn_blocking;
 
 use super::{Logs, Machines};
-use crate::server::{
-    group::start,
-    state::refusal::{Cause, Refusal},
-};
+use crate::server::state::refusal::{Cause, Refusal};
 
 /// Interval at which a request looks whether the data has been rebuilt.
 const INTERVAL: Duration = Duration::from_millis(10);
@@ -33,29 +31,10 @@ impl Machines {
         first_index: Index,
         options: &MachineOptions,
     ) -> anyhow::Result<(SqliteMachine, MachineReader)> {
-        let (snapshots, damage) = (SnapshotFolder::of(folder), &self.shared.host.damage);
-        let mut installed = snapshots.rebuild(first_index)?;
-        let mut is_damaged = installed.is_some();
-        let (mut machine, reader) = loop {
-            match start::open_machine(&self.compiler, folder, options.clone()) {
-                Err(error) if is_damage(&error) && (installed.is_some() || !is_damaged) => {
-                    tracing::error!(group, error = chain(&*error), "the machine's data is damaged, and is rebuilt");
-                    is_damaged = true;
-                    if let Some(index) = installed {
-                        // The data was damaged before this snapshot was taken.
-                        snapshots.set_aside(index)?;
-                    }
-                    snapshots.set_database_aside()?;
-                    installed = snapshots.rebuild(first_index)?;
-                }
-                opened => break opened?,
-            }
-        };
-        if is_damaged {
-            damage.repaired(group);
-        }
-        if machine.applied_index() + 1 < first_index {
-            machine.await_data();
+        let (machine, reader, was_damaged) = open_or_rebuild(&self.compiler, folder, first_index, options)
+            .with_context(|| format!("cannot open the machine in {}", folder.display()))?;
+        if was_damaged {
+            self.shared.host.damage.repaired(group);
         }
         Ok((machine, reader))
     }
@@ -181,8 +160,4 @@ fn check(machines: &Machines, record: &MachineRecord) -> Result<Index, Refusal> 
         }
         None => Ok(Index::MAX),
     }
-}
-
-fn is_damage(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<MachineFault>().is_some_and(|fault| fault.kind == FaultKind::Damaged)
 }

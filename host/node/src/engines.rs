@@ -1,0 +1,102 @@
+//! The decisions by which a group moves to another engine while its hosts are upgraded one by one, and by which a machine
+//! that waits gets another host's state. Hosts and the simulator both make them here; `docs/versions.md` has the steps.
+//!
+//! A list of engines has one element for each voter: `None` if the voter's host is not connected.
+
+use telegraft_ports::WaitsFor;
+use telegraft_raft::Index;
+
+/// The engine that a majority of the voters is known to have.
+pub fn of_most<E: AsRef<str>>(engines: &[Option<E>]) -> Option<&E> {
+    let known = || engines.iter().flatten();
+    let count = |engine: &str| known().filter(|other| other.as_ref() == engine).count();
+    known().find(|engine| !engine.as_ref().is_empty() && count(engine.as_ref()) > engines.len() / 2)
+}
+
+/// Whether a machine moves to `engine` now. Voters that are not connected may have it. If all have it, no other host is left
+/// to wait for.
+pub fn is_due<E: AsRef<str>>(engines: &[Option<E>], engine: &str) -> bool {
+    let others = engines.iter().flatten().filter(|other| other.as_ref() != engine).count();
+    let known = engines.iter().flatten().count();
+    engines.len() - others > engines.len() / 2 && (others > 0 || known < engines.len())
+}
+
+/// A replica, as far as these decisions depend on it.
+#[derive(Clone, Debug)]
+pub struct Standing<'a> {
+    /// The engine of the active module, and the entry since which it has this engine. `None` if no module is active.
+    pub active: Option<(&'a str, Index)>,
+    /// Whether the machine is halted, which it also is while it waits.
+    pub is_halted: bool,
+    /// What the machine waits for.
+    pub waits_for: Option<WaitsFor>,
+    /// The newest entry that the machine has applied.
+    pub applied: Index,
+    /// The oldest entry of the log.
+    pub first: Index,
+    /// The newest entry that is known to be committed.
+    pub commit: Index,
+    /// The newest entry of the log.
+    pub last: Index,
+}
+
+impl Standing<'_> {
+    /// Whether this replica, if it leads, proposes the entry that names `most`, the engine of most voters.
+    pub fn proposes(&self, most: &str) -> bool {
+        // A host that only waits for this entry must not propose it before it has applied all others: they may need the
+        // engine so far.
+        let may = !self.is_halted || (self.waits_for == Some(WaitsFor::Entry) && self.applied >= self.last);
+        may && self.active.is_some_and(|(engine, _)| engine != most)
+    }
+
+    /// Whether this replica needs another host's state.
+    pub fn seeks_state(&self) -> bool {
+        matches!(self.waits_for, Some(WaitsFor::State | WaitsFor::Named(_) | WaitsFor::Data))
+    }
+
+    /// Whether this replica can continue from a state at `index`. An older one has nothing new, and its log does not reach to
+    /// a newer one yet.
+    pub fn can_use(&self, index: Index) -> bool {
+        index > self.applied && index + 1 >= self.first && index <= self.commit
+    }
+
+    /// The index of this replica's oldest state from which a host with `engine` can continue. `None` if it has no such state.
+    pub fn oldest_state_for(&self, engine: &str) -> Option<Index> {
+        match (&self.waits_for, self.active) {
+            // The machine has this engine from the next entry on.
+            (Some(WaitsFor::Named(named)), _) if named == engine => Some(self.applied),
+            _ if self.is_halted || self.waits_for.is_some() => None,
+            (_, Some((active, since))) => since.checked_sub(1).filter(|_| active == engine),
+            (_, None) => Some(0),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn engines<'a>(names: &[&'a str]) -> Vec<Option<&'a str>> {
+        names.iter().map(|one| (*one != "down").then_some(*one)).collect()
+    }
+
+    #[test]
+    fn a_machine_moves_when_most_voters_have_the_engine_but_not_all() {
+        let due = |names: &[&str]| is_due(&engines(names), "new");
+        assert!(!due(&["new", "old", "old"]), "the others still serve it");
+        assert!(due(&["new", "new", "old"]));
+        assert!(due(&["new", "down", "old"]), "the host that is down may have it");
+        assert!(due(&["new", "down", "down"]), "this host has just started");
+        assert!(!due(&["new", "new", "new"]), "nobody is left to wait for");
+        assert!(!due(&["new"]));
+        assert!(!due(&["new", "new", "old", "old", "old"]));
+        assert!(due(&["new", "new", "down", "old", "old"]));
+    }
+
+    #[test]
+    fn only_connected_voters_make_a_majority() {
+        assert_eq!(of_most(&engines(&["old", "new", "new"])), Some(&"new"));
+        assert_eq!(of_most(&engines(&["new", "down", "down"])), None);
+        assert_eq!(of_most(&engines(&["", "", "new"])), None, "these hosts do not name theirs");
+    }
+}
