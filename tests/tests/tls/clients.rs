@@ -114,6 +114,13 @@ async fn changed_files_take_effect_without_a_restart_unless_they_are_broken() ->
     for port in ["client", "peer", "http"] {
         site.wait_for_status(1, &format!("the certificate of the {port} port expires in")).await?;
         ensure!(left(port).await? <= 600);
+        until("the warning in the log", PATIENCE, async || {
+            ensure!(
+                site.cluster.host(1)?.output()?.contains(&format!("the certificate of the {port} port expires in"))
+            );
+            Ok(())
+        })
+        .await?;
     }
 
     fs::copy(old.join("server.key"), own.join("server.key"))?;
@@ -124,6 +131,7 @@ async fn changed_files_take_effect_without_a_restart_unless_they_are_broken() ->
     site.wait_for_status(1, "the other hosts know this one as `host-1`").await?;
     ensure!(site.metric(1, "files_broken", "client").await? == 1 && left("client").await? <= 600);
     ensure!(site.cluster.host(1)?.output()?.contains("keeps its old certificates"), "its log says nothing");
+    ensure!(site.cluster.host(1)?.output()?.matches("the peer port expires in").count() == 1, "it is repeated");
 
     for file in ["server.pem", "peer.pem", "peer.key"] {
         fs::copy(old.join(file), own.join(file))?;

@@ -10,7 +10,7 @@ use std::{
             Ordering::{Acquire, Release},
         },
     },
-    time::{Duration, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
 
 use anyhow::{Context as _, ensure};
@@ -28,6 +28,9 @@ use crate::{
 
 /// Interval at which the files are read.
 const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Interval at which the log repeats that a certificate expires.
+const WARNING_INTERVAL: Duration = Duration::from_secs(86_400);
 
 /// Maximum number of threads for handshakes.
 const THREADS_MAX: usize = 4;
@@ -51,7 +54,12 @@ pub struct PortTls {
     reloads: AtomicU64,
     /// Why the files as they are now are not used.
     broken: Mutex<Option<String>>,
+    /// What the log has last said about expiry, and when.
+    warned: Mutex<Option<(Vec<Expiry>, Instant)>>,
 }
+
+/// When a certificate expires, and whether it has.
+type Expiry = (SystemTime, bool);
 
 /// The TLS of the client port, the peer port and the HTTP port.
 pub type AllPorts = [Option<Arc<PortTls>>; 3];
@@ -79,7 +87,8 @@ pub fn start(settings: &TlsSettings) -> anyhow::Result<AllPorts> {
     for tls in all.iter().flatten() {
         tls.check_apart(&tls.current(), &all)?;
         tracing::info!(port = tls.port, expires = date(tls.current().own.expires), "this port uses TLS");
-        tls.alarms().iter().for_each(|alarm| tracing::warn!("{alarm}"));
+        tls.warn_of_expiry();
+        tls.open().iter().for_each(|alarm| tracing::warn!("{alarm}"));
     }
     if all.iter().any(Option::is_some) {
         tokio::spawn(watch(all.clone()));
@@ -103,7 +112,9 @@ async fn watch(all: AllPorts) {
         let all = all.clone();
         let round = move || {
             for (tls, seen) in all.iter().zip(&mut seen) {
-                tls.iter().for_each(|tls| tls.follow_files(seen, &all));
+                let Some(tls) = tls else { continue };
+                tls.follow_files(seen, &all);
+                tls.warn_of_expiry();
             }
             seen
         };
@@ -135,6 +146,7 @@ impl PortTls {
             expiry_alarm,
             reloads: AtomicU64::new(0),
             broken: Mutex::default(),
+            warned: Mutex::default(),
         }))
     }
 
@@ -217,6 +229,24 @@ impl PortTls {
 
     /// What an operator should know about this port.
     pub fn alarms(&self) -> Vec<String> {
+        let broken = self.broken().as_deref().map(|why| self.not_reloaded(why));
+        self.expiring().into_iter().chain(self.open()).chain(broken).collect()
+    }
+
+    /// Logs the certificates that expire soon or have expired: when that begins, and then once a day.
+    fn warn_of_expiry(&self) {
+        let (current, now) = (self.current(), SystemTime::now());
+        let due = [&current.own].into_iter().chain(&current.authorities).filter(|facts| self.expiry(facts).is_some());
+        let due: Vec<Expiry> = due.map(|facts| (facts.expires, facts.expires <= now)).collect();
+        let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
+        if warned.as_ref().is_none_or(|(before, at)| *before != due || at.elapsed() >= WARNING_INTERVAL) {
+            *warned = Some((due, Instant::now()));
+            drop(warned);
+            self.expiring().iter().for_each(|alarm| tracing::warn!("{alarm}"));
+        }
+    }
+
+    fn expiring(&self) -> Vec<String> {
         let (current, port) = (self.current(), self.port);
         let own = self
             .expiry(&current.own)
@@ -225,13 +255,17 @@ impl PortTls {
             let (when, name) = (self.expiry(ca)?, ca.name.as_deref().unwrap_or_default());
             Some(format!("the CA `{name}` in {} {when}: replace it (docs/tls.md)", self.settings.ca.display()))
         });
+        own.into_iter().chain(authorities).collect()
+    }
+
+    /// Describes that the port accepts plaintext, if it should not stay so.
+    fn open(&self) -> Option<String> {
+        let port = self.port;
         // The HTTP port may stay open for probes: it changes nothing.
         let is_open = self.settings.plaintext != Plaintext::Refuse && self.audience != Audience::Monitoring;
-        let open = is_open.then(|| {
+        is_open.then(|| {
             format!("the {port} port also accepts connections without TLS, until tls.{port}.plaintext is refuse")
-        });
-        let broken = self.broken().as_deref().map(|why| self.not_reloaded(why));
-        own.into_iter().chain(authorities).chain(open).chain(broken).collect()
+        })
     }
 
     /// Describes when a certificate expires, if that is soon or has happened.
