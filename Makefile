@@ -146,7 +146,7 @@ ROUNDS ?= 5
 
 .PHONY: faults
 faults: setup announce ## Break the hosts, networks and disks of real clusters under load: make faults ROUNDS=5 [SEED=7] [ONLY=power]
-	@$(CARGO) build --release --workspace --bin telegraft --bin faults --example disk_preload
+	@$(CARGO) build --release --workspace --bin telegraft --bin faults --example disk_preload --example system_preload
 	@$(BIN)/faults --rounds $(ROUNDS) $(if $(SEED),--seed $(SEED)) $(if $(JSON),--json) \
 	  $(if $(ONLY),--only "$(ONLY)") $(if $(IGNORE_LOG_SYNCS),--ignore-log-syncs)
 
@@ -161,7 +161,7 @@ PROMETHEUS_DIR ?= $(abspath $(TARGET_DIR))/prometheus
 
 .PHONY: alerts-check
 alerts-check: setup setup-prometheus announce ## Test the alert rules with promtool, and fire each one by a fault of a real cluster
-	$(CARGO) build --release --workspace --bin telegraft
+	$(CARGO) build --release --workspace --bin telegraft --example system_preload
 	PATH="$(PROMETHEUS_DIR)/usr/bin:$$PATH" $(CARGO) test --release --workspace --test monitoring -- --ignored
 
 .PHONY: lint

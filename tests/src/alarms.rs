@@ -86,13 +86,13 @@ pub async fn list(host: &HostClient, machine: &str) -> Result<AlarmList> {
     Ok(AlarmsClient::new(host.channel()).list(request).await?.into_inner())
 }
 
-/// Sets the clocks of all hosts ahead. They must have been started with simulated conditions.
+/// Sets the clocks of all hosts ahead. The first call must precede their starts.
 ///
 /// # Errors
 ///
-/// If the conditions cannot be written.
+/// If a clock cannot be set.
 pub fn set_clocks_ahead(cluster: &Cluster, seconds: u64) -> Result<()> {
-    cluster.ids().into_iter().try_for_each(|id| cluster.host(id)?.simulate(&format!("clock_ahead_s = {seconds}")))
+    cluster.ids().into_iter().try_for_each(|id| cluster.host(id)?.set_clock(seconds.try_into()?))
 }
 
 /// Sets the clocks ahead by one pause after the other, until a machine's first alarm, which always fails, is parked. Returns the

@@ -20,7 +20,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use telegraft_disk::{DATA_VARIABLE, Disk};
+use telegraft_disk::{DATA_VARIABLE, Disk, SYSTEM_VARIABLE, Slot, System};
 
 use crate::{ports::Addresses, process};
 
@@ -113,6 +113,14 @@ impl HostSettings {
         let _ = write!(toml, "\n{}", self.tables);
         Ok(toml)
     }
+}
+
+/// The path of a library of `tests/disk`, in the folder of the running executable or the one above it.
+fn library(name: &str) -> Result<PathBuf> {
+    let here = std::env::current_exe()?;
+    let mut candidates = here.ancestors().skip(1).take(2).map(|folder| folder.join(format!("examples/lib{name}.so")));
+    let missing = || format!("lib{name}.so is missing: run `make build`, or add `--example {name}` to `cargo build`");
+    candidates.find(|library| library.is_file()).with_context(missing)
 }
 
 /// A host as a child process. Dropping it kills it.
@@ -221,15 +229,36 @@ impl HostProcess {
         self.folder.join("conditions.toml")
     }
 
+    /// The system under the host, whose clock, disk and memory a test can make fail. The first call takes effect only at the next
+    /// start.
+    ///
+    /// # Errors
+    ///
+    /// If its file cannot be written.
+    pub fn system(&self) -> Result<System> {
+        Ok(System::of(&self.system_file())?)
+    }
+
+    fn system_file(&self) -> PathBuf {
+        self.folder.join("system")
+    }
+
+    /// Sets the clock of the host's [`system`](Self::system) ahead, or behind if `ahead_s` is negative.
+    ///
+    /// # Errors
+    ///
+    /// If its file cannot be written.
+    pub fn set_clock(&self, ahead_s: i64) -> Result<()> {
+        Ok(self.system()?.set(Slot::ClockAheadS, ahead_s)?)
+    }
+
     /// Puts the data folder on a simulated disk, from the next start on.
     ///
     /// # Errors
     ///
     /// If its library was not built with the running program.
     pub fn simulate_disk(&mut self) -> Result<()> {
-        let library = std::env::current_exe()?.with_file_name("examples").join("libdisk_preload.so");
-        ensure!(library.is_file(), "{} is missing: `make faults` builds it", library.display());
-        self.preload = Some(library);
+        self.preload = Some(library("disk_preload")?);
         Ok(())
     }
 
@@ -286,8 +315,18 @@ impl HostProcess {
         if self.conditions().exists() {
             command.env("TELEGRAFT_TEST_CONDITIONS", self.conditions());
         }
+        // The disk comes first: it must see all writes.
+        let mut libraries = Vec::new();
         if let Some(library) = &self.preload {
-            command.env("LD_PRELOAD", library).env(DATA_VARIABLE, self.data_dir());
+            libraries.push(library.clone());
+            command.env(DATA_VARIABLE, self.data_dir());
+        }
+        if self.system_file().exists() {
+            libraries.push(library("system_preload")?);
+            command.env(SYSTEM_VARIABLE, self.system_file());
+        }
+        if !libraries.is_empty() {
+            command.env("LD_PRELOAD", std::env::join_paths(libraries)?);
         }
         command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
         let child = process::spawn(command).with_context(|| format!("starting host {}", self.id))?;

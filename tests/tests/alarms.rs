@@ -28,6 +28,8 @@ async fn start(hosts: u64, tables: &str) -> Result<Cluster> {
     let tables = format!("[clock]\nmax_offset = \"10h\"\n{tables}");
     let mut cluster = Cluster::prepare(Plan { hosts, tables, ..Plan::default() }).await?;
     set_clocks_ahead(&cluster, 0)?;
+    // A full disk can be simulated later only if the host starts with the file of conditions.
+    cluster.host(1)?.simulate("")?;
     cluster.start_all().await?;
     cluster.wait_for_leader().await?;
     cluster.install(telegraft_modules::BEACON).await?;
@@ -148,12 +150,12 @@ async fn alarms_cost_entries_only_when_they_can_fire() -> Result<()> {
 
     cluster.host(1)?.simulate("free_bytes = 0")?;
     until_metric(&cluster, 1, "disk_shortage", |level| level >= 2).await?;
-    cluster.host(1)?.simulate(&format!("free_bytes = 0\nclock_ahead_s = {}", PERIOD_S + 10))?;
+    set_clocks_ahead(&cluster, PERIOD_S + 10)?;
     until_metric(&cluster, 1, "module_alarms_late_seconds{machine=\"main\"}", |late| late >= 10).await?;
     // Nothing shows that the leader has looked at the alarms, so it gets some time to do wrong.
     tokio::time::sleep(Duration::from_millis(100)).await;
     ensure!(cluster.machine(1).await?.last_index == done.index + 1, "a full disk takes no entries");
-    set_clocks_ahead(&cluster, PERIOD_S + 10)?;
+    cluster.host(1)?.simulate("")?;
     until_fired(&mut cluster, "", 301).await?;
     let entries = cluster.wait_until_applied().await? - done.index;
     ensure!(entries < 301 + 64, "{entries} entries for 301 alarms");

@@ -25,7 +25,7 @@ async fn cluster(ahead_s: &[i64]) -> Result<Cluster> {
 }
 
 fn set_clock(cluster: &Cluster, id: u64, ahead_s: i64) -> Result<()> {
-    cluster.host(id)?.simulate(&format!("clock_ahead_s = {ahead_s}"))
+    cluster.host(id)?.set_clock(ahead_s)
 }
 
 /// Sends a message through each host, and checks that all messages so far have the time of this computer.
@@ -97,6 +97,8 @@ async fn of_two_clocks_the_earlier_one_counts() -> Result<()> {
         .await?;
         time_is_right(&mut cluster, &alice).await?;
         set_clock(&cluster, id, 0)?;
+        // The other host must have heard of that before its own clock jumps, or it would see two clocks in 2099.
+        time_is_right(&mut cluster, &alice).await?;
     }
     cluster.passed()
 }

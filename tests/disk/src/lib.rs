@@ -10,13 +10,16 @@
 //! | `failpoint.rs` | the names of files, calls and failures |
 //! | `disk.rs` | what a test orders, and what then happens to the host's calls |
 //! | `unsynced.rs` | how to undo a file's unsynced changes |
+//! | `system.rs` | the orders for a second library: a wrong clock, reads that do not return, no space or memory |
 
 #![forbid(unsafe_code)]
 
 mod disk;
 mod failpoint;
+mod system;
 mod unsynced;
 
 pub use disk::{DATA_VARIABLE, Disk, Verdict};
 pub use failpoint::{Call, Failpoint, Failure, FileKind};
+pub use system::{SYSTEM_VARIABLE, Slot, System};
 pub use unsynced::{Change, Loss, Unsynced};

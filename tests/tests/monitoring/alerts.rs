@@ -141,10 +141,9 @@ async fn every_panel_has_data_and_every_alert_is_fired_by_a_fault() -> Result<()
     fs::write(folder.path().join("metrics"), get(&cluster, 1, "/metrics").await?.body)?;
     promtool(&["check", "metrics"], fs::File::open(folder.path().join("metrics"))?.into()).await?;
 
-    // The system's clock belongs to the whole computer, so the host adds an offset to each of its readings.
     let host = cluster.host(1)?;
-    prometheus.fires(&["ClockOff"], async || host.simulate("clock_ahead_s = -60")).await?;
-    host.simulate("")?;
+    prometheus.fires(&["ClockOff"], async || host.set_clock(-60)).await?;
+    host.set_clock(0)?;
     let limit = ["--json", "machine", "limits", "--set", "database_bytes=10KiB"];
     prometheus.fires(&["DatabaseNearLimit"], async || at(cluster.client(2)?, &limit).await?.json().map(drop)).await?;
     let lose_backups = async || {

@@ -24,8 +24,8 @@ use tonic::Request;
 /// Starts three hosts with these settings and this module.
 async fn start(tables: &str, module: &[u8]) -> Result<Cluster> {
     let mut cluster = Cluster::prepare(Plan { tables: tables.to_owned(), ..Plan::default() }).await?;
-    // Conditions can be simulated later only if the host starts with their file.
-    cluster.ids().into_iter().try_for_each(|id| cluster.host(id)?.simulate(""))?;
+    // A clock can be set later only if it was set before the start.
+    cluster.ids().into_iter().try_for_each(|id| cluster.host(id)?.set_clock(0))?;
     cluster.start_all().await?;
     cluster.wait_for_leader().await?;
     cluster.install(module).await?;

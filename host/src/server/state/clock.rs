@@ -32,7 +32,8 @@ pub type Origin = i64;
 #[derive(Debug)]
 pub struct HostClock {
     started: Instant,
-    /// Microseconds that a test adds to this host's clock.
+    /// Microseconds that a unit test adds to this host's clock.
+    #[cfg(test)]
     simulated_us: AtomicI64,
     median: AtomicI64,
     /// Whether this clock was last found to be too far from the median.
@@ -47,6 +48,7 @@ impl Default for HostClock {
     fn default() -> Self {
         let clock = Self {
             started: Instant::now(),
+            #[cfg(test)]
             simulated_us: AtomicI64::default(),
             median: AtomicI64::default(),
             off: AtomicBool::default(),
@@ -62,8 +64,9 @@ impl HostClock {
     /// Microseconds since the Unix epoch.
     pub fn now_us(&self) -> u64 {
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let now_us = u64::try_from(since_epoch.as_micros()).unwrap_or(u64::MAX);
-        now_us.saturating_add_signed(self.simulated_us.load(Relaxed))
+        #[cfg(test)]
+        let since_epoch = since_epoch + Duration::from_micros(self.simulated_us.load(Relaxed).unsigned_abs());
+        u64::try_from(since_epoch.as_micros()).unwrap_or(u64::MAX)
     }
 
     /// The origin of a clock that shows `now_us` now.
@@ -103,7 +106,8 @@ impl HostClock {
         self.off.swap(off, Relaxed) != off
     }
 
-    /// Makes this host's clock wrong, for a test.
+    /// Sets this host's clock ahead, for a unit test.
+    #[cfg(test)]
     pub fn simulate(&self, ahead_us: i64) {
         self.simulated_us.store(ahead_us, Relaxed);
     }

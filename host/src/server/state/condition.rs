@@ -38,9 +38,7 @@ pub async fn watch(host: Arc<HostState>) {
 }
 
 fn examine(host: &HostState, simulated: &Simulated) {
-    let simulated = simulated.read();
-    examine_space(host, simulated.free_bytes);
-    host.clock.simulate(simulated.clock_ahead_s.saturating_mul(1_000_000));
+    examine_space(host, simulated.read().free_bytes);
     compare_clocks(host);
     let clock_off = clock_off(host, host.clock.now_us());
     if host.clock.set_off(clock_off.is_some()) {
@@ -233,14 +231,12 @@ mod tests {
         set(&host.peer(3).unwrap(), 5);
         assert!(off().is_none() && !is_fit(&host, &second), "two of three agree");
         // This host's clock is set to 2099 while it runs: not even one entry gets this time.
-        let file = tempfile::NamedTempFile::new().unwrap();
         host.clock.simulate(73 * 365 * 86_400 * 1_000_000);
         assert!(off().is_some());
-        fs::write(file.path(), "clock_ahead_s = 2302128000").unwrap();
-        examine(&host, &Simulated::in_file(file.path()));
+        examine(&host, &Simulated::default());
         assert!(*host.unfit.borrow());
-        fs::write(file.path(), "").unwrap();
-        examine(&host, &Simulated::in_file(file.path()));
+        host.clock.simulate(0);
+        examine(&host, &Simulated::default());
         assert!(off().is_none() && !*host.unfit.borrow());
     }
 

@@ -15,8 +15,6 @@ const VARIABLE: &str = "TELEGRAFT_TEST_CONDITIONS";
 pub struct Conditions {
     /// Free disk space, in bytes.
     pub free_bytes: Option<u64>,
-    /// Seconds by which this host's clock is ahead, or behind if negative.
-    pub clock_ahead_s: i64,
 }
 
 /// Where to read the simulated conditions.

@@ -12,10 +12,10 @@ use crate::plan::Fault;
 
 /// How often a host is killed while it starts.
 const KILLS_AT_START: u64 = 3;
-/// Conditions of a host whose disk is full, and of one whose clock is ahead: less time than `telegraft status` reports
-/// later.
+/// Conditions of a host whose disk is full.
 const FULL_DISK: &str = "free_bytes = 1000000";
-const WRONG_CLOCK: &str = "clock_ahead_s = 30";
+/// Seconds by which a wrong clock is ahead: less than `telegraft status` reports later.
+const WRONG_CLOCK_S: i64 = 30;
 /// How long the logs' syncs are ignored. Clients must write meanwhile, but hosts should make no database durable: a host whose
 /// database is ahead of its log refuses to start.
 const SYNCS_IGNORED: Duration = Duration::from_millis(150);
@@ -69,7 +69,7 @@ impl Struck {
                 | Fault::KillStarting => cluster.kill(*id)?,
                 Fault::PauseLeader | Fault::PauseMajority => cluster.host_mut(*id)?.pause()?,
                 Fault::FullDisks => cluster.host(*id)?.simulate(FULL_DISK)?,
-                Fault::WrongClock => cluster.host(*id)?.simulate(WRONG_CLOCK)?,
+                Fault::WrongClock => cluster.host(*id)?.set_clock(WRONG_CLOCK_S)?,
                 Fault::IsolateLeader | Fault::Split | Fault::CutPair | Fault::MuteLeader | Fault::DeafenLeader => {}
             }
         }
@@ -117,7 +117,8 @@ impl Struck {
                     host.start()?;
                 }
                 Fault::PauseLeader | Fault::PauseMajority => host.resume()?,
-                Fault::FullDisks | Fault::WrongClock => host.simulate("")?,
+                Fault::FullDisks => host.simulate("")?,
+                Fault::WrongClock => host.set_clock(0)?,
                 Fault::IsolateLeader | Fault::Split | Fault::CutPair | Fault::MuteLeader | Fault::DeafenLeader => {}
             }
         }

@@ -51,6 +51,7 @@ async fn prepare(plan: &Plan) -> Result<Cluster> {
     for id in cluster.ids() {
         // A host looks for simulated conditions only if there are some, or none, when it starts.
         cluster.host(id)?.simulate("")?;
+        cluster.host(id)?.set_clock(0)?;
         cluster.host_mut(id)?.simulate_disk()?;
     }
     Ok(cluster)
