@@ -20,6 +20,9 @@ use crate::cli::{Failure, Timeout};
 /// Deadline of one attempt if clients retry: a host that died silently must not block a client.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Writes a second in the scenario `starved`: enough that no machine becomes quiescent.
+const STARVED_RATE: u32 = 10;
+
 /// A kind of load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Scenario {
@@ -41,6 +44,8 @@ pub enum Scenario {
     Failover,
     /// Writes at two and four times the rate that the cluster can take
     Overload,
+    /// Few writes to hosts at a low priority, while other threads keep all cores busy; counts elections
+    Starved,
     /// Subscribers of events: their memory, the time from a write to many, and their cost for other writes
     Subscribers,
 }
@@ -107,10 +112,10 @@ pub struct BenchArgs {
     /// Number of chats [default: one per client, at most 256; 200 if preloaded]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     chats: Option<u32>,
-    /// Duration of a run [default: 10; ramp: 20; many: 4; subscribers: 5]
+    /// Duration of a run [default: 10; ramp: 20; many: 4; starved: 120; subscribers: 5]
     #[arg(long, value_name = "SECONDS", value_parser = value_parser!(u64).range(1..=86_400))]
     seconds: Option<u64>,
-    /// Duration of the load before a run [default: 2; ramp and many: 0; subscribers: 1]
+    /// Duration of the load before a run [default: 2; ramp, many and starved: 0; subscribers: 1]
     #[arg(long, value_name = "SECONDS", value_parser = value_parser!(u64).range(0..=3_600))]
     warmup: Option<u64>,
     /// Bytes of a message's content, or of a value
@@ -144,6 +149,12 @@ pub struct BenchArgs {
     /// Number of idle subscribers of the scenario subscribers. A tenth get messages, a hundredth are quiet [default: 10000]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=15_000))]
     pub(super) subscribers: Option<u32>,
+    /// Number of busy threads of the scenario starved [default: 6 for each core]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(..=4_096))]
+    pub(super) busy: Option<u16>,
+    /// The nice value of the hosts of the scenario starved [default: 19]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u8).range(..=19))]
+    nice: Option<u8>,
     /// The HTML file with plots [default: telegraft-bench.html for a scenario]
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
@@ -165,6 +176,11 @@ impl BenchArgs {
         self.scenario.unwrap_or(if self.machines.is_some() { Scenario::Many } else { Scenario::Stress })
     }
 
+    /// The number by which the hosts' priority is lowered.
+    pub(super) fn nice(&self) -> Option<u8> {
+        (self.scenario() == Scenario::Starved).then(|| self.nice.unwrap_or(19))
+    }
+
     pub(super) fn report(&self) -> Option<PathBuf> {
         self.report.clone().or_else(|| self.scenario.map(|_| "telegraft-bench.html".into()))
     }
@@ -178,7 +194,8 @@ impl BenchArgs {
     /// The data that all these runs need.
     pub(super) fn data(&self, plans: &[Plan]) -> Data {
         // Memory that a host has freed after preloading would hide that of subscribers.
-        let preloads = self.own_cluster && self.scenario.is_some_and(|scenario| scenario != Scenario::Subscribers);
+        let preloads = self.own_cluster
+            && self.scenario.is_some_and(|scenario| !matches!(scenario, Scenario::Subscribers | Scenario::Starved));
         let preload = self.preload.unwrap_or(if preloads { 100_000 } else { 0 });
         let clients = plans.iter().map(|plan| plan.clients).max().unwrap_or(1);
         let data = Data::new(clients, preload as usize, self.payload.into());
@@ -212,6 +229,14 @@ impl BenchArgs {
                 scenario == Subscribers && (!self.own_cluster || loses || self.restart || has_lists),
                 "the scenario subscribers needs --own-cluster, and takes no --kill-leader, --stop-leader, --restart, or lists",
             ),
+            (
+                scenario != Scenario::Starved && (self.busy.is_some() || self.nice.is_some()),
+                "--busy and --nice are only for the scenario starved",
+            ),
+            (
+                scenario == Scenario::Starved && (!self.own_cluster || loses),
+                "the scenario starved needs --own-cluster, and takes no --kill-leader or --stop-leader",
+            ),
             (matches!(scenario, Many | Ramp) && self.reads.is_some(), "the scenarios many and ramp take no --reads"),
             (!matches!(scenario, Ramp | Throttle) && !self.rate.is_empty(), "--rate is only for ramp and throttle"),
             (scenario == Throttle && self.rate.contains(&0), "the scenario throttle needs a --rate above 0"),
@@ -241,6 +266,7 @@ impl BenchArgs {
             Scenario::Stream => Plan::STREAM,
             Scenario::Overload => Plan { clients: 256, ..Plan::STRESS },
             Scenario::Many => cold(4),
+            Scenario::Starved => cold(120),
             Scenario::Subscribers => Plan { warmup: Duration::from_secs(1), ..cold(5) },
         };
         let plan = Plan {
@@ -258,6 +284,7 @@ impl BenchArgs {
         let paces = match scenario {
             Scenario::Ramp => or(&self.rate, &[0, 130]).into_iter().map(ramp).collect(),
             Scenario::Throttle => or(&self.rate, &[1_000]).into_iter().map(Pace::Open).collect(),
+            Scenario::Starved => vec![Pace::Open(STARVED_RATE)],
             _ => vec![Pace::Closed],
         };
         let levels = if scenario == Scenario::Reads { Level::value_variants() } else { &[Level::Local] };

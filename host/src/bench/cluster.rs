@@ -2,6 +2,7 @@
 //! position in the list of addresses.
 
 use std::{
+    net::SocketAddr,
     path::{Path, PathBuf},
     sync::Once,
     time::{Duration, Instant},
@@ -84,9 +85,15 @@ impl Cluster {
 
     /// Starts a cluster of Telegraft, and waits for its leader.
     pub async fn telegraft(site: &Site, size: usize) -> Result<Self, Failure> {
+        Self::telegraft_with(site, size, None).await
+    }
+
+    /// Like [`Self::telegraft`], with hosts whose priority is lowered by `nice`.
+    pub async fn telegraft_with(site: &Site, size: usize, nice: Option<u8>) -> Result<Self, Failure> {
         let folder = site.folder()?;
         let mut local = LocalCluster::prepare(folder.path(), &free_ports(size)?)?;
         local.program.clone_from(&site.host_binary);
+        local.nice = nice;
         local.start()?;
         local.wait_for_leader(LEADER_LIMIT).await?;
         let addresses = local.hosts.iter().map(|host| host.client()).collect();
@@ -143,6 +150,12 @@ impl Cluster {
             Hosts::Telegraft(local) => local.hosts.iter().map(|host| Usage::of(host.pid()?)).collect(),
             Hosts::Etcd(hosts) => hosts.iter().map(|host| Usage::of(host.pid()?)).collect(),
         }
+    }
+
+    /// The addresses of the hosts' metrics. Empty unless the benchmark has started hosts of Telegraft.
+    pub fn monitored(&self) -> Vec<SocketAddr> {
+        let Hosts::Telegraft(local) = &self.hosts else { return Vec::new() };
+        local.hosts.iter().map(|host| host.settings.http_listen).collect()
     }
 
     /// The addresses that get the calls.

@@ -9,6 +9,7 @@
 //! | `report`, `page.html`, `page.js` | the results: JSON, table, plots |
 //! | `many` | the scenario with many machines |
 //! | `overload` | the scenario with more calls than the cluster can take |
+//! | `starved` | the scenario with a busy computer |
 //! | `subscribers` | the scenario with subscribers of events |
 //! | `compare`, `etcd` | the comparison with etcd |
 
@@ -25,6 +26,7 @@ mod overload;
 mod plan;
 mod processes;
 mod report;
+mod starved;
 mod subscribers;
 mod tally;
 mod workload;
@@ -82,7 +84,7 @@ async fn scenario(args: &BenchArgs, hosts: &[String], timeout: Timeout, output: 
     let mut bench = Bench { args, plans, module, timeout, output, runs: Vec::new(), facts: Value::Null };
     for size in args.sizes() {
         let mut cluster = match size {
-            Some(size) => Cluster::telegraft(&args.site, size).await?,
+            Some(size) => Cluster::telegraft_with(&args.site, size, args.nice()).await?,
             None => Cluster::given(if args.hosts.is_empty() { hosts } else { &args.hosts }),
         };
         let measured = bench.on(&mut cluster).await;
@@ -160,7 +162,10 @@ impl Bench<'_> {
                 self.runs.append(&mut runs);
                 continue;
             }
-            let mut run = measure::load(cluster, &workload, *plan).await?;
+            let mut run = match args.scenario() {
+                Scenario::Starved => starved::run(cluster, &workload, *plan, args.busy).await?,
+                _ => measure::load(cluster, &workload, *plan).await?,
+            };
             if args.restart {
                 run.figures["restart_ms"] = json!(measure::restart(cluster, &workload).await?);
             }

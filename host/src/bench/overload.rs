@@ -17,6 +17,9 @@ use crate::cli::Failure;
 /// The runs after the first: the multiple of the capacity, and whether clients pause as long as refusals ask them to.
 const OVERLOADS: [(u32, bool); 3] = [(2, true), (4, true), (4, false)];
 
+/// The key of the CPU time of all hosts for one answered call.
+const HOSTS_CPU: &str = "cpu_us_per_operation";
+
 /// Runs `closed`, whose rate is the capacity, and then the open loops. Passes each run to `done`.
 pub async fn run(
     cluster: &mut Cluster,
@@ -24,7 +27,9 @@ pub async fn run(
     closed: Plan,
     mut done: impl FnMut(Run),
 ) -> Result<(), Failure> {
-    let first = measure::load(cluster, workload, closed).await?;
+    let mut first = measure::load(cluster, workload, closed).await?;
+    add_share(&mut first);
+    let cost = first.figure(HOSTS_CPU);
     let capacity = first.figure("operations_per_second").unwrap_or_default();
     done(first);
     if capacity < 1.0 {
@@ -40,7 +45,18 @@ pub async fn run(
         run.figures["times_capacity"] = json!(times);
         run.figures["clients_pause"] = json!(pauses);
         run.figures["goodput_percent"] = json!(rounded(100.0 * goodput / capacity, 1));
+        let efficiency = cost.zip(run.figure(HOSTS_CPU)).filter(|(_, now)| *now > 0.0);
+        run.figures["goodput_per_host_cpu_percent"] =
+            json!(efficiency.map(|(cost, now)| rounded(100.0 * cost / now, 1)));
+        add_share(&mut run);
         done(run);
     }
     Ok(())
+}
+
+/// Adds the clients' share of the CPU time that they and the hosts have used, if both are known.
+fn add_share(run: &mut Run) {
+    let both = run.figure("client_cpu_us_per_operation").zip(run.figure(HOSTS_CPU));
+    let share = both.filter(|(_, hosts)| *hosts > 0.0).map(|(clients, hosts)| 100.0 * clients / (clients + hosts));
+    run.figures["client_cpu_share_percent"] = json!(share.map(|share| rounded(share, 1)));
 }

@@ -22,9 +22,13 @@ use crate::cli::{Output, counted, grouped, number};
 const PERCENTILES: [(&str, f64); 5] =
     [("p50_ms", 50.0), ("p90_ms", 90.0), ("p99_ms", 99.0), ("p99_9_ms", 99.9), ("max_ms", 100.0)];
 /// The table's columns: heading and key. A column without figures is left out.
-const COLUMNS: [(&str, &str); 11] = [
+const COLUMNS: [(&str, &str); 15] = [
     ("calls/s", "operations_per_second"),
     ("goodput %", "goodput_percent"),
+    ("per host CPU %", "goodput_per_host_cpu_percent"),
+    ("clients' CPU %", "client_cpu_share_percent"),
+    ("elections", "elections"),
+    ("per hour", "elections_per_hour"),
     ("p50 ms", "p50_ms"),
     ("p99 ms", "p99_ms"),
     ("p99.9 ms", "p99_9_ms"),

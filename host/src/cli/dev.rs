@@ -21,6 +21,7 @@ use super::{
     output::{Output, counted, grouped, number, quoted, short_digest},
     secure::ClientFiles,
     streams::stderr_line,
+    token,
     watch::{Source, Watcher, active, ensure_active, is_worth_watching, wait_until_active},
 };
 
@@ -39,6 +40,7 @@ const DEFAULT_BASE_PORT: u16 = 7400;
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Set options that all hosts share through TELEGRAFT_… variables, for example: TELEGRAFT_RAFT_HEARTBEAT=20ms telegraft dev
+With TELEGRAFT_ACCESS_REQUIRED=true, the folder gets an admin token.
 The data stays in the folder, and the next start continues with it.
 Older versions of a module are removed, except for those that the two newest rollbacks return to.")]
 pub struct DevArgs {
@@ -216,7 +218,7 @@ async fn print_introduction(
             cluster.client_files.as_ref().map(|files| json!({ "ca": files.ca, "cert": files.cert, "key": files.key }));
         return output.json(&json!({
             "data": data, "data_bytes": bytes_before, "leader": leader, "module": module.map(info_json), "hosts": hosts,
-            "tls": tls,
+            "tls": tls, "token_file": token_file(cluster),
         }));
     }
     output.line(&format!("a cluster of {}, data in {}", counted(cluster.hosts.len() as u64, "host"), data.display()));
@@ -258,6 +260,12 @@ async fn print_introduction(
     Ok(())
 }
 
+/// The file with the admin token, if the hosts require access.
+fn token_file(cluster: &LocalCluster) -> Option<&Path> {
+    let access = &cluster.hosts.first()?.settings.access;
+    access.required.then_some(&access.admin_token_file)
+}
+
 async fn suggestions(cluster: &LocalCluster, has_module: bool, connection: &Connection) -> Vec<String> {
     let address = |position: usize| {
         cluster.hosts.get(position % cluster.hosts.len().max(1)).map(|host| host.client()).unwrap_or_default()
@@ -266,6 +274,7 @@ async fn suggestions(cluster: &LocalCluster, has_module: bool, connection: &Conn
     let host =
         if first.ends_with(&format!(":{DEFAULT_BASE_PORT}")) { String::new() } else { format!(" --host {first}") };
     let mut lines: Vec<String> = cluster.client_files.iter().flat_map(ClientFiles::exports).collect();
+    lines.extend(token_file(cluster).map(token::export));
     lines.extend([format!("telegraft status{host}"), format!("telegraft module list{host}")]);
     if !has_module {
         lines.push(format!("telegraft module activate FILE{host}"));
@@ -278,7 +287,8 @@ async fn suggestions(cluster: &LocalCluster, has_module: bool, connection: &Conn
         let example = method.example();
         lines.push(format!("telegraft call {} '{example}'{host}", method.name));
         let transport = if cluster.client_files.is_some() { "-cacert \"$TELEGRAFT_CA\"" } else { "-plaintext" };
-        lines.push(format!("grpcurl {transport} -d '{example}' {} {}", address(1), method.name));
+        let token = if token_file(cluster).is_some() { " -H \"authorization: Bearer $TELEGRAFT_TOKEN\"" } else { "" };
+        lines.push(format!("grpcurl {transport}{token} -d '{example}' {} {}", address(1), method.name));
     }
     lines
 }

@@ -25,6 +25,7 @@ use super::{
     connect::{Connection, Timeout},
     failure::Failure,
     secure::ClientFiles,
+    token,
 };
 use crate::settings::{HostAddress, KEYS, Settings, Sources, load};
 
@@ -90,6 +91,8 @@ pub struct LocalCluster {
     pub hosts: Vec<LocalHost>,
     /// The `telegraft` program that the hosts run; `None` for this one.
     pub program: Option<PathBuf>,
+    /// The number by which `nice` lowers the hosts' priority.
+    pub nice: Option<u8>,
     /// The files with which clients connect, if the hosts use TLS.
     pub client_files: Option<ClientFiles>,
     /// Locks the folder while this process uses it.
@@ -108,7 +111,8 @@ impl LocalCluster {
             .map_err(|error| Failure::usage(format!("cannot use {} as a folder: {error}", folder.display())))?;
         refuse_other_size(&folder, ports.len())?;
         let lock = lock(&folder)?;
-        let base = settings_from_environment()?;
+        let mut base = settings_from_environment()?;
+        token::become_admin(&folder, &mut base.access)?;
         let listen = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let addresses: Vec<HostAddress> = (1..)
             .zip(ports)
@@ -135,7 +139,7 @@ impl LocalCluster {
                 .map_err(|error| Failure::usage(format!("cannot write {}: {error}", config.display())))?;
             hosts.push(LocalHost { id, settings, config, log, child: None });
         }
-        Ok(Self { hosts, program: None, client_files: None, _lock: lock })
+        Ok(Self { hosts, program: None, nice: None, client_files: None, _lock: lock })
     }
 
     /// Gives all ports TLS, with certificates in `folder`, which are created if they are missing. From then on this process
@@ -162,7 +166,7 @@ impl LocalCluster {
     pub fn start(&mut self) -> Result<(), Failure> {
         self.refuse_taken_ports()?;
         for host in self.hosts.iter_mut().filter(|host| host.child.is_none()) {
-            let child = spawn(host, self.program.clone());
+            let child = spawn(host, self.program.clone(), self.nice);
             host.child =
                 Some(child.map_err(|error| Failure::refused(format!("cannot start host {}: {error}", host.id)))?);
         }
@@ -433,9 +437,13 @@ fn write_config(own: &Path, config: &Path, settings: &Settings) -> std::io::Resu
     fs::write(config, format!("# Rewritten whenever this cluster starts; do not edit.\n{text}"))
 }
 
-fn spawn(host: &LocalHost, program: Option<PathBuf>) -> std::io::Result<Child> {
+fn spawn(host: &LocalHost, program: Option<PathBuf>, nice: Option<u8>) -> std::io::Result<Child> {
     let log = OpenOptions::new().create(true).append(true).open(&host.log)?;
-    let mut command = Command::new(program.map_or_else(std::env::current_exe, Ok)?);
+    let program = program.map_or_else(std::env::current_exe, Ok)?;
+    let mut command = Command::new(if nice.is_some() { Path::new("nice") } else { &program });
+    if let Some(nice) = nice {
+        command.arg("-n").arg(nice.to_string()).arg(&program);
+    }
     command.arg("serve").arg("--config").arg(&host.config).arg("--end-with").arg(std::process::id().to_string());
     for key in KEYS {
         // Remove the variables: their values are in the settings file already.

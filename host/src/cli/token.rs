@@ -1,11 +1,18 @@
 //! The token that this process sends with its calls. It comes from a file or a variable, and never from the command line,
 //! which other users of the computer can see.
 
-use std::{path::Path, sync::OnceLock};
+use std::{
+    fs::File,
+    io::{ErrorKind, Write as _},
+    os::unix::fs::OpenOptionsExt as _,
+    path::Path,
+    sync::{LazyLock, OnceLock},
+};
 
 use tonic::{Request, metadata::AsciiMetadataValue};
 
-use super::failure::Failure;
+use super::{failure::Failure, output::quoted};
+use crate::settings::AccessSettings;
 
 /// The variable with the token.
 const VARIABLE: &str = "TELEGRAFT_TOKEN";
@@ -34,6 +41,39 @@ pub fn load(file: Option<&Path>) -> Result<(), Failure> {
     value.set_sensitive(true);
     let _ = AUTHORIZATION.set(value);
     Ok(())
+}
+
+/// Makes this process the admin of a cluster that it runs in `folder`, if that requires access. Unless the settings name a file
+/// with an admin token, the folder gets one.
+///
+/// # Errors
+///
+/// Fails if the file cannot be written or read.
+pub fn become_admin(folder: &Path, access: &mut AccessSettings) -> Result<(), Failure> {
+    // A process has one token, also if it runs one cluster after another.
+    static NEW: LazyLock<String> =
+        LazyLock::new(|| format!("{:032x}{:032x}\n", rand::random::<u128>(), rand::random::<u128>()));
+    if !access.required {
+        return Ok(());
+    }
+    let file = &mut access.admin_token_file;
+    if file.as_os_str().is_empty() {
+        *file = folder.join("admin.token");
+        let created = File::options().write(true).create_new(true).mode(0o600).open(&file);
+        if let Err(error) = created.and_then(|mut new| new.write_all(NEW.as_bytes()))
+            && error.kind() != ErrorKind::AlreadyExists
+        {
+            return Err(Failure::usage(format!("cannot write {}: {error}", file.display())));
+        }
+    }
+    // The hosts' settings are in other folders.
+    *file = std::path::absolute(&file).unwrap_or_else(|_| file.clone());
+    load(Some(file))
+}
+
+/// The command of a shell after which the command line uses the token in `file`.
+pub fn export(file: &Path) -> String {
+    format!("export {VARIABLE}=$(cat {})", quoted(file))
 }
 
 /// Creates a request with the token, if there is one.

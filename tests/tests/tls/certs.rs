@@ -75,7 +75,7 @@ async fn a_host_does_not_start_with_files_that_are_wrong_or_unsafe() -> Result<(
 }
 
 #[tokio::test]
-async fn dev_runs_with_tls_and_the_benchmark_connects_to_it() -> Result<()> {
+async fn dev_runs_with_tls_and_access_control_and_the_benchmark_connects_to_it() -> Result<()> {
     let (folder, ports) = (tempfile::tempdir()?, PortBlock::reserve()?);
     let (module, printed, address) =
         (folder.path().join("chat.wasm"), folder.path().join("dev.out"), ports.addresses(1).client);
@@ -84,7 +84,7 @@ async fn dev_runs_with_tls_and_the_benchmark_connects_to_it() -> Result<()> {
     command.args(["dev", "--json", "--tls", "--hosts", "1", "--base-port", &address.port().to_string()]);
     command.args(["--module", text(&module), "--data", text(&folder.path().join("data"))]);
     process::prepare(&mut command);
-    command.stdin(Stdio::null()).stdout(File::create(&printed)?);
+    command.env("TELEGRAFT_ACCESS_REQUIRED", "true").stdin(Stdio::null()).stdout(File::create(&printed)?);
     let mut dev = process::spawn(command)?;
     let checked = async {
         let read = async || Ok(serde_json::from_str::<Value>(&fs::read_to_string(&printed)?)?);
@@ -94,9 +94,13 @@ async fn dev_runs_with_tls_and_the_benchmark_connects_to_it() -> Result<()> {
         let host = format!("--host=https://{address}");
         failed(&telegraft(&["module", "list", &host]).await?, 3, &["--ca FILE"])?;
 
+        failed(&telegraft(&["module", "list", &host, "--ca", file("ca")?]).await?, 1, &["UNAUTHENTICATED"])?;
+        let token = introduction["token_file"].as_str().context("no token_file")?;
+        ensure!(std::os::unix::fs::MetadataExt::mode(&fs::metadata(token)?) & 0o077 == 0, "others can read the token");
+
         let mut status = Command::new(host::binary()?);
         process::prepare(&mut status);
-        status.args(["status", &host]).env("TELEGRAFT_CA", file("ca")?);
+        status.args(["status", &host, "--token-file", token]).env("TELEGRAFT_CA", file("ca")?);
         let status = status.env("TELEGRAFT_CERT", file("cert")?).env("TELEGRAFT_KEY", file("key")?).output()?;
         ensure!(status.status.success(), "{status:?}");
 
@@ -105,6 +109,8 @@ async fn dev_runs_with_tls_and_the_benchmark_connects_to_it() -> Result<()> {
             &host,
             "--ca",
             file("ca")?,
+            "--token-file",
+            token,
             "--clients",
             "2",
             "--seconds",

@@ -1,0 +1,84 @@
+//! The scenario `starved`: hosts at a low priority get few writes, while other threads keep all cores busy. Owns these threads,
+//! and counts the elections.
+
+use std::{
+    fs,
+    net::SocketAddr,
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
+
+use serde_json::json;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
+
+use super::{
+    cluster::Cluster,
+    measure,
+    plan::Plan,
+    report::{Run, merge, rounded},
+    workload::Workload,
+};
+use crate::cli::{Failure, counted};
+
+/// Number of busy threads for each core, unless it is given.
+const BUSY_PER_CORE: usize = 6;
+/// The metric that counts how often a host has stood for election, in any group.
+const ELECTIONS: &str = "telegraft_elections_total ";
+/// Time limit for a host's metrics.
+const METRICS_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// Runs the load while `busy` threads compute.
+pub async fn run(
+    cluster: &mut Cluster,
+    workload: &Arc<Workload>,
+    plan: Plan,
+    busy: Option<u16>,
+) -> Result<Run, Failure> {
+    let cores = thread::available_parallelism().map_or(1, usize::from);
+    let busy = busy.map_or(BUSY_PER_CORE * cores, usize::from);
+    let (before, begun, running) = (elections(cluster).await?, Instant::now(), Arc::new(()));
+    for _ in 0..busy {
+        let running = Arc::downgrade(&running);
+        // Without the hint for spinning, with which a virtual machine would give its core away.
+        let compute = move || while running.strong_count() > 0 {};
+        thread::Builder::new()
+            .spawn(compute)
+            .map_err(|error| Failure::refused(format!("cannot start a busy thread: {error}")))?;
+    }
+    let mut run = measure::load(cluster, workload, plan).await?;
+    let load = fs::read_to_string("/proc/loadavg").ok().and_then(|text| text.split(' ').next()?.parse::<f64>().ok());
+    drop(running);
+    let hours = begun.elapsed().as_secs_f64() / 3_600.0;
+    let elections = elections(cluster).await?.saturating_sub(before);
+    let name = format!("{}, {}", run.figures["run"].as_str().unwrap_or_default(), counted(busy as u64, "busy thread"));
+    let more = json!({
+        "run": name, "busy_threads": busy, "cores": cores, "load_average": load,
+        "elections": elections, "elections_per_hour": rounded(elections as f64 / hours, 1),
+    });
+    merge(&mut run.figures, more);
+    Ok(run)
+}
+
+/// The elections that all hosts have begun since their starts.
+async fn elections(cluster: &Cluster) -> Result<u64, Failure> {
+    let mut sum = 0;
+    for address in cluster.monitored() {
+        let page = tokio::time::timeout(METRICS_TIME_MAX, metrics(address)).await.ok().and_then(Result::ok);
+        let count =
+            page.and_then(|page| page.lines().find_map(|line| line.strip_prefix(ELECTIONS)?.parse::<u64>().ok()));
+        sum +=
+            count.ok_or_else(|| Failure::refused(format!("cannot read the elections in http://{address}/metrics")))?;
+    }
+    Ok(sum)
+}
+
+async fn metrics(address: SocketAddr) -> std::io::Result<String> {
+    let (mut socket, mut page) = (TcpStream::connect(address).await?, String::new());
+    socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
+    socket.read_to_string(&mut page).await?;
+    Ok(page)
+}
