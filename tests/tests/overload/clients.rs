@@ -9,7 +9,7 @@ use h2::client::{ResponseFuture, SendRequest};
 use prost::Message;
 use telegraft_modules::KV;
 use telegraft_proto::{
-    kv::{GetRequest, PutRequest},
+    kv::{GetRequest, PutRequest, kv_client::KvClient},
     v1::{
         Consistency, GetStatus, ReadCall, UploadModule, WriteCall, stream_call::Call, telegraft_client::TelegraftClient,
     },
@@ -31,6 +31,7 @@ use tonic::{Code, Request, Status, codec::CompressionEncoding};
 
 use crate::{cluster_with, is_overload, metric, until_metric, until_refused};
 
+const GET: &str = "/kv.v1.Kv/Get";
 const MEMORY_MAX: u64 = 12 << 20;
 const SMALL_MEMORY: &str = "[overload]\nmemory_max = \"12MiB\"\nconnection_memory_max = \"4MiB\"\n";
 /// Longer than any test waits for a call that cannot be answered.
@@ -113,28 +114,37 @@ async fn reads_that_wait_are_bounded_for_each_connection_and_for_all_and_leave_r
 }
 
 /// A client that speaks HTTP/2 itself, and opens no window for replies.
-struct Deaf {
+pub struct Deaf {
     address: SocketAddr,
     sender: SendRequest<Bytes>,
     connection: JoinHandle<Result<(), h2::Error>>,
+    /// The `grpc-timeout` of its calls, which only the host applies.
+    pub time_limit: Option<&'static str>,
 }
 
 impl Deaf {
-    async fn connect(address: SocketAddr) -> Result<Self> {
+    pub async fn connect(address: SocketAddr) -> Result<Self> {
         let socket = TcpStream::connect(address).await?;
         let (sender, connection) = h2::client::Builder::new().initial_window_size(0).handshake(socket).await?;
-        Ok(Self { address, sender, connection: tokio::spawn(connection) })
+        Ok(Self { address, sender, connection: tokio::spawn(connection), time_limit: None })
     }
 
     /// Sends the body of a `Get`, which `ends` or not.
     async fn get(&self, body: &[u8], ends: bool) -> Result<(ResponseFuture, h2::SendStream<Bytes>)> {
-        self.get_as("application/grpc", body, ends).await
+        self.call(GET, "application/grpc", body, ends).await
     }
 
-    async fn get_as(&self, kind: &str, body: &[u8], ends: bool) -> Result<(ResponseFuture, h2::SendStream<Bytes>)> {
-        let head = http::Request::post(format!("http://{}/kv.v1.Kv/Get", self.address))
+    pub async fn call(
+        &self,
+        path: &str,
+        kind: &str,
+        body: &[u8],
+        ends: bool,
+    ) -> Result<(ResponseFuture, h2::SendStream<Bytes>)> {
+        let head = http::Request::post(format!("http://{}{path}", self.address))
             .header("content-type", kind)
             .header("te", "trailers");
+        let head = self.time_limit.into_iter().fold(head, |head, limit| head.header("grpc-timeout", limit));
         let (response, mut stream) = self.sender.clone().ready().await?.send_request(head.body(())?, false)?;
         stream.send_data(Bytes::copy_from_slice(body), ends)?;
         Ok((response, stream))
@@ -142,7 +152,12 @@ impl Deaf {
 }
 
 fn framed_get() -> Result<Vec<u8>> {
-    let message = GetRequest { key: "k".into() }.encode_to_vec();
+    framed(&GetRequest { key: "k".into() })
+}
+
+/// A short message with its head.
+pub fn framed(message: &impl Message) -> Result<Vec<u8>> {
+    let message = message.encode_to_vec();
     Ok([&[0, 0, 0, 0, u8::try_from(message.len())?], &message[..]].concat())
 }
 
@@ -170,7 +185,7 @@ async fn a_client_that_neither_reads_nor_finishes_loses_its_calls_and_its_connec
         let (without_room, unread) = (refused("connection_memory").await?, refused("unread_reply").await?);
         let (deaf, mut calls) = (Deaf::connect(host.address()).await?, Vec::new());
         for _ in 0..200 {
-            calls.push(deaf.get_as(kind, &body, true).await?);
+            calls.push(deaf.call(GET, kind, &body, true).await?);
         }
         // Translations that were under way together may take the connection so far above its bound that it ends at once.
         if kind == "application/grpc" {
@@ -189,6 +204,68 @@ async fn a_client_that_neither_reads_nor_finishes_loses_its_calls_and_its_connec
     cluster.passed()
 }
 
+/// Ignores the host's settings, and begins calls that never end. Waits until those after the `allowed` ones are refused.
+async fn open_streams(address: SocketAddr, allowed: u32, further: u32) -> Result<TcpStream> {
+    // Numbers of RFC 9113.
+    const HEADERS: u8 = 1;
+    const RST_STREAM: u8 = 3;
+    const SETTINGS: u8 = 4;
+    const END_HEADERS: u8 = 4;
+    const REFUSED_STREAM: u32 = 7;
+    let mut headers = Vec::new();
+    for (name, value) in
+        [(":method", "POST"), (":scheme", "http"), (":path", GET), ("content-type", "application/grpc")]
+    {
+        // A literal field that is not indexed (RFC 7541, section 6.2.2).
+        headers.extend([&[0, name.len() as u8], name.as_bytes(), &[value.len() as u8], value.as_bytes()].concat());
+    }
+    let frame = |kind, flags, stream: u32, payload: &[u8]| {
+        [&[0, 0, payload.len() as u8, kind, flags], &stream.to_be_bytes()[..], payload].concat()
+    };
+    let streams = (0..allowed + further).map(|number| 2 * number + 1);
+    let mut sent = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(SETTINGS, 0, 0, &[])].concat();
+    sent.extend(streams.clone().flat_map(|stream| frame(HEADERS, END_HEADERS, stream, &headers)));
+    let mut socket = TcpStream::connect(address).await?;
+    socket.write_all(&sent).await?;
+    for expected in streams.skip(allowed as usize) {
+        let reset = loop {
+            let [length @ .., kind] = timeout(PATIENCE, socket.read_u32()).await??.to_be_bytes();
+            let (_flags, stream) = (socket.read_u8().await?, socket.read_u32().await?);
+            let mut payload = vec![0; length.iter().fold(0, |all, byte| (all << 8) + usize::from(*byte))];
+            socket.read_exact(&mut payload).await?;
+            if kind == RST_STREAM {
+                break (stream, payload);
+            }
+        };
+        ensure!(reset == (expected, REFUSED_STREAM.to_be_bytes().to_vec()), "{reset:?}");
+    }
+    Ok(socket)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_beyond_the_length_of_the_queue_are_refused_and_have_no_effect() -> Result<()> {
+    let cluster = cluster_with(1, "[requests]\npending_max = 4\n", KV).await?;
+    let kv = KvClient::new(cluster.client(1)?.channel());
+    let put = || {
+        let mut kv = kv.clone();
+        async move { kv.put(PutRequest { key: "k".into(), ..PutRequest::default() }).await }
+    };
+    let mut applied = 0;
+    until("a full queue", PATIENCE, async || {
+        let answers = (0..512).map(|_| put()).collect::<JoinSet<_>>().join_all().await;
+        let refusals: Vec<Status> = answers.into_iter().filter_map(Result::err).collect();
+        applied += 512 - refusals.len() as u64;
+        ensure!(refusals.iter().any(|status| status.message().contains("requests.pending_max")), "{refusals:?}");
+        Ok(refusals)
+    })
+    .await?
+    .iter()
+    .try_for_each(is_overload)?;
+    until_refused(&cluster, 1, "queue_length", 1).await?;
+    ensure!(put().await?.into_inner().version == applied + 1, "{applied} writes were answered");
+    cluster.passed()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn streams_metadata_and_uploads_have_the_bounds_of_the_settings() -> Result<()> {
     let tables = "[overload]\nstreams_max = 5\nmetadata_bytes_max = \"40KiB\"\nuploads_max = 2\n";
@@ -200,6 +277,10 @@ async fn streams_metadata_and_uploads_have_the_bounds_of_the_settings() -> Resul
         Ok(())
     })
     .await?;
+
+    ensure!(metric(&cluster, 1, "streams_full_total").await? == 0);
+    let _open = open_streams(host.address(), 5, 15).await?;
+    until_metric(&cluster, 1, "streams_full_total", |times| times == 1).await?;
 
     let with_metadata = async |bytes| {
         let mut request = Request::new(GetStatus::default());

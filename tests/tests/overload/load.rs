@@ -10,16 +10,22 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
-use telegraft_proto::v1::WriteCall;
+use telegraft_proto::{
+    kv::{PutRequest, kv_client::KvClient},
+    v1::WriteCall,
+};
 use telegraft_tests::{
-    command::at,
+    command::{at, telegraft},
     polling::{PATIENCE, until},
     probe::{self, PROBE, RUN},
 };
 use tokio::task::JoinSet;
-use tonic::Code;
+use tonic::{Code, Request, Status};
 
-use crate::{cluster_with, is_overload, until_refused};
+use crate::{
+    clients::{Deaf, framed},
+    cluster_with, is_overload, metric, until_refused,
+};
 
 /// A write that takes some milliseconds.
 const SLOW: &str = "INSERT INTO t(v) WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 50000) \
@@ -82,4 +88,64 @@ async fn the_benchmark_offers_a_multiple_of_the_capacity_and_reports_the_goodput
     let goodput = 100.0 * figure(3, "operations_per_second")? / capacity;
     ensure!(goodput > 0.0 && (figure(3, "goodput_percent")? - goodput).abs() <= 0.1, "{ran:?}");
     cluster.passed()
+}
+
+/// Only a refusal that has passed all layers has a drawn request id.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_that_does_not_pause_gets_its_refusal_repeated_unless_a_call_has_time_to_wait() -> Result<()> {
+    let cluster = cluster_with(1, "", telegraft_modules::KV).await?;
+    let kv = KvClient::new(cluster.client(1)?.channel());
+    let body = framed(&PutRequest { key: "k".into(), ..PutRequest::default() })?;
+    let mut hasty = Deaf::connect(cluster.client(1)?.address()).await?;
+    hasty.time_limit = Some("18m");
+    let put = async |client: &Deaf| {
+        let (response, _) = client.call("/kv.v1.Kv/Put", "application/grpc", &body, true).await?;
+        anyhow::Ok(Status::from_header_map(response.await?.headers()))
+    };
+    // These have time, and keep the queue long.
+    let mut patient = JoinSet::<Result<()>>::new();
+    for _ in 0..500 {
+        let mut kv = kv.clone();
+        patient.spawn(async move {
+            loop {
+                let mut request = Request::new(PutRequest { key: "k".into(), value: vec![7; 20_000].into() });
+                request.set_timeout(Duration::from_secs(600));
+                kv.put(request).await?;
+            }
+        });
+    }
+    let repeated = until("a repeated refusal", PATIENCE * 2, async || {
+        put(&hasty).await?;
+        let status = put(&hasty).await?.context("the write was applied")?;
+        ensure!(
+            status.code() == Code::ResourceExhausted && !status.metadata().contains_key("x-request-id"),
+            "{status:?}"
+        );
+        Ok(status)
+    });
+    let repeated = tokio::select! {
+        repeated = repeated => repeated?,
+        Some(failed) = patient.join_next() => return failed?,
+    };
+    is_overload(&repeated)?;
+    ensure!(repeated.message().contains("half of its time limit"), "{repeated:?}");
+    ensure!(metric(&cluster, 1, "refused_total{bound=\"queue_time\"}").await? >= 2);
+    // The same connection, method and machine.
+    hasty.time_limit = Some("600S");
+    let refusal = put(&hasty).await?;
+    ensure!(refusal.is_none(), "{refusal:?}");
+    ensure!(patient.try_join_next().is_none(), "a write with enough time was refused");
+    cluster.passed()
+}
+
+#[tokio::test]
+async fn the_benchmark_counts_elections_on_a_busy_computer() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    std::fs::write(folder.path().join("kv.wasm"), telegraft_modules::KV)?;
+    let line = "bench starved --own-cluster --cluster-size 1 --busy 1 --nice 1 --seconds 1 --clients 1 --timeout 30s \
+                --module DIR/kv.wasm --data DIR --report DIR/report.html";
+    let words: Vec<_> = line.split(' ').map(|word| word.replace("DIR", &folder.path().to_string_lossy())).collect();
+    let run = telegraft(&words.iter().map(String::as_str).collect::<Vec<_>>()).await?.json()?;
+    ensure!(run["operations"] == 10 && run["busy_threads"] == 1 && run["elections"] == 0, "{run}");
+    Ok(())
 }

@@ -5,6 +5,8 @@ mod clients;
 mod load;
 mod peers;
 mod process;
+mod relayed;
+mod system;
 
 use anyhow::{Context, Result, ensure};
 use telegraft_tests::{

@@ -15,7 +15,8 @@ use telegraft_tests::{
     polling::{PATIENCE, until},
     probe::{self, PROBE, RUN},
 };
-use tonic::{Code, Request, transport::Channel};
+use tokio::{net::TcpStream, time::timeout};
+use tonic::{Code, Request, Status, transport::Channel};
 
 use crate::{cluster_with, until_refused};
 
@@ -53,6 +54,30 @@ async fn forge(cluster: &Cluster, to: u64, group: u64, message: RaftMessage) -> 
     let (mut peer, request) = impostor(cluster, 3, to, frames).await?;
     peer.raft(request).await?;
     Ok(())
+}
+
+/// Announces messages that are one byte too large, and checks that host 1 refuses them without waiting for them.
+async fn send_oversized(cluster: &Cluster) -> Result<()> {
+    let address = cluster.host(1)?.addresses().peer;
+    let identity = impostor(cluster, 3, 1, ()).await?.1.into_parts().0.into_headers();
+    let (sender, connection) = h2::client::handshake(TcpStream::connect(address).await?).await?;
+    tokio::spawn(connection);
+    for (method, mebibytes) in [("Raft", 256_u32), ("Forward", 65), ("Read", 65), ("Members", 4)] {
+        let head = http::Request::post(format!("http://{address}/telegraft.internal.v1.Peer/{method}"));
+        let mut head = head.header("content-type", "application/grpc").body(())?;
+        head.headers_mut().extend(identity.clone());
+        let (response, mut stream) = sender.clone().ready().await?.send_request(head, false)?;
+        stream.send_data([&[0], &((mebibytes << 20) + 1).to_be_bytes()[..]].concat().into(), false)?;
+        let (head, mut body) = timeout(PATIENCE, response).await??.into_parts();
+        let end = match head.headers.contains_key("grpc-status") {
+            true => head.headers,
+            false => timeout(PATIENCE, body.trailers()).await??.context("no trailers")?,
+        };
+        let status = Status::from_header_map(&end).context("no status")?;
+        let says_why = status.message().contains(&format!("more than {mebibytes}MiB"));
+        ensure!(status.code() == Code::InvalidArgument && says_why, "{method}: {status:?}");
+    }
+    until_refused(cluster, 1, "peer_message", 4).await
 }
 
 /// Checks that all hosts run, take writes, and have the same state.
@@ -136,6 +161,7 @@ async fn forged_snapshots_and_commands_are_refused_and_stop_no_host() -> Result<
         }
     }
     until_refused(&cluster, 1, "peer_command", requests.len() as u64 + 1).await?;
+    send_oversized(&cluster).await?;
     still_serves(&mut cluster).await?;
     cluster.passed()
 }

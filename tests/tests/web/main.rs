@@ -132,6 +132,16 @@ async fn get_calls_reads_and_only_reads() -> Result<()> {
             write.send_over(version, host).await?.error(405, "invalid_argument", "NO_SIDE_EFFECTS")?;
         }
     }
+    for read in [
+        "Telegraft/Locate Modules/List Modules/Describe Machines/List Machines/Limits Machines/History Cluster/Status",
+        "Cluster/Hosts Access/WhoAmI Access/Audit Monitor/Logs Monitor/Activity Monitor/Diagnose Monitor/Replicas",
+        "Monitor/Entries Monitor/Samples Events/Settings Alarms/List Webhooks/List",
+    ]
+    .iter()
+    .flat_map(|line| line.split(' '))
+    {
+        Call::get(&format!("/telegraft.v1.{read}"), &json!({})).send(host).await?.reply()?;
+    }
     // The service itself answers before the deadline, so it has learned of it. Its default is 5 s.
     let never = Call::get(GET, &json!({"key": key})).with("telegraft-consistency", "at-least:1000000");
     let waited = std::time::Instant::now();

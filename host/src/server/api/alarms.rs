@@ -57,6 +57,7 @@ impl Alarms for AlarmsService {
         let after = begin_of_page(&page_token, only_parked)?;
         let calls = Calls(self.machines.named(&machine).await?);
         calls.check_not_halted()?;
+        let _turn = host.ports.bounds.begin_inspection().await?;
         let mut list = read_blocking(|| page(&calls.reader, after, limit))?;
         // Payloads are the module's data.
         if !who.may(host, Permission::Sql, &machine) {

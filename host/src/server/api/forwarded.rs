@@ -19,7 +19,7 @@ use telegraft_proto::{
 use telegraft_raft::{Index, NodeId};
 use tokio::sync::mpsc;
 use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use crate::server::{
     machines::Machines,
@@ -53,7 +53,16 @@ pub fn serve(
     let (replies, receiver) = mpsc::channel(256);
     tokio::spawn(async move {
         let room = Arc::new(tokio::sync::Semaphore::new(UNDER_WAY_MAX));
-        while let Some(Ok(request)) = stream.next().await {
+        while let Some(request) = stream.next().await {
+            let request = match request {
+                Ok(request) => request,
+                // A message was too large.
+                Err(status) if status.code() == Code::InvalidArgument => {
+                    let _ = replies.send(Err(status)).await;
+                    return;
+                }
+                Err(_) => return,
+            };
             let Ok(permit) = room.clone().acquire_owned().await else { return };
             let ForwardRequest { id, group, timeout_ms, .. } = request;
             let deadline = Instant::now() + Duration::from_millis(timeout_ms.min(u64::from(u32::MAX)));

@@ -1,6 +1,6 @@
 //! The stream of a subscription on the host that its client is connected to, whether the events come from this host or from
-//! another one. Owns that it ends with the caller's credentials, and that a client that does not read blocks no connection
-//! between hosts.
+//! another one. Owns that it ends with the caller's credentials, and that a client that does not read stalls no other one
+//! (see `relayed`).
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -10,7 +10,7 @@ use futures::{FutureExt as _, StreamExt as _, stream};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 use telegraft_machine::Position;
-use tokio::{sync::mpsc, task::JoinSet};
+use tokio::{sync::mpsc, task::JoinSet, time::timeout};
 use tonic::Status;
 
 use super::{
@@ -20,18 +20,21 @@ use super::{
 use crate::server::{
     events::ended,
     listen::Stopped,
+    peers::identity::RELAY_WINDOW_BYTES,
     state::{
         bounds::Bound,
         host::HostState,
+        memory::Account,
         refusal::{Cause, POSITION_KEY, Refusal},
     },
 };
 
 /// Size at which a frame from another host takes no further messages, in bytes.
 const FRAME_BYTES: usize = 64 << 10;
-/// How long a stream from another host stays unread because its client is behind. Meanwhile it uses up a part of the window that
-/// all forwarded calls share.
+/// How long a stream from another host stays unread because its client is behind.
 const UNREAD_MAX: Duration = Duration::from_secs(2);
+/// The time of that after which the stream's window counts for the client's connection. Every client is behind for moments.
+const UNCOUNTED_MAX: Duration = Duration::from_millis(100);
 
 /// Gives the response to a subscription its body. Other responses are unchanged. `revoked` waits for the end of the caller's
 /// credentials, unless another host has forwarded the call, or this one needs none.
@@ -46,7 +49,10 @@ pub fn complete<F: Future<Output = Refusal> + Send + 'static>(
     let mut response = match Streamed::take(response.extensions_mut()) {
         Some(body) => response.map(|_| body),
         None => match host.subscribers.seat(&host.ports.bounds) {
-            Ok(seat) => response.map(|body| relayed(body, host.clone(), seat, begins, stopped.clone())),
+            Ok(seat) => {
+                let account = response.extensions_mut().remove::<Arc<Account>>();
+                response.map(|body| relayed(body, (host.clone(), account), seat, begins, stopped.clone()))
+            }
             Err(refusal) => return Status::from(refusal).into_http(),
         },
     };
@@ -72,7 +78,7 @@ fn until(body: Body, refusal: impl Future<Output = Refusal> + Send + 'static) ->
 /// Passes on the stream of another host. A task reads it, since the transport does not poll while its client does not read.
 fn relayed(
     body: Body,
-    host: Arc<HostState>,
+    (host, account): (Arc<HostState>, Option<Arc<Account>>),
     seat: impl Send + 'static,
     mut position: Position,
     mut stopped: Stopped,
@@ -81,7 +87,7 @@ fn relayed(
     task.spawn(async move {
         let frames = Frames::new(tonic::body::Body::new(body), usize::MAX);
         let end = tokio::select! {
-            end = pass_on(frames, &sender, &mut position, &host) => end,
+            end = pass_on(frames, &sender, &mut position, (&host, account.as_ref())) => end,
             _ = stopped.changed() => Err(ended(Cause::Stopping, "this host is stopping")),
         };
         drop(seat);
@@ -94,12 +100,24 @@ fn relayed(
     })))
 }
 
+/// Gives a client messages. Returns `false` if it is too far behind, or its connection has no room for what waits meanwhile.
+async fn hand_over(messages: Bytes, client: &mpsc::Sender<Frame<Bytes>>, account: Option<&Arc<Account>>) -> bool {
+    let mut sent = std::pin::pin!(client.send(Frame::data(messages)));
+    if timeout(UNCOUNTED_MAX, &mut sent).await.is_ok() {
+        return true;
+    }
+    let Ok(_window) = account.map(|account| account.charge(RELAY_WINDOW_BYTES.into())).transpose() else {
+        return false;
+    };
+    timeout(UNREAD_MAX - UNCOUNTED_MAX, sent).await.is_ok()
+}
+
 /// Returns the other host's trailers. `position` is that of the last message that was passed on.
 async fn pass_on(
     mut frames: Frames,
     client: &mpsc::Sender<Frame<Bytes>>,
     position: &mut Position,
-    host: &HostState,
+    (host, account): (&HostState, Option<&Arc<Account>>),
 ) -> Result<Frame<Bytes>, Refusal> {
     loop {
         let (mut next, mut joined, mut last) = (Some(frames.next().await), BytesMut::new(), *position);
@@ -109,7 +127,7 @@ async fn pass_on(
             next = if joined.len() < FRAME_BYTES { frames.next().now_or_never() } else { None };
         }
         if !joined.is_empty() {
-            if tokio::time::timeout(UNREAD_MAX, client.send(Frame::data(joined.freeze()))).await.is_err() {
+            if !hand_over(joined.freeze(), client, account).await {
                 let why = "its subscriber does not keep up with the events that another host sends";
                 host.ports.bounds.count(Bound::SlowSubscriber, &format!("a subscription was ended: {why}"));
                 return Err(ended(Cause::SubscriberTooSlow, why));

@@ -281,6 +281,7 @@ impl MachinesApi for MachinesService {
     async fn limits(&self, request: Request<GetLimits>) -> Result<Response<MachineLimits>, Status> {
         self.permit(&request, Permission::Inspect, &request.get_ref().machine)?;
         let machine = self.machines.named(&request.get_ref().machine).await?;
+        let _turn = machine.host.ports.bounds.begin_inspection().await?;
         let (index, limits, used) = read_blocking(|| machine.reader.limits())?;
         Ok(Response::new(answer(index, limits, used)))
     }
@@ -313,6 +314,7 @@ impl MachinesApi for MachinesService {
         let GetHistory { machine, limit } = request.into_inner();
         let machine = self.machines.named(&machine).await?;
         let limit = if limit == 0 { usize::MAX } else { usize::try_from(limit).unwrap_or(usize::MAX) };
+        let _turn = machine.host.ports.bounds.begin_inspection().await?;
         let entries = read_blocking(|| machine.reader.history(limit))?.into_iter().map(entry).collect();
         Ok(Response::new(MachineHistory { entries }))
     }

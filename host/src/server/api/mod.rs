@@ -3,7 +3,7 @@
 //!
 //! | file | owns |
 //! |---|---|
-//! | `admission` | the bounds that a call meets first: metadata, memory, transfer times |
+//! | `admission` | the bounds that a call meets first: metadata, memory, transfer times, repeated refusals, the size of peers' messages |
 //! | `client`, `telegraft`, `stream`, `native` | calls to a machine: their checks; by method name and bytes, in a stream, and through its module's own service |
 //! | `modules`, `upload`, `trial_report` | modules: upload, activation, rollback, trials |
 //! | `machines`, `replacing`, `backup`, `select`, `cluster` | machines, their limits, history, backups and data; status, hosts and leadership |
@@ -17,7 +17,7 @@
 //! | `monitor`, `entries`, `observed` | guests' lines, activity and debug bundles; log entries for people; the request id, metrics and span of each call |
 //! | `own` | descriptors of the services that every host has |
 //! | `peer`, `peer_certificate`, `forwarded`, `snapshot` | calls from other hosts |
-//! | `relay` | calls to machines that have no replica on this host |
+//! | `relay`, `relayed` | calls to machines that have no replica on this host, and their replies |
 //! | `request`, `record` | code that several services share to read requests and to write replies |
 //! | `status` | refusals as gRPC statuses |
 //! | `waiting` | the services of a host that does not belong to a cluster yet |
@@ -49,6 +49,7 @@ mod peer_certificate;
 mod record;
 mod reflection;
 mod relay;
+mod relayed;
 mod replacing;
 mod request;
 mod select;
@@ -94,14 +95,6 @@ use super::{
         host::HostState,
     },
 };
-
-/// The methods between hosts whose messages may be larger than gRPC's usual 4 MiB, with their maximum sizes in bytes: room
-/// for the largest appends, and for the largest payload that any host's settings allow.
-const LARGE_PEER_MESSAGES: [(&str, usize); 3] = [
-    ("/telegraft.internal.v1.Peer/Raft", 256 << 20),
-    ("/telegraft.internal.v1.Peer/Forward", 65 << 20),
-    ("/telegraft.internal.v1.Peer/Read", 65 << 20),
-];
 
 /// The parts of the host that the services use.
 pub struct Services {
@@ -182,11 +175,10 @@ impl Services {
             compiler: self.compiler.clone(),
             fetches: self.fetches.clone(),
         };
-        let server = PeerServer::new(service).max_encoding_message_size(usize::MAX);
-        let mut router = Routes::new(server.clone()).into_axum_router();
-        for (path, bytes) in LARGE_PEER_MESSAGES {
-            router = router.route_service(path, server.clone().max_decoding_message_size(bytes));
-        }
+        let server =
+            PeerServer::new(service).max_encoding_message_size(usize::MAX).max_decoding_message_size(usize::MAX);
+        let limit = axum::middleware::map_request_with_state(self.host.ports.bounds.clone(), admission::peers::limit);
+        let router = Routes::new(server).into_axum_router().layer(limit);
         let (for_others, host) = (self.for_others.clone(), self.host.clone());
         let forwarded = move |request| for_others.clone().answer(host.clone(), request);
         Routes::from(peer_certificate::checked(router.fallback(forwarded), &self.host))

@@ -233,6 +233,7 @@ impl Modules for ModulesService {
 
     async fn list(&self, request: Request<ListModules>) -> Result<Response<ModuleList>, Status> {
         let of = self.of(&Who::of(request.extensions()), Permission::Inspect, &request.get_ref().machine).await?;
+        let _turn = of.host.ports.bounds.begin_inspection().await?;
         let modules = of.records()?.iter().map(|record| of.info(record)).collect();
         Ok(Response::new(ModuleList { modules }))
     }

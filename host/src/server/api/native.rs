@@ -26,7 +26,10 @@ use tonic::{
 };
 
 use super::{
-    admission::{account_of, arrived},
+    admission::{
+        account_of, arrived,
+        early::{self, CONSISTENCY},
+    },
     client::Calls,
     compression::{Compression, compress_replies},
     request::{message_bytes_max, taking_compressed, timeout},
@@ -44,8 +47,6 @@ const CLIENT_ID: &str = "telegraft-client-id";
 const REQUEST_ID: &str = "telegraft-request-id";
 /// Metadata of a write: the log index from which it is refused.
 const EXPIRES_INDEX: &str = "telegraft-expires-index";
-/// Metadata of a read: `local`, `linearizable` or `at-least:INDEX`.
-const CONSISTENCY: &str = "telegraft-consistency";
 /// Metadata of a reply: the log index at which the call was applied or read.
 const INDEX: &str = "telegraft-index";
 
@@ -120,8 +121,13 @@ impl NativeService {
             let (subscriber, form) = Box::pin(call.subscribe(&calls, timeout, weight)).await?;
             return Ok(respond(host, subscriber, form, end));
         }
+        let (consistency, min_index) =
+            if is_query { consistency(request.metadata())? } else { (Consistency::Local, 0) };
+        // A read that waits for an index may not be in the queue.
+        if consistency != Consistency::AtLeast {
+            early::keep(&calls.0, (&method, is_query), account_of(request.extensions())?, request.metadata().as_ref());
+        }
         let reply = if is_query {
-            let (consistency, min_index) = consistency(request.metadata())?;
             let call = ReadCall {
                 machine: String::new(),
                 method,

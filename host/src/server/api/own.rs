@@ -33,6 +33,13 @@ pub fn is_health(method: &str) -> bool {
     matches!(method.strip_prefix('/').unwrap_or(method), "grpc.health.v1.Health/Check" | "grpc.health.v1.Health/Watch")
 }
 
+/// Whether a request's path is that of one of the host's own methods that stream their replies.
+pub fn streams_replies(path: &str) -> bool {
+    let Some((service, name)) = path.trim_start_matches('/').split_once('/') else { return false };
+    let streams = |method: prost_reflect::MethodDescriptor| method.name() == name && method.is_server_streaming();
+    POOL.get_service_by_name(service).is_some_and(|service| service.methods().any(streams))
+}
+
 /// Whether a request's path is that of reflection.
 pub fn is_reflection(path: &str) -> bool {
     matches!(

@@ -32,6 +32,7 @@ use crate::server::{
     },
     state::{
         host::HostState,
+        memory::CALL_BYTES,
         refusal::{Cause, Refusal},
     },
 };
@@ -191,6 +192,7 @@ impl Peer for PeerService {
 
     async fn read(&self, request: Request<ReadRequest>) -> Result<Response<ReadReply>, Status> {
         identify(request.metadata(), &self.host)?;
+        let _charge = account_of(request.extensions())?.charge(CALL_BYTES + request.get_ref().payload.len() as u64)?;
         let ReadRequest { group, method, payload, consistency, min_index, timeout_ms, caller } = request.into_inner();
         let missing = || Refusal::new(Cause::Halted, "the machine does not run on this host");
         let machine = self.machines.of_group(group).ok_or_else(missing)?;

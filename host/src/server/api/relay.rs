@@ -32,14 +32,14 @@ use telegraft_proto::MACHINE_METADATA;
 use tonic::{ConnectError, Status, TimeoutExpired, metadata::MetadataMap, service::Routes};
 use tower::Service as _;
 
-use super::{guard::Guard, lasting};
+use super::{admission::account_of, guard::Guard, lasting, own, relayed, subscriptions::POSITION_METADATA};
 use crate::server::{
     access::who::Who,
     listen::Stopped,
     machines::Machines,
     peers::{
         dial::Callee,
-        identity::{add_identity, channel, identify, is_introduced},
+        identity::{add_identity, identify, is_introduced, relay_channel},
     },
     state::{
         host::{HostState, PeerState},
@@ -53,6 +53,8 @@ const OF_HOSTS: [&str; 2] = ["/telegraft.v1.", "/grpc.health."];
 /// The services that only hosts may call. A client's call of them is never forwarded: it would arrive on the peer port with
 /// this host's identity and certificate.
 const BETWEEN_HOSTS: &str = "/telegraft.internal.";
+/// The service with the host's own subscriptions.
+const EVENTS: &str = "/telegraft.v1.Events/";
 /// The host's own methods whose messages name a machine in their first field.
 const OF_MACHINES: &[&str] = &[
     "/telegraft.v1.Telegraft/ClientRequest",
@@ -67,7 +69,7 @@ const OF_MACHINES: &[&str] = &[
     "/telegraft.v1.Machines/Backup",
     "/telegraft.v1.Machines/Snapshot",
     "/telegraft.v1.Machines/Select",
-    "/telegraft.v1.Events/",
+    EVENTS,
     "/telegraft.v1.Cluster/TransferLeader",
     "/telegraft.v1.Monitor/Logs",
     "/telegraft.v1.Monitor/Entries",
@@ -115,7 +117,19 @@ async fn answer(machines: &Machines, request: Request, next: Next) -> Response {
     if comes_from_host {
         request.headers_mut().insert(AGAIN, HeaderValue::from_static("1"));
     }
-    send(request, &peer, &machines.shared().host).await
+    // A module's subscriptions are recognized by their responses, and so are the others.
+    let path = request.uri().path();
+    let streams = own::streams_replies(path) && !path.starts_with(EVENTS);
+    let account = account_of(request.extensions()).cloned();
+    let received = async {
+        let account = account?;
+        let mut response = relayed::receive(send(request, &peer, &machines.shared().host), streams, &account).await?;
+        if response.headers().contains_key(POSITION_METADATA) {
+            response.extensions_mut().insert(account);
+        }
+        Ok::<_, Refusal>(response)
+    };
+    Box::pin(received).await.unwrap_or_else(|refusal| Status::from(refusal).into_http())
 }
 
 /// Forwards a call to `peer`, and returns its answer, or the refusal if none comes.
@@ -126,7 +140,7 @@ pub async fn send(request: Request, peer: &PeerState, host: &HostState) -> Respo
     }
     let channel = match peer.for_clients.get() {
         Some(channel) => Ok(channel),
-        None => channel(&peer.address.peer, Callee::member(host, peer.address.id))
+        None => relay_channel(&peer.address.peer, Callee::member(host, peer.address.id))
             .map(|new| peer.for_clients.get_or_init(|| new)),
     };
     let mut channel = match channel {

@@ -34,7 +34,11 @@ pub fn message_bytes_max(settings: &Settings) -> usize {
 /// for a compressed message; clients of Telegraft expect INVALID_ARGUMENT. Also explains its error for an unknown method,
 /// which has no message.
 pub async fn explain_oversize(response: axum::response::Response) -> axum::response::Response {
-    let Some(status) = Status::from_header_map(response.headers()) else { return response };
+    // The host's own refusals have details, and need not be decoded.
+    let is_own = response.headers().contains_key(Status::GRPC_STATUS_DETAILS);
+    let Some(status) = (!is_own).then(|| Status::from_header_map(response.headers())).flatten() else {
+        return response;
+    };
     if status.code() == Code::Unimplemented && status.message().is_empty() {
         let message = concat!("this service has no such method in Telegraft ", env!("CARGO_PKG_VERSION"));
         return Status::from(Refusal::new(Cause::NotServed, message)).into_http();
@@ -50,7 +54,8 @@ pub fn oversize(status: &Status) -> Option<Status> {
     is_unread.then(|| Refusal::bad_call(message).into())
 }
 
-/// Reads a machine's database for a request. Another thread takes over this one's tasks meanwhile, which include Raft's.
+/// Reads a machine's database for a request. Another thread takes over this one's tasks meanwhile, which include Raft's. A method
+/// that does nothing else must have its turn (`Bounds::begin_inspection`).
 ///
 /// # Errors
 ///
@@ -62,7 +67,12 @@ pub fn read_blocking<T>(read: impl FnOnce() -> Result<T, MachineFault>) -> Resul
 /// The client's `grpc-timeout` (gRPC over HTTP/2, "Timeout"): up to eight digits and a unit. `None` if it is absent or
 /// malformed, as the specification requires.
 pub fn timeout(metadata: &MetadataMap) -> Option<Duration> {
-    let text = metadata.get("grpc-timeout")?.to_str().ok()?;
+    timeout_in(metadata.as_ref())
+}
+
+/// Like [`timeout`], in the headers of a request.
+pub fn timeout_in(headers: &http::HeaderMap) -> Option<Duration> {
+    let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|b| b.is_ascii_digit()) {
         return None;

@@ -15,6 +15,9 @@ use crate::server::state::refusal::{APPLIED_KEY, Applied, Cause, DOMAIN, LEADER_
 /// RESOURCE_EXHAUSTED instead of a longer status; the rest is for the transport's own headers.
 const HEADER_BYTES_MAX: usize = 7 << 10;
 
+/// Size of a message and details together that fits however they are encoded, in bytes.
+const SHORT_BYTES_MAX: usize = 2 << 10;
+
 /// Number of bytes that HTTP/2 counts for a header in addition to its name and value (RFC 9113, section 6.5.2).
 pub const HEADER_BYTES_EACH: usize = 32;
 
@@ -61,7 +64,8 @@ fn fitting(message: &str, status: impl Fn(String) -> Status) -> Status {
     let fits = |status: &Status| header_bytes(status) <= HEADER_BYTES_MAX;
     if message.len() <= HEADER_BYTES_MAX {
         let whole = status(message.to_owned());
-        if fits(&whole) {
+        let is_short = message.len() + whole.details().len() <= SHORT_BYTES_MAX;
+        if is_short || fits(&whole) {
             return whole;
         }
     }

@@ -40,7 +40,7 @@ use crate::server::{
     state::{
         host::{HostState, PeerState},
         memory::{CALL_BYTES, Charge},
-        refusal::{Applied, Cause, Refusal},
+        refusal::{Cause, Refusal},
         telemetry::context::Context,
     },
 };
@@ -118,8 +118,7 @@ impl Outbox {
         if bytes <= CALL_BYTES {
             waiting.charge.force(bytes);
         } else if let Err(refusal) = waiting.charge.grow(bytes) {
-            let message = format!("the call was carried out, but its reply was dropped: {}", refusal.message);
-            reply.outcome = Some(failure(&Refusal { message, ..refusal }.with_applied(Applied::Unknown).into()));
+            reply.outcome = Some(failure(&Refusal::of_dropped_reply(refusal).into()));
             waiting.charge.force(reply.encoded_len() as u64);
         }
         reply
@@ -258,8 +257,8 @@ async fn carry_out(
     })
 }
 
-/// Forwards one call to a host that has its machine. Whole streams are not forwarded: a few that their clients do not read
-/// would fill the window of the connection that all forwarded calls share.
+/// Forwards one call to a host that has its machine. Whole streams are not forwarded: their calls may be for different
+/// machines.
 async fn forward(
     host: Arc<HostState>,
     peer: Arc<PeerState>,

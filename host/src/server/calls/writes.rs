@@ -375,7 +375,7 @@ impl Writes {
 
     fn overloaded(&self) -> Refusal {
         let pending = self.group.positions.pending.load(Relaxed);
-        let message = format!("{pending} writes are under way here: try again later");
+        let message = format!("{pending} writes are under way here (requests.pending_max): try again later");
         self.led(self.host.ports.bounds.refuse(Bound::QueueLength, Cause::Overloaded, message))
     }
 

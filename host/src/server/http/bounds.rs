@@ -25,6 +25,8 @@ pub fn render(bounds: &Bounds, text: &mut String) {
     page.one("telegraft_waiting_bytes", "Size of the requests and replies that wait.", bounds.waiting_bytes());
     page.one("telegraft_waiting_bytes_max", "Size that they may have together.", bounds.settings.memory_max);
     page.one("telegraft_uploads", "Modules and backups that this host is receiving.", bounds.uploads());
+    let help = "Calls that took the last stream of their connection; further ones had to wait or were refused.";
+    page.one("telegraft_streams_full_total", help, bounds.streams_full());
     let refusals = bounds.refusals().map(|(bound, count)| (labels(&[("bound", bound)]), count));
     page.many(
         "telegraft_refused_total",

@@ -40,8 +40,9 @@ pub const BETWEEN_REQUESTS: Silence = Silence::Ever(Duration::from_secs(60));
 /// cancels them all at once, which a busy host may see late. It is necessary because HTTP/2 does not count these calls
 /// as concurrent streams, so they could fill the host's memory.
 const CANCELED_CALLS_MAX: usize = 1024;
-/// Maximum number of concurrent streams of a peer's connection, which may carry the calls of all of its clients.
-const PEER_STREAMS_MAX: u32 = 16_384;
+/// Maximum number of concurrent streams of a peer's connection, which may carry the calls of all of its clients. More than the
+/// default memory has room for, so that one client cannot take all of them.
+const PEER_STREAMS_MAX: u32 = 131_072;
 /// Room for the metadata that a host adds to a call that it forwards, in bytes.
 const PEER_METADATA_BYTES: u32 = 32 << 10;
 /// Flow-control window of a stream between hosts, in bytes.

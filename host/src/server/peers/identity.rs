@@ -53,19 +53,36 @@ pub struct Caller {
     pub as_of: Index,
 }
 
+/// Flow-control window of the reply to a relayed call, in bytes.
+pub const RELAY_WINDOW_BYTES: u32 = 1 << 20;
+
 /// Creates a channel to a peer. It connects when it is first used, and reconnects after a failure.
 ///
 /// # Errors
 ///
 /// Fails if the address is malformed.
 pub fn channel(address: &str, callee: Callee) -> anyhow::Result<Channel> {
+    channel_with(address, callee, (STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES))
+}
+
+/// Like [`channel`], for the calls of this host's clients. Its window is the largest that HTTP/2 has, so that streams that are not
+/// read stall no others. What waits in them counts for their clients.
+///
+/// # Errors
+///
+/// Fails if the address is malformed.
+pub fn relay_channel(address: &str, callee: Callee) -> anyhow::Result<Channel> {
+    channel_with(address, callee, (RELAY_WINDOW_BYTES, i32::MAX.unsigned_abs()))
+}
+
+fn channel_with(address: &str, callee: Callee, (stream_window, window): (u32, u32)) -> anyhow::Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .with_context(|| format!("`{address}` is not a host and a port"))?
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .keep_alive_while_idle(true)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .initial_stream_window_size(stream_window)
+        .initial_connection_window_size(window)
         .tcp_nodelay(true);
     Ok(callee.channel(endpoint, CONNECT_TIMEOUT))
 }

@@ -20,6 +20,11 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 const BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 /// Pause after which a client may try an upload again.
 const UPLOAD_PAUSE: Duration = Duration::from_secs(1);
+/// Maximum number of calls that read a machine's history, limits, modules or alarms at once. Each takes one of the runtime's
+/// threads for blocking work, and without a free one the I/O threads would wait too.
+const INSPECTIONS_MAX: usize = 16;
+/// How long such a call waits for its turn.
+const INSPECTION_PATIENCE: Duration = Duration::from_secs(2);
 
 /// A reason to refuse a call, a connection or a peer's message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,6 +41,8 @@ pub enum Bound {
     Metadata,
     /// `overload.uploads_max`.
     Uploads,
+    /// The number of calls that read a machine's history, limits, modules or alarms.
+    Inspections,
     /// `overload.transfer_time`, for a request.
     SlowRequest,
     /// `overload.transfer_time`, for a reply.
@@ -50,6 +57,8 @@ pub enum Bound {
     PeerSnapshot,
     /// A peer's command is of a kind or a size that hosts do not forward.
     PeerCommand,
+    /// A peer's message is larger than any that hosts send.
+    PeerMessage,
     /// `events.subscribers_max`, `events.topics_max`, or the part of `events.memory_max` for topics.
     Subscribers,
     /// `events.slow_time`.
@@ -57,13 +66,14 @@ pub enum Bound {
 }
 
 /// All bounds, with their names in metrics.
-const NAMES: [(Bound, &str); 15] = [
+const NAMES: [(Bound, &str); 17] = [
     (Bound::Memory, "memory"),
     (Bound::ConnectionMemory, "connection_memory"),
     (Bound::QueueTime, "queue_time"),
     (Bound::QueueLength, "queue_length"),
     (Bound::Metadata, "metadata"),
     (Bound::Uploads, "uploads"),
+    (Bound::Inspections, "inspections"),
     (Bound::SlowRequest, "slow_request"),
     (Bound::UnreadReply, "unread_reply"),
     (Bound::Handshake, "handshake"),
@@ -71,6 +81,7 @@ const NAMES: [(Bound, &str); 15] = [
     (Bound::PeerTerm, "peer_term"),
     (Bound::PeerSnapshot, "peer_snapshot"),
     (Bound::PeerCommand, "peer_command"),
+    (Bound::PeerMessage, "peer_message"),
     (Bound::Subscribers, "subscribers"),
     (Bound::SlowSubscriber, "slow_subscriber"),
 ];
@@ -88,20 +99,29 @@ pub struct Bounds {
     pub settings: OverloadSettings,
     /// Size of all requests and replies that wait, in bytes. Only `memory` changes it.
     pub(super) waiting: AtomicU64,
+    /// Number of calls that have taken the last stream of their connection. Only `memory` changes it.
+    pub(super) streams_full: AtomicU64,
     uploads: Semaphore,
+    inspections: Semaphore,
     refusals: [Refusals; NAMES.len()],
 }
 
 impl Bounds {
     /// Creates the bounds of a host on which nothing waits.
     pub fn new(settings: OverloadSettings) -> Arc<Self> {
-        let uploads = Semaphore::new(settings.uploads_max);
-        Arc::new(Self { settings, waiting: AtomicU64::new(0), uploads, refusals: Default::default() })
+        let (uploads, inspections) = (Semaphore::new(settings.uploads_max), Semaphore::new(INSPECTIONS_MAX));
+        let (waiting, streams_full, refusals) = Default::default();
+        Arc::new(Self { settings, waiting, streams_full, uploads, inspections, refusals })
     }
 
     /// Size of all requests and replies that wait, in bytes.
     pub fn waiting_bytes(&self) -> u64 {
         self.waiting.load(Relaxed)
+    }
+
+    /// How often a client's connection has reached `overload.streams_max`. The transport does not tell what it refuses then.
+    pub fn streams_full(&self) -> u64 {
+        self.streams_full.load(Relaxed)
     }
 
     /// Number of modules and backups that are being received.
@@ -144,6 +164,21 @@ impl Bounds {
                 self.settings.uploads_max
             );
             self.refuse(Bound::Uploads, Cause::Overloaded, message).with_retry_after(UPLOAD_PAUSE)
+        })
+    }
+
+    /// Lets a call read a machine's history, limits, modules or alarms. It counts until the permit is dropped.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the client.
+    pub async fn begin_inspection(&self) -> Result<SemaphorePermit<'_>, Refusal> {
+        let turn = tokio::time::timeout(INSPECTION_PATIENCE, self.inspections.acquire()).await;
+        turn.ok().and_then(Result::ok).ok_or_else(|| {
+            let message = format!(
+                "this host already reads histories, limits, modules or alarms for {INSPECTIONS_MAX} calls: try again later"
+            );
+            self.refuse(Bound::Inspections, Cause::Overloaded, message).with_retry_after(INSPECTION_PATIENCE)
         })
     }
 

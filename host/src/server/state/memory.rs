@@ -6,8 +6,9 @@
 //! Shared-Memory Packet Switches", 1998).
 
 use std::{
+    any::Any,
     sync::{
-        Arc,
+        Arc, Mutex, PoisonError,
         atomic::{
             AtomicBool, AtomicU64,
             Ordering::{Acquire, Relaxed, Release},
@@ -40,11 +41,19 @@ pub enum Weight {
     Heavy,
 }
 
+/// Refusals that a connection gets again without further work. Only the API knows their form.
+pub type Refusals = Arc<dyn Any + Send + Sync>;
+
 /// What one connection holds.
 pub struct Account {
     bounds: Arc<Bounds>,
     is_peer: bool,
     held: AtomicU64,
+    /// Number of calls under way.
+    calls: AtomicU64,
+    refusals: Mutex<Option<Refusals>>,
+    /// Whether there are `refusals`, so that the usual call takes no lock.
+    has_refusals: AtomicBool,
     is_closed: AtomicBool,
     /// The task that reads and writes the socket.
     socket: AtomicWaker,
@@ -54,8 +63,8 @@ impl Account {
     /// Creates the account of a new connection. That of a peer carries the calls of many clients, so it has only the bound of
     /// the host, and is never closed.
     pub fn new(bounds: Arc<Bounds>, is_peer: bool) -> Arc<Self> {
-        let (held, is_closed, socket) = Default::default();
-        Arc::new(Self { bounds, is_peer, held, is_closed, socket })
+        let (held, calls, refusals, has_refusals, is_closed, socket) = Default::default();
+        Arc::new(Self { bounds, is_peer, held, calls, refusals, has_refusals, is_closed, socket })
     }
 
     /// The bounds of the host.
@@ -80,12 +89,38 @@ impl Account {
     /// Returns the refusal to send to the client if there is no room.
     pub fn charge(self: &Arc<Self>, bytes: u64) -> Result<Charge, Refusal> {
         self.take(bytes)?;
-        Ok(Charge { account: self.clone(), bytes: AtomicU64::new(bytes) })
+        Ok(Charge { account: self.clone(), bytes: AtomicU64::new(bytes), is_call: false })
+    }
+
+    /// Like [`Self::charge`], for a call that has a stream of the connection.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the client if there is no room.
+    pub fn call(self: &Arc<Self>, bytes: u64) -> Result<Charge, Refusal> {
+        let mut charge = self.charge(bytes)?;
+        charge.is_call = true;
+        if self.calls.fetch_add(1, Relaxed) + 1 >= self.bounds.settings.streams_max && !self.is_peer {
+            self.bounds.streams_full.fetch_add(1, Relaxed);
+        }
+        Ok(charge)
+    }
+
+    /// The refusals that the connection keeps.
+    pub fn refusals(&self) -> Option<Refusals> {
+        self.has_refusals.load(Relaxed).then(|| self.refusals.lock().unwrap_or_else(PoisonError::into_inner).clone())?
+    }
+
+    /// Replaces the refusals that the connection keeps.
+    pub fn keep_refusals(&self, refusals: Option<Refusals>) {
+        let mut kept = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        self.has_refusals.store(refusals.is_some(), Relaxed);
+        *kept = refusals;
     }
 
     /// A charge of no bytes, which can grow.
     pub fn empty_charge(self: &Arc<Self>) -> Charge {
-        Charge { account: self.clone(), bytes: AtomicU64::new(0) }
+        Charge { account: self.clone(), bytes: AtomicU64::new(0), is_call: false }
     }
 
     /// Closes a client's connection, which frees the replies that only the transport can free.
@@ -141,6 +176,8 @@ impl Account {
 pub struct Charge {
     account: Arc<Account>,
     bytes: AtomicU64,
+    /// Whether it also counts as one of the connection's calls.
+    is_call: bool,
 }
 
 impl Charge {
@@ -187,6 +224,9 @@ impl Charge {
 impl Drop for Charge {
     fn drop(&mut self) {
         self.account.release(*self.bytes.get_mut());
+        if self.is_call {
+            self.account.calls.fetch_sub(1, Relaxed);
+        }
     }
 }
 

@@ -65,8 +65,30 @@ impl QueueTime {
     pub fn admit(&self, bounds: &Bounds, weight: Weight, deadline: Instant) -> Result<Admitted<'_>, Refusal> {
         let (ahead, now) = (self.waiting.fetch_add(1, Relaxed), Instant::now());
         let admitted = Admitted { queue: self, ahead, since: now };
+        let Some(wait) = self.too_long(ahead, (bounds, weight), now, deadline) else { return Ok(admitted) };
+        let refusal = wait.refusal();
+        bounds.count(Bound::QueueTime, &refusal.message);
+        Err(refusal)
+    }
+
+    /// Why [`Self::admit`] would refuse a call now. Counts nothing.
+    pub fn would_refuse(&self, bounds: &Bounds, weight: Weight, deadline: impl FnOnce() -> Instant) -> Option<Wait> {
+        let ahead = self.waiting.load(Relaxed);
+        if ahead < SHORT_QUEUE || self.each_ns.load(Relaxed) == 0 {
+            return None;
+        }
+        self.too_long(ahead, (bounds, weight), Instant::now(), deadline())
+    }
+
+    fn too_long(
+        &self,
+        ahead: u64,
+        (bounds, weight): (&Bounds, Weight),
+        now: Instant,
+        deadline: Instant,
+    ) -> Option<Wait> {
         if ahead < SHORT_QUEUE {
-            return Ok(admitted);
+            return None;
         }
         let expected = Duration::from_nanos(self.each_ns(now).saturating_mul(ahead.min(self.calls_max.load(Relaxed))));
         let limit = if expected > deadline.saturating_duration_since(now) / 2 {
@@ -74,14 +96,9 @@ impl QueueTime {
         } else if weight == Weight::Heavy && ahead >= LONG_QUEUE && expected > bounds.settings.queue_time_max {
             "overload.queue_time_max"
         } else {
-            return Ok(admitted);
+            return None;
         };
-        let message = format!(
-            "the call would wait about {} ms behind {ahead} others, more than {limit}: try again later",
-            expected.as_millis()
-        );
-        // Soon enough that the queue is not empty by then.
-        Err(bounds.refuse(Bound::QueueTime, Cause::Overloaded, message).with_retry_after(expected / 4))
+        Some(Wait { expected, ahead, limit })
     }
 
     fn each_ns(&self, now: Instant) -> u64 {
@@ -91,6 +108,24 @@ impl QueueTime {
 
 fn nanoseconds(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
+}
+
+/// A time in the queue that is too long.
+pub struct Wait {
+    expected: Duration,
+    ahead: u64,
+    limit: &'static str,
+}
+
+impl Wait {
+    /// The refusal of the call.
+    pub fn refusal(&self) -> Refusal {
+        let (ms, Self { ahead, limit, .. }) = (self.expected.as_millis(), self);
+        let message =
+            format!("the call would wait about {ms} ms behind {ahead} others, more than {limit}: try again later");
+        // Soon enough that the queue is not empty by then.
+        Refusal::new(Cause::Overloaded, message).with_retry_after(self.expected / 4)
+    }
 }
 
 /// A call that waits, until this is dropped.

@@ -331,6 +331,12 @@ impl Refusal {
         }
     }
 
+    /// Creates the refusal that replaces a reply, from the refusal of the memory for it.
+    pub fn of_dropped_reply(no_room: Self) -> Self {
+        let message = format!("the call was carried out, but its reply was dropped: {}", no_room.message);
+        Self { message, ..no_room }.with_applied(Applied::Unknown)
+    }
+
     /// Creates the refusal of an invalid call, which had no effect.
     pub fn bad_call(message: impl Into<String>) -> Self {
         Self::new(Cause::BadCall, message)

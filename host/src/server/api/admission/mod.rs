@@ -1,6 +1,8 @@
 //! The first thing that a client's call meets: the bounds of metadata, memory and transfer times
 //! (docs/overload.md). A call counts for its connection from its headers until the transport has sent its reply.
 
+pub mod early;
+pub mod peers;
 mod reply;
 mod request;
 
@@ -148,5 +150,5 @@ fn count(request: &Request) -> Result<Held, Refusal> {
     }
     let target = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
     let base = CALL_BYTES + bytes + target as u64;
-    Ok(Held { charge: Arc::new(account.charge(base)?), base })
+    Ok(Held { charge: Arc::new(account.call(base)?), base })
 }

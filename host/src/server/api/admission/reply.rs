@@ -17,7 +17,7 @@ use tonic::Status;
 use crate::server::state::{
     bounds::Bound,
     memory::{COVERED_BYTES, Charge},
-    refusal::{Applied, Refusal},
+    refusal::Refusal,
 };
 
 /// Size from which a part has a time limit, in bytes. Smaller ones are not worth a timer.
@@ -84,8 +84,7 @@ impl Leaving {
     /// Ends the body with a refusal in place of the rest.
     fn refuse(&mut self, refusal: Refusal) -> Result<Frame<Bytes>, axum::Error> {
         self.body = Body::empty();
-        let message = format!("the call was carried out, but its reply was dropped: {}", refusal.message);
-        let status = Status::from(Refusal { message, ..refusal }.with_applied(Applied::Unknown));
+        let status = Status::from(Refusal::of_dropped_reply(refusal));
         let mut trailers = HeaderMap::new();
         status.add_header(&mut trailers).map_err(axum::Error::new)?;
         Ok(Frame::trailers(trailers))

@@ -108,7 +108,7 @@ impl http_body::Body for Arriving {
 
 /// Follows the messages of a body. The decoder keeps a buffer of the size of the largest one.
 #[derive(Default)]
-struct Messages {
+pub struct Messages {
     inflated: u64,
     head: [u8; HEAD_BYTES],
     head_bytes: usize,
@@ -116,9 +116,17 @@ struct Messages {
     arrived: u64,
     missing: u64,
     largest: u64,
+    /// The largest length in a head.
+    announced: u64,
 }
 
 impl Messages {
+    /// The largest size that the head of a message has announced so far, after the next part of the body.
+    pub fn announced_with(&mut self, data: &[u8]) -> u64 {
+        self.largest_with(data);
+        self.announced
+    }
+
     /// The size of the largest message so far, after the next part of the body.
     fn largest_with(&mut self, mut data: &[u8]) -> u64 {
         while let Some((first, rest)) = data.split_first() {
@@ -134,6 +142,7 @@ impl Messages {
             if self.head_bytes == 0 {
                 let [flags, length @ ..] = self.head;
                 (self.arrived, self.missing) = (0, u32::from_be_bytes(length).into());
+                self.announced = self.announced.max(self.missing);
                 if flags & 1 == 1 {
                     self.largest = self.largest.max(self.inflated);
                 }

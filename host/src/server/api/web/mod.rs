@@ -134,9 +134,10 @@ impl Service<Request<Body>> for Web {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         if is_grpc(&request) {
-            Either::Left(self.routes.call(request))
+            admission::early::refuse(&mut request)
+                .map_or_else(|| Either::Left(self.routes.call(request)), Either::Right)
         } else {
             Either::Right(admission::translated(request, |request| self.answer(request)))
         }

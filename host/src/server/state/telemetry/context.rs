@@ -50,12 +50,15 @@ pub enum RequestId {
 impl RequestId {
     /// The id in a call's metadata. If there is none that is safe to log, a new one.
     pub fn of(headers: &HeaderMap) -> Self {
+        Self::given(headers).unwrap_or_else(|| Self::Drawn(rand::random()))
+    }
+
+    /// The id in a call's metadata, if there is one that is safe to log.
+    pub fn given(headers: &HeaderMap) -> Option<Self> {
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.:/+=".contains(&byte);
         let given = headers.get(REQUEST_ID).and_then(|id| id.to_str().ok());
-        match given.filter(|id| (1..=ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(is_plain)) {
-            Some(id) => Self::Given(Short::of(id)),
-            None => Self::Drawn(rand::random()),
-        }
+        let safe = given.filter(|id| (1..=ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(is_plain));
+        safe.map(|id| Self::Given(Short::of(id)))
     }
 
     /// Adds the id to metadata.
