@@ -263,8 +263,11 @@ async fn bench(module: &[u8], arguments: &str) -> Result<Vec<Value>> {
     let mut all = vec!["bench", "--module", &file, "--data", &data, "--report", &report];
     all.extend("--seconds 1 --warmup 0 --timeout 30s".split(' ').chain(arguments.split(' ')));
     let ran = telegraft(&all).await?;
-    ensure!(ran.code == 0 && ran.stderr.contains("CALLS/S"), "{ran:?}");
-    ensure!(fs::read_to_string(report)?.contains("\"histogram\":[["), "the report has no latencies");
+    ensure!(ran.code == 0, "{ran:?}");
+    if !arguments.starts_with("restart") && !arguments.starts_with("catch-up") {
+        ensure!(ran.stderr.contains("CALLS/S"), "{ran:?}");
+        ensure!(fs::read_to_string(report)?.contains("\"histogram\":[["), "the report has no latencies");
+    }
     ensure!(fs::read_dir(data).map_or(0, Iterator::count) == 0, "data is left behind");
     ran.stdout.lines().map(|line| Ok(serde_json::from_str(line)?)).collect()
 }
@@ -287,7 +290,7 @@ async fn the_benchmark_counts_the_writes_that_a_given_cluster_has_applied() -> R
         "{runs:?}"
     );
     let refused = telegraft(&["bench", "stress", "--rate", "5"]).await?;
-    ensure!(refused.code == 2 && refused.stderr.contains("only for ramp and throttle"), "{refused:?}");
+    ensure!(refused.code == 2 && refused.stderr.contains("only for ramp, throttle and snapshot"), "{refused:?}");
     cluster.passed()
 }
 
@@ -301,5 +304,17 @@ async fn the_benchmark_measures_and_restarts_a_cluster_of_its_own() -> Result<()
             "{run}"
         );
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_benchmark_measures_snapshots_restarts_and_catching_up() -> Result<()> {
+    let one = "--own-cluster --cluster-size 1 --clients 2 --rounds 1";
+    let found = bench(KV, &format!("snapshot {one} --megabytes 1 --rate 50")).await?.remove(0);
+    ensure!(found["p99_ratio"].is_number() && found["snapshot_bytes"].as_u64() > Some(1_000_000), "{found}");
+    let found = bench(KV, &format!("restart {one} --machines 2 --preload 200")).await?.remove(0);
+    ensure!(found["ready_ms"].is_number() && found["entries"].as_u64() > Some(200), "{found}");
+    let found = bench(KV, "catch-up --own-cluster --clients 2 --preload 200").await?.remove(0);
+    ensure!(found["applied_per_second"].is_number() && found["entries"].as_u64() > Some(200), "{found}");
     Ok(())
 }

@@ -48,6 +48,12 @@ pub enum Scenario {
     Starved,
     /// Subscribers of events: their memory, the time from a write to many, and their cost for other writes
     Subscribers,
+    /// Writes at a fixed rate while a large database is snapshotted, and while it is not
+    Snapshot,
+    /// The time until a killed host with long logs serves again
+    Restart,
+    /// How fast a host that was down gets the entries that it has missed
+    CatchUp,
 }
 
 /// The systems with which Telegraft can be compared.
@@ -93,14 +99,15 @@ pub struct BenchArgs {
     /// Activate the module with reuse: one guest instance for many entries
     #[arg(long, requires = "module")]
     pub(super) reuse: bool,
-    /// Messages (of 1,000 users in 200 chats) or keys to write first [default: 100,000 for most scenarios on an own cluster]
+    /// Messages (of 1,000 users in 200 chats) or keys to write first [default: 100,000 for most scenarios on an own cluster;
+    /// restart: 1,000,000]
     #[arg(long, value_name = "N")]
     preload: Option<u32>,
     /// Numbers of clients, each with one call in flight [default: 64; ramp: 100; overload: 256; stream: 1024]
     #[arg(long, visible_alias = "users", value_name = "N,…", value_delimiter = ',',
           value_parser = value_parser!(u32).range(1..=100_000))]
     clients: Vec<u32>,
-    /// Calls a second; for ramp at most so many, and 0 for no limit [default: throttle: 1000; ramp: 0,130]
+    /// Calls a second; for ramp at most so many, and 0 for no limit [default: throttle, snapshot: 1000; ramp: 0,130]
     #[arg(long, value_name = "N,…", value_delimiter = ',', value_parser = value_parser!(u32).range(..=1_000_000))]
     rate: Vec<u32>,
     /// The hosts that get the calls
@@ -143,9 +150,15 @@ pub struct BenchArgs {
     #[arg(long, value_name = "SECONDS", requires = "own_cluster", value_parser = value_parser!(u64).range(1..=86_400),
           conflicts_with_all = ["scenario", "kill_leader", "stop_leader", "machines", "report", "restart"])]
     pub(super) idle: Option<u64>,
-    /// Number of machines of the scenario many [default: 1000]
+    /// Number of machines [default: many: 1000; restart: 10]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     pub(super) machines: Option<u32>,
+    /// Size of the database of the scenario snapshot [default: 1000]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=16_000))]
+    pub(super) megabytes: Option<u32>,
+    /// Number of measurements of the scenarios snapshot and restart, whose median counts [default: 3]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=100))]
+    pub(super) rounds: Option<u32>,
     /// Number of idle subscribers of the scenario subscribers. A tenth get messages, a hundredth are quiet [default: 10000]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=15_000))]
     pub(super) subscribers: Option<u32>,
@@ -182,7 +195,8 @@ impl BenchArgs {
     }
 
     pub(super) fn report(&self) -> Option<PathBuf> {
-        self.report.clone().or_else(|| self.scenario.map(|_| "telegraft-bench.html".into()))
+        let has_runs = |scenario: &Scenario| !matches!(scenario, Scenario::Restart | Scenario::CatchUp);
+        self.report.clone().or_else(|| self.scenario.filter(has_runs).map(|_| "telegraft-bench.html".into()))
     }
 
     /// The sizes of the clusters to start, or one `None` for a given cluster.
@@ -193,12 +207,17 @@ impl BenchArgs {
 
     /// The data that all these runs need.
     pub(super) fn data(&self, plans: &[Plan]) -> Data {
-        // Memory that a host has freed after preloading would hide that of subscribers.
-        let preloads = self.own_cluster
-            && self.scenario.is_some_and(|scenario| !matches!(scenario, Scenario::Subscribers | Scenario::Starved));
-        let preload = self.preload.unwrap_or(if preloads { 100_000 } else { 0 });
+        let preload = self.preload.unwrap_or(match self.scenario.filter(|_| self.own_cluster) {
+            // Memory that a host has freed after preloading would hide that of subscribers.
+            None | Some(Scenario::Subscribers | Scenario::Starved | Scenario::Snapshot) => 0,
+            Some(Scenario::Restart) => 1_000_000,
+            Some(_) => 100_000,
+        });
         let clients = plans.iter().map(|plan| plan.clients).max().unwrap_or(1);
         let data = Data::new(clients, preload as usize, self.payload.into());
+        // These scenarios measure entries, and few of them are to be users.
+        let few = Data { preload: data.preload, ..Data::new(clients, 0, data.payload_bytes) };
+        let data = if matches!(self.scenario(), Scenario::Restart | Scenario::CatchUp) { few } else { data };
         Data { chats: self.chats.map_or(data.chats, |chats| data.users.min(chats as usize)), ..data }
     }
 
@@ -211,12 +230,22 @@ impl BenchArgs {
 
     /// Refuses options that contradict each other.
     fn check(&self) -> Result<(), Failure> {
-        use Scenario::{Many, Ramp, Subscribers, Throttle};
+        use Scenario::{CatchUp, Many, Ramp, Restart, Snapshot, Subscribers, Throttle};
         let (scenario, loses) = (self.scenario(), self.loss().is_some());
         let has_lists = self.clients.len() > 1 || self.cluster_size.len() > 1;
         let mistakes = [
             (scenario == Many && !self.own_cluster, "the scenario many needs --own-cluster"),
-            (scenario != Many && self.machines.is_some(), "--machines is only for the scenario many"),
+            (!matches!(scenario, Many | Restart) && self.machines.is_some(), "--machines is only for many and restart"),
+            (scenario != Snapshot && self.megabytes.is_some(), "--megabytes is only for the scenario snapshot"),
+            (
+                !matches!(scenario, Snapshot | Restart) && self.rounds.is_some(),
+                "--rounds is only for snapshot and restart",
+            ),
+            (
+                matches!(scenario, Snapshot | Restart | CatchUp)
+                    && (!self.own_cluster || loses || self.restart || has_lists || self.rate.len() > 1),
+                "this scenario needs --own-cluster, and takes no --kill-leader, --stop-leader, --restart, or lists",
+            ),
             (
                 scenario == Many && (loses || self.restart || self.preload.is_some() || has_lists),
                 "the scenario many takes no --kill-leader, --stop-leader, --restart, --preload, or lists of values",
@@ -238,15 +267,18 @@ impl BenchArgs {
                 "the scenario starved needs --own-cluster, and takes no --kill-leader or --stop-leader",
             ),
             (matches!(scenario, Many | Ramp) && self.reads.is_some(), "the scenarios many and ramp take no --reads"),
-            (!matches!(scenario, Ramp | Throttle) && !self.rate.is_empty(), "--rate is only for ramp and throttle"),
-            (scenario == Throttle && self.rate.contains(&0), "the scenario throttle needs a --rate above 0"),
+            (
+                !matches!(scenario, Ramp | Throttle | Snapshot) && !self.rate.is_empty(),
+                "--rate is only for ramp, throttle and snapshot",
+            ),
+            (scenario != Ramp && self.rate.contains(&0), "this scenario needs a --rate above 0"),
             (
                 scenario == Scenario::Overload && (loses || self.restart),
                 "the scenario overload takes no --kill-leader, --stop-leader or --restart",
             ),
             (loses && self.to == To::Leader, "clients need another host when the leader is lost: leave --to out"),
             (
-                self.cluster_size.contains(&1) && (loses || self.to == To::Follower),
+                self.cluster_size.contains(&1) && (loses || self.to == To::Follower || scenario == CatchUp),
                 "a cluster of one host has no follower: use --cluster-size 3",
             ),
         ];
@@ -260,6 +292,7 @@ impl BenchArgs {
         let cold = |seconds| Plan { warmup: Duration::ZERO, measured: Duration::from_secs(seconds), ..Plan::STRESS };
         let usual = match scenario {
             Scenario::Stress | Scenario::Throttle | Scenario::Failover => Plan::STRESS,
+            Scenario::Snapshot | Scenario::Restart | Scenario::CatchUp => Plan::STRESS,
             Scenario::Ramp => Plan { clients: 100, reads_percent: 50, ..cold(20) },
             Scenario::Reads => Plan { reads_percent: 100, ..Plan::STRESS },
             Scenario::Mixed => Plan { reads_percent: 50, ..Plan::STRESS },
@@ -283,7 +316,7 @@ impl BenchArgs {
         let ramp = |rate| Pace::Ramp((rate > 0).then_some(rate));
         let paces = match scenario {
             Scenario::Ramp => or(&self.rate, &[0, 130]).into_iter().map(ramp).collect(),
-            Scenario::Throttle => or(&self.rate, &[1_000]).into_iter().map(Pace::Open).collect(),
+            Scenario::Throttle | Scenario::Snapshot => or(&self.rate, &[1_000]).into_iter().map(Pace::Open).collect(),
             Scenario::Starved => vec![Pace::Open(STARVED_RATE)],
             _ => vec![Pace::Closed],
         };

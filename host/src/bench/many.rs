@@ -43,7 +43,8 @@ pub async fn run(
     plan: Plan,
     timeout: Timeout,
 ) -> Result<(Value, Vec<Run>), Failure> {
-    let per_second = create(&cluster.addresses, count, timeout).await?;
+    let replicas = if cluster.addresses.len() < 3 { 1 } else { 3 };
+    let per_second = create(&cluster.addresses, count, replicas, timeout).await?;
     stderr_line(format_args!("{} created, {per_second:.0} a second", counted(count.into(), "machine")));
     let mut results = measure::idle(cluster, CLOSING_TIME, IDLE_TIME).await?;
     let ready = restart(cluster).await?;
@@ -98,11 +99,10 @@ async fn fail_over(cluster: &mut Cluster, active: usize) -> Result<Value, Failur
 }
 
 /// Creates the machines through all hosts. Returns how many were created a second.
-async fn create(addresses: &[String], count: u32, timeout: Timeout) -> Result<f64, Failure> {
+pub async fn create(addresses: &[String], count: u32, replicas: u32, timeout: Timeout) -> Result<f64, Failure> {
     let connect = addresses.iter().map(|address| Connection::to_any(std::slice::from_ref(address), timeout));
     let connections = try_join_all(connect).await?;
     let (next, bar, begin) = (AtomicU32::new(0), progress(count.into(), "machines"), Instant::now());
-    let replicas = if addresses.len() < 3 { 1 } else { 3 };
     let creator = async |number: usize| {
         let connection = &connections[number % connections.len()];
         loop {

@@ -8,11 +8,13 @@
 //! | `measure`, `tally` | one measurement |
 //! | `report`, `page.html`, `page.js` | the results: JSON, table, plots |
 //! | `many` | the scenario with many machines |
+//! | `aging` | the scenarios with much data: a snapshot, a restart, catching up |
 //! | `overload` | the scenario with more calls than the cluster can take |
 //! | `starved` | the scenario with a busy computer |
 //! | `subscribers` | the scenario with subscribers of events |
 //! | `compare`, `etcd` | the comparison with etcd |
 
+mod aging;
 mod args;
 mod cluster;
 mod compare;
@@ -125,11 +127,7 @@ impl Bench<'_> {
             "module": { "name": module.name, "version": module.version, "digest": module.digest, "reuse": module.reuse },
             "file_system": processes::file_system(&args.site.data).filter(|_| args.own_cluster),
         });
-        if args.scenario() == Scenario::Many {
-            if api != Api::Chat {
-                return Err(Failure::usage("the scenario many needs the chat module"));
-            }
-            let (facts, runs) = many::run(cluster, args.machines.unwrap_or(1_000), self.plans[0], self.timeout).await?;
+        if let Some((facts, runs)) = self.with_own_data(cluster, api).await? {
             self.print(facts.clone());
             merge(&mut self.facts, facts);
             self.runs = runs;
@@ -173,6 +171,30 @@ impl Bench<'_> {
             self.runs.push(run);
         }
         Ok(())
+    }
+
+    /// Runs the scenario if it is one that creates its data itself. Returns its results, and its runs.
+    async fn with_own_data(&self, cluster: &mut Cluster, api: Api) -> Result<Option<(Value, Vec<Run>)>, Failure> {
+        let (args, plan, timeout) = (self.args, self.plans[0], self.timeout);
+        let (data, rounds) = (args.data(&self.plans), args.rounds.unwrap_or(3));
+        Ok(Some(match args.scenario() {
+            Scenario::Many if api != Api::Chat => {
+                return Err(Failure::usage("the scenario many needs the chat module"));
+            }
+            Scenario::Many => many::run(cluster, args.machines.unwrap_or(1_000), plan, timeout).await?,
+            Scenario::Snapshot if api != Api::Kv => {
+                return Err(Failure::usage("the scenario snapshot needs the key-value module"));
+            }
+            Scenario::Snapshot => {
+                aging::snapshot(cluster, data, (args.megabytes.unwrap_or(1_000), rounds), plan).await?
+            }
+            Scenario::Restart => {
+                let counts = (args.machines.unwrap_or(10), rounds);
+                (aging::restart(cluster, (api, data), counts, timeout).await?, Vec::new())
+            }
+            Scenario::CatchUp => (aging::catch_up(cluster, api, data).await?, Vec::new()),
+            _ => return Ok(None),
+        }))
     }
 
     /// Prints one line even on a terminal, because scripts parse it.

@@ -70,6 +70,8 @@ pub struct Workload {
     pub index: u64,
     /// Distinguishes names from those of earlier runs on the same cluster.
     name: String,
+    /// Empty for `main`.
+    machine: String,
     content: String,
     user_ids: Vec<String>,
     chat_ids: Vec<String>,
@@ -78,9 +80,14 @@ pub struct Workload {
 impl Workload {
     /// Creates the data, and waits until all hosts have it.
     pub async fn set_up(api: Api, data: Data, hosts: &[String]) -> Result<Arc<Self>, Failure> {
+        Self::set_up_in(String::new(), api, data, hosts).await
+    }
+
+    /// Like [`Self::set_up`], in the machine with this name.
+    pub async fn set_up_in(machine: String, api: Api, data: Data, hosts: &[String]) -> Result<Arc<Self>, Failure> {
         let content = "telegraft ".chars().cycle().take(data.payload_bytes).collect();
         let name = unique_name();
-        let mut this = Self { api, data, index: 0, name, content, user_ids: Vec::new(), chat_ids: Vec::new() };
+        let mut this = Self { api, data, index: 0, name, machine, content, user_ids: Vec::new(), chat_ids: Vec::new() };
         let links = Link::to_each(hosts, false, SET_UP_TIMEOUT)?;
         match api {
             Api::Chat => this.create_chats(&links).await?,
@@ -100,19 +107,19 @@ impl Workload {
 
     async fn create_chats(&mut self, links: &[Link]) -> Result<(), Failure> {
         let Data { users, chats, chats_per_user, .. } = self.data;
-        let user = |user| create_user(self.name_of(user));
+        let user = |user| self.addressed(create_user(self.name_of(user)));
         let created = send_all::<CreateUserReply>(links, "users", users, &user).await?;
         self.user_ids = created.into_iter().map(|reply| reply.user_id).collect();
         let chat = |chat| {
             let request = CreateChatRequest { creator_id: self.user_id(chat), title: self.name_of(chat) };
-            Call::new("/chat.v1.Chat/CreateChat", &request)
+            self.addressed(Call::new("/chat.v1.Chat/CreateChat", &request))
         };
         let created = send_all::<CreateChatReply>(links, "chats", chats, &chat).await?;
         self.chat_ids = created.into_iter().map(|reply| reply.chat_id).collect();
         let join = |number| {
             let request =
                 JoinChatRequest { user_id: self.user_id(number), chat_id: self.chat_id(number, number / users) };
-            Call::new("/chat.v1.Chat/JoinChat", &request)
+            self.addressed(Call::new("/chat.v1.Chat/JoinChat", &request))
         };
         send_all::<()>(links, "members", users * chats_per_user, &join).await.map(drop)
     }
@@ -122,6 +129,10 @@ impl Workload {
         let (links, read) = (Link::to_each(hosts, false, attempt)?, self.read(0, (Level::Linearizable, 0), &[]));
         let replies = try_join_all(links.iter().map(|link| link.insist(&read))).await?;
         Ok(replies.iter().map(|reply| reply.index).max().unwrap_or(0))
+    }
+
+    fn addressed(&self, call: Call) -> Call {
+        Call { machine: self.machine.clone(), ..call }
     }
 
     fn name_of(&self, number: usize) -> String {
@@ -144,9 +155,9 @@ impl Workload {
         match self.api {
             Api::Chat => {
                 let (user_id, chat_id) = (self.user_id(user), self.chat_id(user, choice));
-                Call::new(SEND_MESSAGE, &SendMessageRequest { user_id, chat_id, content })
+                self.addressed(Call::new(SEND_MESSAGE, &SendMessageRequest { user_id, chat_id, content }))
             }
-            Api::Kv => Call::new(PUT, &PutRequest { key: self.name_of(user), value: content.into() }),
+            Api::Kv => self.addressed(Call::new(PUT, &PutRequest { key: self.name_of(user), value: content.into() })),
             Api::Etcd => etcd::put(self.name_of(user), content),
             Api::Machines(count) => Call { session: None, ..write_to_machine(rand::random_range(0..count)) },
         }
@@ -166,7 +177,7 @@ impl Workload {
             // These machines have no data to read.
             Api::Machines(_) => return self.write(user, 0),
         };
-        Call { read: Some(consistency), ..call }
+        Call { read: Some(consistency), ..self.addressed(call) }
     }
 }
 

@@ -1,0 +1,188 @@
+//! The scenarios of a cluster with much data: `snapshot` (what the copy of a large database costs the writes), `restart` (how
+//! soon a host with long logs serves again) and `catch-up` (how fast a host that was down gets the entries that it has missed).
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all, stream};
+use serde_json::{Value, json};
+use telegraft_directory::MAIN_NAME;
+use telegraft_proto::{
+    kv::PutRequest,
+    v1::{MachineStatus, TakeSnapshot, TakenSnapshot},
+};
+
+use super::{
+    cluster::Cluster,
+    link::{Call, Link},
+    many, measure,
+    plan::{Loss, Plan},
+    progress,
+    report::{Run, milliseconds, rounded},
+    workload::{Api, Data, PUT, Workload, machine_name},
+};
+use crate::cli::{Connection, Failure, Timeout, counted, grouped, stderr_line};
+
+/// Size of the values that fill a database. The key-value module takes up to 65,536 bytes.
+const VALUE_BYTES: usize = 62_500;
+/// Number of these values that are being written at the same time.
+const FILLERS: usize = 32;
+/// Deadline of the write of one.
+const FILL_TIMEOUT: Duration = Duration::from_secs(20);
+/// Time limit for a snapshot, and for a host to catch up.
+const COPY_LIMIT: Duration = Duration::from_secs(1_800);
+/// Pause between two questions to a host that catches up.
+const POLL: Duration = Duration::from_millis(10);
+
+/// Fills the machine `main` with `megabytes` of values. Then runs the load without snapshots and while the leader takes one after
+/// the other, `rounds` times in turns. Returns the results, and the runs.
+pub async fn snapshot(
+    cluster: &mut Cluster,
+    data: Data,
+    (megabytes, rounds): (u32, u32),
+    plan: Plan,
+) -> Result<(Value, Vec<Run>), Failure> {
+    fill(&cluster.addresses, megabytes as usize * 1_000_000 / VALUE_BYTES).await?;
+    let workload = Workload::set_up(Api::Kv, data, &cluster.addresses).await?;
+    // After this no snapshot is due.
+    for address in &cluster.addresses {
+        take_snapshot(address).await?;
+    }
+    let (mut runs, mut taken, mut p99_ms) = (Vec::new(), Vec::new(), [Vec::new(), Vec::new()]);
+    for takes in (0..rounds).flat_map(|_| [false, true]) {
+        let leader = cluster.find(true).await?;
+        let (leader, is_over) = (cluster.addresses[leader].clone(), AtomicBool::new(!takes));
+        let load = async {
+            let run = measure::load(cluster, &workload, plan).await;
+            is_over.store(true, Relaxed);
+            run
+        };
+        let snapshots = async {
+            while !is_over.load(Relaxed) {
+                taken.extend(Some(take_snapshot(&leader).await?).filter(|snapshot| !snapshot.existed));
+            }
+            Ok(())
+        };
+        let (mut run, ()) = tokio::try_join!(load, snapshots)?;
+        let name = run.figures["run"].as_str().unwrap_or_default();
+        run.figures["run"] = json!(format!("{name}, {} snapshots", if takes { "with" } else { "without" }));
+        p99_ms[usize::from(takes)].extend(run.figure("p99_ms"));
+        runs.push(run);
+    }
+    let [without, with] = p99_ms.clone().map(median);
+    let ratio = rounded(with / without, 2);
+    stderr_line(format_args!("p99 is {with:.2} ms with snapshots and {without:.2} ms without: {ratio} times as much"));
+    let results = json!({
+        "p99_ratio": ratio, "p99_ms_without": p99_ms[0], "p99_ms_with": p99_ms[1], "rate": plan.rate(),
+        "errors": runs.iter().filter_map(|run| run.figures["errors"].as_u64()).sum::<u64>(),
+        "snapshots": taken.len(), "snapshot_bytes": taken.last().map(|snapshot| snapshot.bytes),
+        "snapshot_ms": median(taken.iter().map(|snapshot| snapshot.duration_ms as f64).collect()),
+    });
+    Ok((results, runs))
+}
+
+/// Writes so many large values.
+async fn fill(hosts: &[String], values: usize) -> Result<(), Failure> {
+    let (links, bar) = (Link::to_each(hosts, false, FILL_TIMEOUT)?, &progress(values as u64, "values"));
+    let put = |(number, link): (usize, _)| async move {
+        let mut value = vec![0_u8; VALUE_BYTES];
+        rand::fill(&mut value[..]);
+        let call = Call::new(PUT, &PutRequest { key: format!("large-{number:09}"), value: value.into() });
+        Link::insist(link, &call).await.map(|_| bar.inc(1))
+    };
+    stream::iter((0..values).zip(links.iter().cycle())).map(put).buffer_unordered(FILLERS).try_collect().await
+}
+
+async fn take_snapshot(address: &str) -> Result<TakenSnapshot, Failure> {
+    let connection = Connection::to_any(&[address.to_owned()], Timeout(Some(COPY_LIMIT))).await?;
+    let taken = connection.machines().snapshot(connection.request(TakeSnapshot::default())).await;
+    Ok(taken.map_err(|status| Failure::of_status("taking a snapshot", &status))?.into_inner())
+}
+
+/// Spreads the preloaded entries of `data` over so many machines, `main` among them. Then, `rounds` times, kills a host and
+/// measures the time from its start until it has answered a linearizable read of each machine.
+pub async fn restart(
+    cluster: &mut Cluster,
+    (api, data): (Api, Data),
+    (machines, rounds): (u32, u32),
+    timeout: Timeout,
+) -> Result<Value, Failure> {
+    many::create(&cluster.addresses, machines - 1, cluster.addresses.len() as u32, timeout).await?;
+    let (share, mut workloads) = (Data { preload: data.preload / machines as usize, ..data }, Vec::new());
+    for machine in (0..machines as usize - 1).map(machine_name).chain([String::new()]) {
+        workloads.push(Workload::set_up_in(machine, api, share, &cluster.addresses).await?);
+    }
+    let mut ready_ms = Vec::new();
+    for host in (0..cluster.addresses.len()).cycle().take(rounds as usize) {
+        cluster.end(host, Loss::Killed).await?;
+        let begun = Instant::now();
+        cluster.start()?;
+        let address = &cluster.addresses[host..=host];
+        try_join_all(workloads.iter().map(|workload| workload.until_served(address, measure::PROBE_TIMEOUT))).await?;
+        ready_ms.push(milliseconds(begun.elapsed()));
+    }
+    let (entries, ready) = (workloads.iter().map(|workload| workload.index).sum::<u64>(), median(ready_ms.clone()));
+    stderr_line(format_args!(
+        "a host with {} entries in {} served all of them {ready:.0} ms after its start",
+        grouped(entries),
+        counted(machines.into(), "machine")
+    ));
+    Ok(json!({ "ready_ms": ready, "ready_ms_each": ready_ms, "entries": entries, "machines": machines }))
+}
+
+/// Stops a follower, writes the preloaded entries of `data`, and starts it again. Measures the time from its start until it has
+/// them in its log, and until it has applied them.
+pub async fn catch_up(cluster: &mut Cluster, api: Api, data: Data) -> Result<Value, Failure> {
+    let before = Workload::set_up(api, Data { preload: 0, ..data }, &cluster.addresses).await?.index;
+    let follower = cluster.find(false).await?;
+    cluster.end(follower, Loss::Stopped).await?;
+    let mut others = cluster.addresses.clone();
+    let address = others.remove(follower);
+    let newest = Workload::set_up(api, data, &others).await?.index;
+    let (begun, mut connection, mut logged) = (Instant::now(), None, None);
+    cluster.start()?;
+    loop {
+        let status = main_at(&address, &mut connection).await.unwrap_or_default();
+        logged = logged.or_else(|| (status.last_index >= newest).then(|| begun.elapsed()));
+        if status.applied_index >= newest {
+            break;
+        }
+        cluster.check()?;
+        if begun.elapsed() > COPY_LIMIT {
+            return Err(Failure::refused(format!("a host has not caught up within {} s", COPY_LIMIT.as_secs())));
+        }
+        tokio::time::sleep(POLL).await;
+    }
+    let (entries, applied) = (newest - before, begun.elapsed());
+    let [logged_rate, applied_rate] =
+        [logged.unwrap_or(applied), applied].map(|time| (entries as f64 / time.as_secs_f64()).round() as u64);
+    stderr_line(format_args!(
+        "a host caught up with {} entries in {applied:.1?}: {} a second into its log, {} a second applied",
+        grouped(entries),
+        grouped(logged_rate),
+        grouped(applied_rate)
+    ));
+    Ok(json!({
+        "entries": entries, "caught_up_ms": milliseconds(applied),
+        "logged_per_second": logged_rate, "applied_per_second": applied_rate,
+    }))
+}
+
+/// The status of the machine `main` on a host; `None` while it starts. Keeps a connection that works.
+async fn main_at(address: &str, kept: &mut Option<Connection>) -> Option<MachineStatus> {
+    let connection = match kept.take() {
+        Some(connection) => connection,
+        None => Connection::to(address, Timeout::default()).await.ok()?,
+    };
+    let status = connection.status(false).await.ok()?;
+    *kept = Some(connection);
+    status.machines.into_iter().find(|machine| machine.machine == MAIN_NAME)
+}
+
+/// Not a number if there are no values.
+fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
+}
