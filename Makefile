@@ -141,14 +141,14 @@ sim-defects: setup announce ## Reintroduce known bugs, one at a time; show which
 	@$(SIM) defects $(if $(ONLY),--only $(ONLY))
 
 # Without SEED, a seed is drawn and printed. JSON=1 prints one line for programs. ONLY: a part of the names of the faults
-# to play. IGNORE_LOG_SYNCS=1 shows that a round can fail.
+# to play. IGNORE_LOG_SYNCS=1 shows that a round can fail. PROXIES=1: no network namespaces.
 ROUNDS ?= 5
 
 .PHONY: faults
 faults: setup announce ## Break the hosts, networks and disks of real clusters under load: make faults ROUNDS=5 [SEED=7] [ONLY=power]
 	@$(CARGO) build --release --workspace --bin telegraft --bin faults --example disk_preload --example system_preload
 	@$(BIN)/faults --rounds $(ROUNDS) $(if $(SEED),--seed $(SEED)) $(if $(JSON),--json) \
-	  $(if $(ONLY),--only "$(ONLY)") $(if $(IGNORE_LOG_SYNCS),--ignore-log-syncs)
+	  $(if $(ONLY),--only "$(ONLY)") $(if $(IGNORE_LOG_SYNCS),--ignore-log-syncs) $(if $(PROXIES),--proxies)
 
 # Seconds for each target. TARGET: one of fuzz/src/bin; without it, all run.
 SECONDS ?= 60

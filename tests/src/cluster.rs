@@ -14,6 +14,7 @@ use tonic::Status;
 use crate::{
     client::{HostClient, may_try_again},
     host::{HostProcess, HostSettings},
+    namespaces::Namespaces,
     network::Network,
     polling::{INTERVAL, PATIENCE, until},
     ports::{Addresses, PortBlock},
@@ -40,6 +41,8 @@ pub struct Plan {
     pub addresses: Option<Vec<Addresses>>,
     /// Whether the hosts reach each other through a [`Network`], which can be cut.
     pub network: bool,
+    /// Whether they reach each other through [`Namespaces`] instead.
+    pub namespaces: bool,
 }
 
 impl Default for Plan {
@@ -51,6 +54,7 @@ impl Default for Plan {
             tables: "[telemetry]\nlog_level = \"info\"\n".to_owned(),
             addresses: None,
             network: false,
+            namespaces: false,
         }
     }
 }
@@ -86,6 +90,7 @@ pub struct Cluster {
     created: bool,
     pub(crate) ports: Option<PortBlock>,
     pub(crate) network: Option<Network>,
+    pub(crate) namespaces: Option<Namespaces>,
     _slot: SemaphorePermit<'static>,
 }
 
@@ -139,7 +144,11 @@ impl Cluster {
             }
         };
         let mut network = plan.network.then(Network::default);
-        let listen: Vec<(u64, Addresses)> = (1..).zip(addresses).collect();
+        let mut listen: Vec<(u64, Addresses)> = (1..).zip(addresses).collect();
+        let (mut namespaces, mut files) = (plan.namespaces.then(Namespaces::default), BTreeMap::new());
+        for (id, addresses) in &mut listen {
+            files.insert(*id, namespaces.as_mut().map(|all| all.add(*id, addresses)).transpose()?);
+        }
         let mut all = listen.clone();
         for (id, addresses) in &mut all {
             if let Some(network) = &mut network {
@@ -157,7 +166,8 @@ impl Cluster {
                 join: None,
                 tables: plan.tables.clone(),
             };
-            let host = HostProcess::prepare(&settings, folder.path().join(format!("host-{id}")))?;
+            let mut host = HostProcess::prepare(&settings, folder.path().join(format!("host-{id}")))?;
+            host.namespace = files.remove(id).flatten();
             if let Some(network) = &network {
                 network.identify(*id, host.process());
             }
@@ -165,7 +175,7 @@ impl Cluster {
         }
         let clients = all.iter().map(|(_, addresses)| HostClient::new(addresses.client)).collect();
         let folder = Some(folder);
-        Ok(Self { hosts, clients, folder, discard: false, created: false, ports, network, _slot: slot })
+        Ok(Self { hosts, clients, folder, discard: false, created: false, ports, network, namespaces, _slot: slot })
     }
 
     /// Starts every host that is not running, and waits until all of them answer. The first call also creates the

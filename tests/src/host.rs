@@ -137,6 +137,8 @@ pub struct HostProcess {
     engine: Option<String>,
     /// The library that simulates the disk.
     preload: Option<PathBuf>,
+    /// The file of the network namespace in which the host runs.
+    pub(crate) namespace: Option<PathBuf>,
 }
 
 impl HostProcess {
@@ -162,6 +164,7 @@ impl HostProcess {
             open_files: None,
             engine: None,
             preload: None,
+            namespace: None,
         })
     }
 
@@ -307,6 +310,10 @@ impl HostProcess {
             }
             None => Command::new(binary()?),
         };
+        if let Some(namespace) = &self.namespace {
+            let inner = std::mem::replace(&mut command, Command::new("nsenter"));
+            command.arg(format!("--net={}", namespace.display())).arg(inner.get_program()).args(inner.get_args());
+        }
         command.arg("serve").arg("--config").arg(self.config()).env("NO_COLOR", "1").env("RUST_BACKTRACE", "1");
         if let Some(engine) = &self.engine {
             command.arg("--test-engine").arg(engine);

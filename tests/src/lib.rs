@@ -18,6 +18,7 @@ pub mod dev;
 pub mod host;
 pub mod http;
 mod members;
+pub mod namespaces;
 pub mod network;
 pub mod polling;
 pub mod ports;

@@ -7,7 +7,8 @@ use crate::{
     client::HostClient,
     cluster::{Cluster, Plan},
     host::{HostProcess, HostSettings},
-    network::Network,
+    namespaces::Namespaces,
+    network::{Direction, Network},
     polling::{PATIENCE, until},
     ports::HOSTS_MAX,
 };
@@ -42,7 +43,10 @@ impl Cluster {
     pub fn join(&mut self, through: u64) -> Result<u64> {
         let id = self.hosts.len() as u64 + 1;
         ensure!(id <= HOSTS_MAX, "no ports are left for host {id}");
-        ensure!(self.network.is_none(), "a host that joins later would not be part of the network");
+        ensure!(
+            self.network.is_none() && self.namespaces.is_none(),
+            "a host that joins later would not be part of the network"
+        );
         let addresses = self.ports.as_ref().context("the cluster has no block of ports")?.addresses(id);
         let settings = HostSettings {
             cluster: String::from("ignored"),
@@ -67,6 +71,27 @@ impl Cluster {
     /// If the cluster was planned without one.
     pub fn network(&self) -> Result<&Network> {
         self.network.as_ref().context("the cluster has no network that can be cut")
+    }
+
+    /// Cuts these directions between hosts, in namespaces or in proxies.
+    ///
+    /// # Errors
+    ///
+    /// If the cluster has neither, or the namespaces cannot be changed.
+    pub fn cut(&self, directions: impl IntoIterator<Item = Direction>) -> Result<()> {
+        match &self.namespaces {
+            Some(namespaces) => namespaces.cut(directions),
+            None => self.network().map(|network| network.cut(directions)),
+        }
+    }
+
+    /// Ends all cuts.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Cluster::cut`].
+    pub fn heal(&self) -> Result<()> {
+        self.namespaces.as_ref().map_or_else(|| self.network().map(Network::heal), Namespaces::heal)
     }
 
     /// Changes the addresses of all hosts in their settings. No host may be running.

@@ -81,9 +81,8 @@ impl Struck {
             Fault::DeafenLeader => (false, true),
             _ => (false, false),
         };
-        let network = cluster.network()?;
-        network.cut(out.clone().filter(|_| is_out_cut));
-        network.cut(out.map(|(from, to)| (to, from)).filter(|_| is_in_cut));
+        cluster.cut(out.clone().filter(|_| is_out_cut))?;
+        cluster.cut(out.map(|(from, to)| (to, from)).filter(|_| is_in_cut))?;
         Ok(Self { fault, hosts: hosts.to_vec() })
     }
 
@@ -93,7 +92,7 @@ impl Struck {
     ///
     /// If a host has ended by itself meanwhile.
     pub fn end(self, cluster: &mut Cluster) -> Result<()> {
-        cluster.network()?.heal();
+        cluster.heal()?;
         for (position, id) in (0..).zip(self.hosts) {
             let host = cluster.host_mut(id)?;
             match self.fault {

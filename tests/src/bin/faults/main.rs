@@ -32,9 +32,10 @@ use std::{process::ExitCode, time::Instant};
 
 use plan::{Fault, Plan, Step};
 use report::Report;
+use telegraft_tests::namespaces;
 
 const USAGE: &str = "\
-usage: faults [--rounds N] [--seed SEED] [--only TEXT | --ignore-log-syncs] [--json]
+usage: faults [--rounds N] [--seed SEED] [--only TEXT | --ignore-log-syncs] [--proxies] [--json]
 
 Kills, pauses and cuts off the hosts of real clusters under load, and lets their disks fail, while an operator changes
 them. Checks that no acknowledged write is lost, that the clients' history is linearizable, that all replicas are
@@ -46,6 +47,8 @@ equal, that subscribers receive each event once, and that each alarm fires once.
                 for example power, damage/, ENOSPC or log-wal/sync/kill-before
   --ignore-log-syncs
                 play only a power loss of all hosts whose logs' syncs do nothing: the round must fail
+  --proxies     put the hosts behind proxies in all rounds. Otherwise those of rounds with odd seeds are in network
+                namespaces, if that is allowed
   --json        print one line of JSON instead of text
   --help        print this text
 
@@ -56,6 +59,8 @@ struct Arguments {
     rounds: u64,
     seed: u64,
     json: bool,
+    /// Whether rounds may use network namespaces.
+    namespaces: bool,
     /// The steps of each round, instead of those of its seed.
     steps: Option<Vec<Step>>,
     /// The variable of `make faults` that chooses these steps, after a space.
@@ -66,8 +71,14 @@ impl Arguments {
     /// Parses the arguments; `None` if help is requested.
     fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Option<Self>, String> {
         // Draw a number that is small enough to be typed by hand.
-        let mut parsed =
-            Self { rounds: 5, seed: fastrand::u64(..1_000_000), json: false, steps: None, choice: String::new() };
+        let mut parsed = Self {
+            rounds: 5,
+            seed: fastrand::u64(..1_000_000),
+            json: false,
+            namespaces: true,
+            steps: None,
+            choice: String::new(),
+        };
         while let Some(argument) = arguments.next() {
             let mut number = || {
                 let value = arguments.next().unwrap_or_default();
@@ -88,6 +99,7 @@ impl Arguments {
                     parsed.steps = Some(vec![Step::of(Fault::IgnoreLogSyncs)]);
                     parsed.choice = " IGNORE_LOG_SYNCS=1".to_owned();
                 }
+                "--proxies" => parsed.namespaces = false,
                 "--json" => parsed.json = true,
                 "--help" | "-h" => return Ok(None),
                 other => return Err(format!("unknown argument {other:?}")),
@@ -99,7 +111,7 @@ impl Arguments {
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let arguments = match Arguments::parse(std::env::args().skip(1)) {
+    let mut arguments = match Arguments::parse(std::env::args().skip(1)) {
         Ok(Some(arguments)) => arguments,
         Ok(None) => {
             println!("{USAGE}");
@@ -110,6 +122,7 @@ async fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
+    arguments.namespaces = arguments.namespaces && namespaces::rerun_privately();
     // Dropping the future at Ctrl-C ends its hosts and removes their data.
     tokio::select! {
         has_passed = campaign(&arguments) => if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE },
@@ -123,6 +136,7 @@ async fn campaign(arguments: &Arguments) -> bool {
     for round in 0..arguments.rounds {
         let (seed, begun) = (arguments.seed.wrapping_add(round), Instant::now());
         let mut plan = Plan::of(seed);
+        plan.namespaces &= arguments.namespaces;
         if let Some(steps) = &arguments.steps {
             plan.steps.clone_from(steps);
         }

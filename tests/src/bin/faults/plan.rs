@@ -286,6 +286,8 @@ pub struct Plan {
     pub read: &'static str,
     /// Entries after which a snapshot is taken: the setting `snapshots.entries`.
     pub snapshot_entries: u64,
+    /// Whether the hosts are in network namespaces, and not behind proxies.
+    pub namespaces: bool,
     pub steps: Vec<Step>,
 }
 
@@ -323,6 +325,7 @@ impl Plan {
             hosts: if rng.u8(..3) == 0 { 5 } else { 3 },
             read: if rng.bool() { "lease" } else { "read-index" },
             snapshot_entries: rng.u64(20..400),
+            namespaces: seed % 2 == 1,
             steps,
         }
     }

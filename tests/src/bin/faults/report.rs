@@ -64,10 +64,11 @@ impl Report {
 
     /// Announces a round.
     pub fn round(&self, number: u64, rounds: u64, seed: u64, plan: &Plan) {
-        let Plan { hosts, read, snapshot_entries, .. } = plan;
+        let Plan { hosts, read, snapshot_entries, namespaces, .. } = plan;
+        let network = if *namespaces { "in namespaces" } else { "behind proxies" };
         self.say(&format!(
-            "round {number} of {rounds}, seed {seed}: {hosts} hosts, reads by {read}, snapshots every {snapshot_entries} \
-             entries"
+            "round {number} of {rounds}, seed {seed}: {hosts} hosts {network}, reads by {read}, snapshots every \
+             {snapshot_entries} entries"
         ));
     }
 

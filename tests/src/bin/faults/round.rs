@@ -40,13 +40,14 @@ pub async fn play(plan: &Plan, seed: u64, report: &mut Report) -> Result<()> {
 }
 
 async fn prepare(plan: &Plan) -> Result<Cluster> {
-    let Plan { hosts, read, snapshot_entries, .. } = plan;
+    let Plan { hosts, read, snapshot_entries, namespaces, .. } = plan;
     let tables = format!(
         "[raft]\nread = \"{read}\"\n[snapshots]\nentries = {snapshot_entries}\n[machine]\ndigest_interval = \"1s\"\n\
          [telemetry]\nlog_level = \"info\"\n"
     );
+    let (network, namespaces) = (!namespaces, *namespaces);
     let plan =
-        ClusterPlan { name: "faults".to_owned(), hosts: *hosts, tables, network: true, ..ClusterPlan::default() };
+        ClusterPlan { name: "faults".to_owned(), hosts: *hosts, tables, network, namespaces, ..ClusterPlan::default() };
     let mut cluster = Cluster::prepare(plan).await?;
     for id in cluster.ids() {
         // A host looks for simulated conditions only if there are some, or none, when it starts.
