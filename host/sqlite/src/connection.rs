@@ -16,6 +16,7 @@ use telegraft_ports::{Cancellation, MachineFault, cause::BadOutput};
 
 use crate::{
     bounds::{FUNCTION_ARGUMENTS_MAX, SCHEMA_BYTES_PER_STEP, SQL_BYTES_MAX, VALUE_BYTES_HOST},
+    checksums,
     cost::{compiling::Definitions, keys::Keys, offsets::Offsets, reach::REACH_MIN, temporary},
     effects::Effects,
     errors::fault,
@@ -149,6 +150,7 @@ impl Database {
     fn open_wal(path: &Path, flags: OpenFlags) -> rusqlite::Result<Database> {
         let flags = flags | OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let conn = Connection::open_with_flags_and_vfs(path, flags, temporary::vfs()?)?;
+        checksums::reserve(&conn);
         conn.pragma_update(None, "journal_mode", "WAL")?;
         conn.pragma_update(None, "synchronous", "NORMAL")?;
         conn.pragma_update(None, "journal_size_limit", 64 << 20)?;
@@ -165,6 +167,8 @@ impl Database {
             _ => Err(SqlError::InvalidQuery),
         })?;
         conn.pragma_update(None, "synchronous", "FULL")?;
+        // Otherwise a new page that is freed at once would never be written, and have no checksum.
+        conn.pragma_update(None, "secure_delete", true)?;
         Database::set_up(conn, true)
     }
 

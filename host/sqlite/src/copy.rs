@@ -10,7 +10,7 @@ use rusqlite::{
 };
 use telegraft_ports::MachineFault;
 
-use crate::{connection::Database, errors::fault};
+use crate::{background::Background, checksums, connection::Database, errors::fault};
 
 /// Options of a copy.
 pub struct CopyOptions<'a> {
@@ -20,8 +20,9 @@ pub struct CopyOptions<'a> {
     pub pages_per_step: i32,
     /// Pause after each step, because others share the disk and the processor's caches.
     pub pause: Duration,
-    /// Whether each step is synced. One sync of the whole file would keep the disk from the log's syncs for long.
-    pub syncs: bool,
+    /// Whether the copy is [`Background`] work, and each step is written to the disk. One sync of the whole file would keep the
+    /// disk from the log's syncs for long.
+    pub in_background: bool,
     /// Returns whether the copy must stop.
     pub stop: &'a dyn Fn() -> bool,
 }
@@ -30,7 +31,7 @@ impl<'a> CopyOptions<'a> {
     /// Options for a copy in one step.
     #[must_use]
     pub fn at_once(purpose: &'a str) -> Self {
-        CopyOptions { purpose, pages_per_step: -1, pause: Duration::ZERO, syncs: false, stop: &|| false }
+        CopyOptions { purpose, pages_per_step: -1, pause: Duration::ZERO, in_background: false, stop: &|| false }
     }
 }
 
@@ -44,13 +45,19 @@ impl<'a> CopyOptions<'a> {
 ///
 /// If a page cannot be read or written, or the database is busy.
 pub fn copy(from: &Database, path: &Path, options: &CopyOptions<'_>) -> Result<bool, MachineFault> {
-    let CopyOptions { purpose, pages_per_step, pause, syncs, stop } = *options;
+    let CopyOptions { purpose, pages_per_step, pause, in_background, stop } = *options;
     let copy = || -> rusqlite::Result<Option<StepResult>> {
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let mut to = Connection::open_with_flags(path, flags)?;
         // The copy does not have to survive a crash.
         to.pragma_update(None, "journal_mode", "OFF")?;
         to.pragma_update(None, "synchronous", "OFF")?;
+        if checksums::are_in(from.host()) {
+            // The file's header says that it has checksums, and the backup writes it last.
+            checksums::reserve(&to);
+            to.pragma_update(None, "user_version", 1)?;
+        }
+        let mut background = in_background.then(Background::begin);
         let last = {
             let backup = Backup::new(from.host(), &mut to)?;
             loop {
@@ -59,9 +66,10 @@ pub fn copy(from: &Database, path: &Path, options: &CopyOptions<'_>) -> Result<b
                 }
                 match backup.step(pages_per_step)? {
                     StepResult::More => {
-                        if syncs {
+                        if let Some(background) = &mut background {
                             // No other connection uses the file, so it needs none of the locks that closing this descriptor releases.
-                            File::open(path).and_then(|file| file.sync_data()).map_err(unsynced)?;
+                            File::open(path).and_then(|file| Background::write_back(&file)).map_err(unsynced)?;
+                            background.pause();
                         }
                         thread::sleep(pause);
                     }

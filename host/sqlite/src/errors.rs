@@ -7,7 +7,7 @@ use nix::errno::Errno;
 use rusqlite::{Error as SqlError, ErrorCode, ffi};
 use telegraft_ports::{Advised, Cause, Ended, FaultKind, MachineFault, Root, cause::Limit};
 
-use crate::value::StoreError;
+use crate::{checksums, value::StoreError};
 
 /// Tells operators how to rebuild a host's data. Nothing is lost: the log stays as it is, and the old files are kept until the
 /// next snapshot.
@@ -64,7 +64,9 @@ fn advice(error: &SqlError) -> (FaultKind, Option<Cow<'static, str>>) {
     const NO_MEMORY: &str = "This host is out of memory: give it more, or let it run fewer reads at a time";
     let (kind, advice) = match error.sqlite_error_code() {
         Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
-            return (FaultKind::Damaged, Some(format!("The database is damaged: {REBUILD}").into()));
+            let page = checksums::take_damaged().map(|page| format!(" (page {page} does not fit its checksum)"));
+            let advice = format!("The database is damaged{}: {REBUILD}", page.unwrap_or_default());
+            return (FaultKind::Damaged, Some(advice.into()));
         }
         Some(ErrorCode::DiskFull) => (FaultKind::Exhausted, "The disk is full: free some space"),
         Some(ErrorCode::OutOfMemory) => (FaultKind::Exhausted, NO_MEMORY),

@@ -24,6 +24,7 @@
 //! | `value`, `limits`, `bounds`, `names` | values and errors, the limits of a call, constant bounds, names in SQL |
 //! | `stack`, `heap` | the stack that a guest's SQL needs; the memory that SQLite has freed |
 //! | [`files`], `answer`, `tables` | database files on disk; the results of SQL functions; the kind of a table |
+//! | [`checksums`], `background` | a checksum in each page of a file; work that leaves the disk to others |
 //! | `cost` | the cost of a statement: its compilation, steps by the length of values, temporary files, keys |
 //! | `errors` | SQLite's errors: whether the statement or the host caused them |
 //! | `stamp`, `call` | the entry's time and randomness; the state that one call shares with SQL functions |
@@ -42,8 +43,10 @@
 #![allow(rustdoc::private_intra_doc_links)]
 
 mod answer;
+mod background;
 mod bounds;
 mod call;
+pub mod checksums;
 mod connection;
 mod copy;
 mod cost;
@@ -63,6 +66,7 @@ mod tables;
 mod value;
 mod wal;
 
+pub use background::Background;
 pub use bounds::SQL_BYTES_MAX;
 pub use connection::{CallEnd, Database};
 pub use copy::{CopyOptions, copy};

@@ -20,6 +20,7 @@ use rusqlite::{Connection, Error as SqlError, ffi};
 use telegraft_ports::MachineFault;
 
 use crate::{
+    background::write_range,
     errors::fault,
     files::{file_fault, with_suffix},
     stack::THREAD_STACK_BYTES,
@@ -166,28 +167,10 @@ pub(crate) fn copy(conn: &Connection) -> Result<(), MachineFault> {
 
 /// Writes a file's changed pages to the disk in small steps. Its sync would queue all of them at once, and the syncs of the
 /// Raft log would wait behind them.
-#[cfg(target_os = "linux")]
-#[allow(unsafe_code, reason = "neither the standard library nor nix has sync_file_range")]
 fn write_back(file: &File) -> io::Result<()> {
-    use std::os::fd::AsRawFd as _;
-
     const STEP_BYTES: u32 = 256 << 10;
-    const FLAGS: u32 = libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-    for offset in (0..file.metadata()?.len().cast_signed()).step_by(STEP_BYTES as usize) {
-        // SAFETY: the descriptor is open, and the call takes no pointers.
-        if unsafe { libc::sync_file_range(file.as_raw_fd(), offset, STEP_BYTES.into(), FLAGS) } != 0 {
-            let error = io::Error::last_os_error();
-            // Some container runtimes do not have the call.
-            let is_missing = matches!(error.kind(), io::ErrorKind::Unsupported | io::ErrorKind::PermissionDenied);
-            return if is_missing { Ok(()) } else { Err(error) };
-        }
-    }
-    Ok(())
-}
-
-#[cfg(not(target_os = "linux"))]
-fn write_back(_: &File) -> io::Result<()> {
-    Ok(())
+    let mut offsets = (0..file.metadata()?.len().cast_signed()).step_by(STEP_BYTES as usize);
+    offsets.try_for_each(|offset| write_range(file, offset, STEP_BYTES))
 }
 
 /// Syncs the database file through SQLite's descriptor. Closing another one would release SQLite's locks.

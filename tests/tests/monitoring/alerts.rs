@@ -218,6 +218,8 @@ async fn break_hosts(cluster: &mut Cluster, prometheus: &mut Prometheus) -> Resu
     let tamper = async || {
         cluster.wait_until_applied().await?;
         cluster.host_mut(3)?.terminate(PATIENCE)?;
+        // With valid checksums, so that the change is no damage.
+        telegraft_sqlite::checksums::register();
         ensure!(rusqlite::Connection::open(&database)?.execute("UPDATE pairs SET version = version + 5", [])? == 1);
         cluster.start_host(3).await?;
         put(cluster, "a", 2).await.map(drop)

@@ -30,7 +30,7 @@ use telegraft_raft::{
     defects::{self, Defect},
 };
 use telegraft_sqlite::{
-    CopyOptions, Database, copy, fault,
+    Background, CopyOptions, Database, copy, fault,
     files::{file_fault, free_bytes, remove_database, sync_dir, with_suffix},
     on_large_stack,
 };
@@ -59,10 +59,11 @@ const DAMAGED_FOLDER: &str = "damaged";
 /// File that describes a snapshot.
 const INFO_FILE: &str = "info";
 
-/// Pages that are copied without a pause: 1 MiB with SQLite's default page size.
-const PAGES_PER_STEP: i32 = 256;
-/// Pause after these pages, because apply shares the disk and the processor's caches.
-const PAUSE: Duration = Duration::from_millis(1);
+/// Pages that are copied without a pause: 256 KiB with SQLite's default page size. A sync of the log may wait for so many.
+const PAGES_PER_STEP: i32 = 64;
+/// Bytes of a file that are added to its digest at a time.
+const DIGEST_STEP_BYTES: usize = 256 << 10;
+
 /// The data of a Raft snapshot whose state is in these files.
 #[must_use]
 pub fn in_files(info: &SnapshotInfo) -> Bytes {
@@ -362,8 +363,13 @@ pub(super) fn copy_state(
         let bytes = bytes.map_err(|e| fault("cannot ask for the size of the database", e))?;
         check_space(to, bytes.unsigned_abs(), left)?;
         let stop = &|| live.is_in_the_way() || stop();
-        let options =
-            CopyOptions { purpose: "a snapshot", pages_per_step: PAGES_PER_STEP, pause: PAUSE, syncs: true, stop };
+        let options = CopyOptions {
+            purpose: "a snapshot",
+            pages_per_step: PAGES_PER_STEP,
+            pause: Duration::ZERO,
+            in_background: true,
+            stop,
+        };
         let copied = copy(database, &to.join(DATABASE_FILE), &options)?;
         Ok(copied.then_some((meta.applied, activations::kept(database.host())?)))
     });
@@ -437,13 +443,19 @@ pub(super) fn checked(path: &Path, index: Index) -> Result<Database, MachineFaul
 ///
 /// If the file cannot be read.
 pub fn file_digest(path: &Path) -> Result<[u8; 32], MachineFault> {
-    let digest = || {
-        let (mut file, mut hasher, mut buffer) = (File::open(path)?, Sha256::new(), vec![0; 1 << 20]);
+    digest_in_steps(path, || {})
+}
+
+/// The SHA-256 of a file. Calls `pause` between the steps.
+fn digest_in_steps(path: &Path, mut pause: impl FnMut()) -> Result<[u8; 32], MachineFault> {
+    let mut digest = || {
+        let (mut file, mut hasher, mut buffer) = (File::open(path)?, Sha256::new(), vec![0; DIGEST_STEP_BYTES]);
         loop {
             match file.read(&mut buffer)? {
                 0 => return io::Result::Ok(hasher.finalize().into()),
                 read => hasher.update(buffer.get(..read).unwrap_or_default()),
             }
+            pause();
         }
     };
     digest().map_err(|e| file_fault("read", path, e))
@@ -458,7 +470,8 @@ fn described(folder: &Path, name: &str) -> Result<SnapshotFile, MachineFault> {
         io::Result::Ok(file.metadata()?.len())
     };
     let bytes = size().map_err(|e| file_fault("sync", &path, e))?;
-    let sha256 = Bytes::copy_from_slice(&file_digest(&path)?);
+    let mut background = Background::begin();
+    let sha256 = Bytes::copy_from_slice(&digest_in_steps(&path, || background.pause())?);
     Ok(SnapshotFile { name: name.to_owned(), bytes, sha256 })
 }
 

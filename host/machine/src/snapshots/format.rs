@@ -11,7 +11,7 @@
 //! | 24 to 56 | SHA-256 over bytes 0 to 24 and the database |
 //! | from 56 | the database: a SQLite file without a WAL |
 //!
-//! The checksum is needed because SQLite has none for its pages, so damage in a row's value would go unnoticed.
+//! The checksum finds damage at once, also in older databases, whose pages have none.
 
 use std::{
     fs::{self, File},

@@ -35,7 +35,7 @@ use rusqlite::{Connection, Row, params};
 use telegraft_ports::{Advised, Digest, FaultKind, MachineFault};
 use telegraft_raft::Index;
 use telegraft_sqlite::{
-    Database, REBUILD, fault,
+    Database, REBUILD, checksums, fault,
     files::{file_fault, remove_database, with_suffix},
     is_guests,
 };
@@ -52,11 +52,16 @@ pub(crate) const DATABASE_FILE: &str = "machine.db";
 pub(crate) type EffectDigest = [u8; 32];
 
 const APPLICATION_ID: i32 = 0x5447_5246;
-const FORMAT: i32 = 3;
+const FORMAT: i32 = 4;
+/// The format before pages had checksums. It has the same tables, and is still read and written.
+const FORMAT_WITHOUT_CHECKSUMS: i32 = 3;
 
-/// Maximum size of files that are checked completely when they are opened, which takes a few tenths of a second. In
-/// larger files damage is found when it is read.
+/// Maximum size of files that are checked completely, which takes a few tenths of a second. In larger files damage is found
+/// when it is read.
 const QUICK_CHECK_BYTES_MAX: u64 = 64 << 20;
+
+/// The same for a machine's own file with checksums, so that the time of a start does not depend on the size of the data.
+const START_CHECK_BYTES_MAX: u64 = 2 << 20;
 
 /// Maximum number of SQLite's steps for that check. A table's rows need far fewer, unless their generated columns refer to
 /// each other in long chains.
@@ -273,7 +278,7 @@ pub(crate) fn open(path: &Path) -> Result<Database, MachineFault> {
         if application == 0 && format == 0 && is_empty(conn)? {
             create_tables(conn)?;
         }
-        check(&database, bytes)
+        check_if(&database, bytes <= if format == FORMAT { START_CHECK_BYTES_MAX } else { QUICK_CHECK_BYTES_MAX })
     };
     match prepare() {
         Ok(Ok(())) => Ok(database),
@@ -297,7 +302,7 @@ pub(crate) enum Unsound {
     #[error("it is another program's database")]
     Another,
     /// The format version is another one; this is its number.
-    #[error("it has format {0}, and this version of Telegraft reads format {FORMAT}")]
+    #[error("it has format {0}, and this version of Telegraft reads formats {FORMAT_WITHOUT_CHECKSUMS} and {FORMAT}")]
     Format(i32),
     /// SQLite found this damage.
     #[error("it is damaged ({0})")]
@@ -307,15 +312,22 @@ pub(crate) enum Unsound {
 /// Checks that the database is a machine's and undamaged. `bytes` is the file's size, which decides how thorough the
 /// check is.
 pub(crate) fn check(database: &Database, bytes: u64) -> rusqlite::Result<Result<(), Unsound>> {
+    check_if(database, bytes <= QUICK_CHECK_BYTES_MAX)
+}
+
+fn check_if(database: &Database, reads_all: bool) -> rusqlite::Result<Result<(), Unsound>> {
     let conn = database.host();
     let (application, format) = kind(conn)?;
     if application != APPLICATION_ID {
         return Ok(Err(Unsound::Another));
     }
-    if format != FORMAT {
+    if format != FORMAT && format != FORMAT_WITHOUT_CHECKSUMS {
         return Ok(Err(Unsound::Format(format)));
     }
-    if bytes <= QUICK_CHECK_BYTES_MAX {
+    if format == FORMAT && !checksums::are_in(conn) {
+        return Ok(Err(Unsound::Damaged("its header says that its pages have no checksums".to_owned())));
+    }
+    if reads_all {
         // A CHECK constraint may depend on the time of the entry that wrote the row, and there is no entry now.
         conn.pragma_update(None, "ignore_check_constraints", true)?;
         let verdict = database.quick_check(QUICK_CHECK_STEPS_MAX);

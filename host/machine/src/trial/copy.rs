@@ -71,7 +71,7 @@ pub(super) fn open_unsynced(
 }
 
 fn copy(from: &Database, path: &Path, pause: Duration, stop: Stop<'_>) -> Result<u64, TrialError> {
-    let options = CopyOptions { purpose: "a trial", pages_per_step: PAGES_PER_STEP, pause, syncs: false, stop };
+    let options = CopyOptions { purpose: "a trial", pages_per_step: PAGES_PER_STEP, pause, in_background: false, stop };
     if !sqlite::copy(from, path, &options)? {
         return Err(TrialError::Stopped);
     }

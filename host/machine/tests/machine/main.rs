@@ -4,6 +4,7 @@ mod administer;
 mod batches;
 mod begin_again;
 mod callers;
+mod checksums;
 mod closing;
 mod context;
 mod effects;

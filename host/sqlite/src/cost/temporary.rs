@@ -26,6 +26,8 @@ use rusqlite::{
     ffi::{self, sqlite3_file, sqlite3_filename, sqlite3_int64, sqlite3_io_methods, sqlite3_vfs},
 };
 
+use crate::checksums;
+
 /// The layer's name, for opening connections.
 const NAME: &CStr = c"telegraft";
 
@@ -96,12 +98,12 @@ pub(crate) fn vfs() -> rusqlite::Result<&'static CStr> {
     reason = "SQLite's interface to file systems is one of C functions; rusqlite has no safe form of it"
 )]
 fn register() -> i32 {
-    // SAFETY: initializing more than once is allowed. SQLite itself finds the system's layer, which
+    // SAFETY: SQLite itself finds the system's layer, to which checksums have been added. It
     // is never changed or freed, and is copied whole. The copy is identical except for its name and
     // its open function; it keeps the system's private data, which the system's functions look for,
     // and lives forever, as registration requires.
     unsafe {
-        let code = ffi::sqlite3_initialize();
+        let code = checksums::register();
         if code != ffi::SQLITE_OK {
             return code;
         }

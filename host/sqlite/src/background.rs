@@ -1,0 +1,106 @@
+//! Long work that must not delay the writes of clients: it uses the disk at idle priority, and pauses between its steps.
+//!
+//! Only some I/O schedulers (`bfq`, `mq-deadline`) know priorities. With the others, the pauses alone leave room.
+
+use std::{
+    fs::File,
+    io,
+    marker::PhantomData,
+    thread,
+    time::{Duration, Instant},
+};
+
+/// The longest pause. A step that took longer has waited for others anyway.
+const PAUSE_MAX: Duration = Duration::from_millis(20);
+
+/// As long as this exists, its thread has idle I/O priority.
+pub struct Background {
+    /// The thread's priority before; `None` if it could not be changed.
+    usual: Option<i64>,
+    step_began: Instant,
+    _stays_on_its_thread: PhantomData<*const ()>,
+}
+
+impl Background {
+    /// Begins the first step.
+    #[must_use]
+    pub fn begin() -> Self {
+        let usual = system::priority().filter(|_| system::set_priority(system::IDLE));
+        Self { usual, step_began: Instant::now(), _stays_on_its_thread: PhantomData }
+    }
+
+    /// Ends a step: waits as long as it took, so that the work has the disk and a core for at most half of the time.
+    pub fn pause(&mut self) {
+        thread::sleep(self.step_began.elapsed().min(PAUSE_MAX));
+        self.step_began = Instant::now();
+    }
+
+    /// Writes a file's changed pages to the disk. Unlike a sync, this does not make the file system commit its journal, for which
+    /// the syncs of the log would wait.
+    pub(crate) fn write_back(file: &File) -> io::Result<()> {
+        write_range(file, 0, 0)
+    }
+}
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        if let Some(usual) = self.usual {
+            system::set_priority(usual);
+        }
+    }
+}
+
+pub(crate) use system::write_range;
+
+#[cfg(target_os = "linux")]
+#[allow(unsafe_code, reason = "neither the standard library nor nix has ioprio_set or sync_file_range")]
+mod system {
+    use std::{fs::File, io, os::fd::AsRawFd as _};
+
+    /// `IOPRIO_CLASS_IDLE`, as a priority (ioprio_set(2)).
+    pub const IDLE: i64 = 3 << 13;
+    /// `IOPRIO_WHO_PROCESS`: with the id 0, the calling thread.
+    const THREAD: i64 = 1;
+
+    pub fn priority() -> Option<i64> {
+        // SAFETY: the call takes no pointers.
+        Some(unsafe { libc::syscall(libc::SYS_ioprio_get, THREAD, 0) }).filter(|priority| *priority >= 0)
+    }
+
+    pub fn set_priority(priority: i64) -> bool {
+        // Older kernels report a level for a thread without a class, and do not accept it.
+        let priority = if priority >> 13 == 0 { 0 } else { priority };
+        // SAFETY: the call takes no pointers.
+        unsafe { libc::syscall(libc::SYS_ioprio_set, THREAD, 0, priority) == 0 }
+    }
+
+    /// Writes the changed pages in a part of a file to the disk, and waits for that. With 0 `bytes`, up to its end.
+    pub fn write_range(file: &File, offset: i64, bytes: u32) -> io::Result<()> {
+        const FLAGS: u32 = libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+        // SAFETY: the descriptor is open, and the call takes no pointers.
+        if unsafe { libc::sync_file_range(file.as_raw_fd(), offset, bytes.into(), FLAGS) } == 0 {
+            return Ok(());
+        }
+        let error = io::Error::last_os_error();
+        // Some container runtimes do not have the call.
+        let is_missing = matches!(error.kind(), io::ErrorKind::Unsupported | io::ErrorKind::PermissionDenied);
+        if is_missing { Ok(()) } else { Err(error) }
+    }
+}
+
+#[cfg(not(target_os = "linux"))]
+mod system {
+    pub const IDLE: i64 = 0;
+
+    pub fn priority() -> Option<i64> {
+        None
+    }
+
+    pub fn set_priority(_: i64) -> bool {
+        false
+    }
+
+    pub fn write_range(_: &std::fs::File, _: i64, _: u32) -> std::io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,232 @@
+//! A checksum in each page of a database file, so that a changed byte is an error and never a wrong row. SQLite has none of its
+//! own, but can leave some bytes at the end of each page unused (<https://www.sqlite.org/fileformat2.html#resbyte>). A layer over
+//! the system's files (<https://www.sqlite.org/vfs.html>) fills them when a page is written, and checks them when it is read.
+//!
+//! | bytes of a page | what |
+//! |---|---|
+//! | 0 to 4,092 | SQLite's |
+//! | 4,092 to 4,096 | CRC-32C of the page's number (8 bytes, little-endian, from 1) and the bytes before; little-endian |
+//!
+//! A file has checksums if its header says that pages have 4,096 bytes, 4 of them reserved. Other files pass unchanged. The layer
+//! is the default of the process, so that no connection can write a page without its checksum. The write-ahead log has SQLite's
+//! own checksums, which are only checked when it is recovered. Neither results nor charges depend on the layout of pages.
+
+#![allow(
+    unsafe_code,
+    reason = "SQLite's interface to file systems is one of C functions; rusqlite has no safe form of it"
+)]
+
+use std::{
+    cell::Cell,
+    ffi::{c_int, c_void},
+    ptr, slice,
+    sync::OnceLock,
+};
+
+use rusqlite::{
+    Connection,
+    ffi::{self, sqlite3_file, sqlite3_filename, sqlite3_int64, sqlite3_io_methods, sqlite3_vfs},
+};
+
+const PAGE_BYTES: usize = 4_096;
+const SUM_BYTES: usize = 4;
+
+type Open = unsafe extern "C" fn(*mut sqlite3_vfs, sqlite3_filename, *mut sqlite3_file, c_int, *mut c_int) -> c_int;
+
+/// The system's own function for opening files.
+static OPEN: OnceLock<Open> = OnceLock::new();
+static METHODS: OnceLock<Methods> = OnceLock::new();
+
+/// The I/O methods of database files. A file's pointer to its methods is also all that this layer knows about it.
+struct Methods {
+    system: &'static sqlite3_io_methods,
+    /// For a file whose header has not been seen, or has no room for checksums.
+    plain: sqlite3_io_methods,
+    /// The same functions, for a file with checksums.
+    checked: sqlite3_io_methods,
+}
+
+thread_local! {
+    /// The last page that this thread found damaged.
+    static DAMAGED: Cell<Option<u64>> = const { Cell::new(None) };
+}
+
+/// The number of the page whose checksum has caused this thread's last error, if that was the cause.
+pub(crate) fn take_damaged() -> Option<u64> {
+    DAMAGED.take()
+}
+
+fn sum(number: u64, content: &[u8]) -> [u8; SUM_BYTES] {
+    crc32c::crc32c_append(crc32c::crc32c(&number.to_le_bytes()), content).to_le_bytes()
+}
+
+/// Gives each page of a whole database the checksum that fits its bytes. For tests of what else is checked.
+pub fn seal(database: &mut [u8]) {
+    for (page, number) in database.chunks_exact_mut(PAGE_BYTES).zip(1..) {
+        seal_page(number, page);
+    }
+}
+
+fn seal_page(number: u64, page: &mut [u8]) {
+    if let Some((content, end)) = page.split_last_chunk_mut() {
+        *end = sum(number, content);
+    }
+}
+
+/// Has a database that is still empty created with checksums. Does nothing to others.
+pub(crate) fn reserve(conn: &Connection) {
+    let mut bytes = SUM_BYTES as c_int;
+    // SAFETY: the handle is that of an open connection, which no other thread uses. SQLite reads and writes one number.
+    unsafe {
+        ffi::sqlite3_file_control(
+            conn.handle(),
+            c"main".as_ptr(),
+            ffi::SQLITE_FCNTL_RESERVE_BYTES,
+            (&raw mut bytes).cast(),
+        );
+    }
+}
+
+/// Whether the pages of this connection's file have checksums.
+#[must_use]
+pub fn are_in(conn: &Connection) -> bool {
+    let mut file: *mut sqlite3_file = ptr::null_mut();
+    // SAFETY: as in `reserve`. SQLite writes a pointer to its open file, which lives as long as the connection.
+    let theirs = unsafe {
+        ffi::sqlite3_file_control(
+            conn.handle(),
+            c"main".as_ptr(),
+            ffi::SQLITE_FCNTL_FILE_POINTER,
+            (&raw mut file).cast(),
+        );
+        file.as_ref().map(|file| file.pMethods)
+    };
+    METHODS.get().is_some_and(|methods| theirs == Some(&raw const methods.checked))
+}
+
+/// Makes this layer the default for all connections that this process opens from now on. Opening a [`Database`](crate::Database)
+/// does that too. Returns SQLite's code.
+pub fn register() -> c_int {
+    static REGISTERED: OnceLock<c_int> = OnceLock::new();
+    // SAFETY: initializing more than once is allowed. The system's layer is never changed or freed, and is copied whole. The copy
+    // keeps the private data that the system's functions look for, and lives forever, as registration requires.
+    *REGISTERED.get_or_init(|| unsafe {
+        let code = ffi::sqlite3_initialize();
+        if code != ffi::SQLITE_OK {
+            return code;
+        }
+        let Some((system, opens)) = ffi::sqlite3_vfs_find(ptr::null()).as_ref().and_then(|vfs| Some((vfs, vfs.xOpen?)))
+        else {
+            return ffi::SQLITE_NOTFOUND;
+        };
+        OPEN.get_or_init(|| opens);
+        let name = c"telegraft-checksums".as_ptr();
+        let ours = sqlite3_vfs { zName: name, pNext: ptr::null_mut(), xOpen: Some(open), ..*system };
+        ffi::sqlite3_vfs_register(Box::leak(Box::new(ours)), 1)
+    })
+}
+
+/// Opens a file as the system does. Database files get our methods.
+unsafe extern "C" fn open(
+    vfs: *mut sqlite3_vfs,
+    name: sqlite3_filename,
+    file: *mut sqlite3_file,
+    flags: c_int,
+    opened: *mut c_int,
+) -> c_int {
+    let Some(opens) = OPEN.get() else { return ffi::SQLITE_CANTOPEN };
+    // SAFETY: the arguments are SQLite's, passed on unchanged. An open file has its methods, which live forever. What the system
+    // keeps about the file follows the pointer to them, and is not touched.
+    unsafe {
+        let code = opens(vfs, name, file, flags, opened);
+        if code != ffi::SQLITE_OK || flags & ffi::SQLITE_OPEN_MAIN_DB == 0 {
+            return code;
+        }
+        let Some(system) = (*file).pMethods.as_ref() else { return ffi::SQLITE_CANTOPEN };
+        let ours = sqlite3_io_methods {
+            xRead: Some(read),
+            xWrite: Some(write),
+            xDeviceCharacteristics: Some(characteristics),
+            ..*system
+        };
+        let methods = METHODS.get_or_init(|| Methods { system, plain: ours, checked: ours });
+        if !ptr::eq(methods.system, system) {
+            // The copy of the methods would not fit. SQLite closes the file.
+            return ffi::SQLITE_CANTOPEN;
+        }
+        (*file).pMethods = &raw const methods.plain;
+        code
+    }
+}
+
+/// The number of the page that these bytes of a file are, if they are a whole page and the file has checksums. Learns that
+/// from the header.
+///
+/// # Safety
+///
+/// The file must be open.
+unsafe fn page_of(file: *mut sqlite3_file, methods: &'static Methods, bytes: &[u8], offset: i64) -> Option<u64> {
+    // SAFETY: SQLite uses a file on one thread at a time.
+    let current = unsafe { &mut (*file).pMethods };
+    if offset == 0
+        && let Some(&[high, low, _, _, reserved]) = bytes.get(16..21)
+        && (usize::from(u16::from_be_bytes([high, low])), usize::from(reserved)) == (PAGE_BYTES, SUM_BYTES)
+    {
+        *current = &raw const methods.checked;
+    }
+    let is_page = ptr::eq(*current, &raw const methods.checked) && bytes.len() == PAGE_BYTES;
+    is_page.then(|| offset.unsigned_abs() / PAGE_BYTES as u64 + 1)
+}
+
+/// Reads as the system does, and checks a page. One that the file lacks is damaged too: SQLite would take it for zeros.
+unsafe extern "C" fn read(file: *mut sqlite3_file, to: *mut c_void, amount: c_int, offset: sqlite3_int64) -> c_int {
+    let Some((methods, reads)) = METHODS.get().and_then(|methods| Some((methods, methods.system.xRead?))) else {
+        return ffi::SQLITE_IOERR_READ;
+    };
+    // SAFETY: the arguments are SQLite's, passed on unchanged. The system fills the whole buffer, after a short read with zeros.
+    let (code, bytes, number) = unsafe {
+        let code = reads(file, to, amount, offset);
+        if code != ffi::SQLITE_OK && code != ffi::SQLITE_IOERR_SHORT_READ {
+            return code;
+        }
+        let bytes = slice::from_raw_parts(to.cast::<u8>(), usize::try_from(amount).unwrap_or(0));
+        (code, bytes, page_of(file, methods, bytes, offset))
+    };
+    match number.zip(bytes.split_last_chunk()) {
+        Some((number, (content, stored))) if sum(number, content) != *stored => {
+            let _ = DAMAGED.try_with(|damaged| damaged.set(Some(number)));
+            ffi::SQLITE_CORRUPT
+        }
+        _ => code,
+    }
+}
+
+/// Writes as the system does; a page with its checksum.
+unsafe extern "C" fn write(
+    file: *mut sqlite3_file,
+    from: *const c_void,
+    amount: c_int,
+    offset: sqlite3_int64,
+) -> c_int {
+    let Some((methods, writes)) = METHODS.get().and_then(|methods| Some((methods, methods.system.xWrite?))) else {
+        return ffi::SQLITE_IOERR_WRITE;
+    };
+    // SAFETY: SQLite passes an open file and a buffer of this length. The copy has the same length.
+    unsafe {
+        let bytes = slice::from_raw_parts(from.cast::<u8>(), usize::try_from(amount).unwrap_or(0));
+        let Some((number, mut page)) =
+            page_of(file, methods, bytes, offset).zip(<[u8; PAGE_BYTES]>::try_from(bytes).ok())
+        else {
+            return writes(file, from, amount, offset);
+        };
+        seal_page(number, &mut page);
+        writes(file, page.as_ptr().cast(), amount, offset)
+    }
+}
+
+/// What the system says about a file, but without reads of parts of pages: SQLite would read long values in that way, unchecked.
+unsafe extern "C" fn characteristics(file: *mut sqlite3_file) -> c_int {
+    let system = METHODS.get().and_then(|methods| methods.system.xDeviceCharacteristics);
+    // SAFETY: the argument is SQLite's, passed on unchanged.
+    system.map_or(0, |system| unsafe { system(file) }) & !ffi::SQLITE_IOCAP_SUBPAGE_READ
+}
