@@ -8,6 +8,8 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use prost::Message as _;
+use telegraft_proto::{kv::PutRequest, v1::WriteCall};
 use telegraft_tests::{
     chat::{self, Member},
     cluster::{Cluster, Plan},
@@ -38,6 +40,15 @@ fn overwrite(file: &Path, from: u64) -> Result<()> {
     open.seek(SeekFrom::Start(from))?;
     open.write_all(&vec![0xa5; usize::try_from(length.saturating_sub(from))?])?;
     Ok(())
+}
+
+/// Flips a bit wherever a file has these bytes. Returns whether it has.
+fn flip_in(file: &Path, part: &[u8]) -> Result<bool> {
+    let mut bytes = fs::read(file)?;
+    let places: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(part)).collect();
+    places.iter().for_each(|at| bytes[*at] ^= 1);
+    fs::write(file, bytes)?;
+    Ok(!places.is_empty())
 }
 
 /// Sends messages until all hosts have compacted their logs. Returns how many.
@@ -102,6 +113,13 @@ async fn damaged_and_lost_data_is_rebuilt() -> Result<()> {
     check_all(&mut cluster, &alice, sent).await?;
     ensure!(metric(&cluster, other, "telegraft_machines_damaged").await? == 1);
 
+    // One letter of a message, which leaves the structure of the file intact.
+    ensure!(cluster.host_mut(other)?.terminate(PATIENCE)?.success());
+    ensure!(flip_in(&machine_folder(&cluster, other)?.join("machine.db"), b"message 1")?);
+    cluster.start_host(other).await?;
+    check_all(&mut cluster, &alice, sent).await?;
+    ensure!(metric(&cluster, other, "telegraft_machines_damaged").await? == 1);
+
     // Without any usable snapshot, the data comes from another host.
     cluster.kill(other)?;
     let folder = machine_folder(&cluster, other)?;
@@ -122,5 +140,70 @@ async fn damaged_and_lost_data_is_rebuilt() -> Result<()> {
     check_all(&mut cluster, &alice, sent).await?;
     chat::send(cluster.clients(), 0, &alice, "after all this").await?;
     check_all(&mut cluster, &alice, sent + 1).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_entry_quarantines_one_replica_until_the_host_is_repaired() -> Result<()> {
+    let mut cluster = Cluster::start().await?;
+    cluster.install(telegraft_modules::KV).await?;
+    let created = at(cluster.client(1)?, &["machine", "create", "other", "--from", "main"]).await?;
+    ensure!(created.code == 0, "{created:?}");
+    // Each value fills a block of the log's table, and cannot be compressed.
+    let values: Vec<Vec<u8>> = (0..5).map(|_| (0..40_000).map(|_| fastrand::u8(..)).collect()).collect();
+    for value in &values {
+        let payload = PutRequest { key: "key".to_owned(), value: value.clone().into() }.encode_to_vec().into();
+        let put = WriteCall { method: "kv.v1.Kv/Put".to_owned(), payload, ..WriteCall::default() };
+        until("a write", PATIENCE, async || Ok(cluster.client(1)?.request(put.clone(), PATIENCE).await?)).await?;
+    }
+    cluster.wait_until_applied().await?;
+    // A start moves the entries into a table.
+    cluster.host_mut(3)?.terminate(PATIENCE)?;
+    cluster.start_host(3).await?;
+    cluster.host_mut(3)?.terminate(PATIENCE)?;
+    let mut is_flipped = false;
+    for file in fs::read_dir(cluster.host(3)?.data_dir().join("log"))? {
+        is_flipped |= flip_in(&file?.path(), &values[2][1_000..1_016])?;
+    }
+    ensure!(is_flipped, "the log does not have the value");
+
+    cluster.start_host(3).await?;
+    until("the quarantine", PATIENCE, async || {
+        ensure!(cluster.machine(3).await?.halted.contains("log is damaged"));
+        Ok(())
+    })
+    .await?;
+    cluster.kill(3)?;
+    cluster.start_host(3).await?;
+    ensure!(cluster.machine(3).await?.halted.contains("log is damaged"), "it takes part after a restart");
+    until("a write to the other machine", PATIENCE, async || {
+        let put = at(cluster.client(3)?, &["call", "Kv/Put", r#"{"key": "a"}"#, "--machine", "other"]).await?;
+        ensure!(put.code == 0, "{put:?}");
+        Ok(())
+    })
+    .await?;
+    let refused = at(cluster.client(3)?, &["host", "repair"]).await?;
+    ensure!(refused.code == 1 && refused.stderr.contains("host repair --replace"), "{refused:?}");
+
+    let config = cluster.host(3)?.config().to_string_lossy().into_owned();
+    let replace = ["host", "repair", "--replace", "--yes", "--timeout", "60s", "--config", &config];
+    let refused = at(cluster.client(1)?, &replace).await?;
+    ensure!(refused.code == 1 && refused.stderr.contains("another process"), "{refused:?}");
+    cluster.kill(3)?;
+    until("the replacement", PATIENCE, async || {
+        let replaced = at(cluster.client(1)?, &replace).await?;
+        ensure!(replaced.code == 0, "{replaced:?}");
+        Ok(())
+    })
+    .await?;
+    ensure!(cluster.host(3)?.data_dir().join("replaced-3/log").exists());
+    cluster.host_mut(3)?.start()?;
+    until("the host to have both machines as a new member", PATIENCE, async || {
+        let status = cluster.client(3)?.status(false).await?;
+        let serving = status.machines.iter().filter(|machine| machine.halted.is_empty() && machine.module.is_some());
+        ensure!(status.host_id == 4 && serving.count() == 2, "{status:?}");
+        Ok(())
+    })
+    .await?;
     cluster.passed()
 }

@@ -290,7 +290,7 @@ async fn a_cluster_continues_with_the_only_host_that_is_left() -> Result<()> {
     }
     cluster.wait_until_applied().await?;
     let config = cluster.host(1)?.config().to_string_lossy().into_owned();
-    let recover = ["--json", "cluster", "recover", "--config", &config];
+    let recover = ["--json", "cluster", "recover", "--from-survivors", "--config", &config];
     let up = telegraft(&[&recover[..], &["--yes"]].concat()).await?;
     ensure!(up.code == 1 && up.stderr.contains("another process"), "{up:?}");
     for id in cluster.ids() {

@@ -1,11 +1,16 @@
 //! Whole-cluster tests of compacted logs: snapshots bring a host up to date that was down, that is new, or that is killed
 //! again and again meanwhile.
 
-use std::{collections::BTreeMap, ops::Range, path::PathBuf, time::Duration};
+use std::{
+    collections::BTreeMap,
+    ops::Range,
+    path::PathBuf,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, Result, ensure};
 use prost::Message as _;
-use telegraft_proto::{chat::CreateUserRequest, v1::WriteCall};
+use telegraft_proto::{chat::CreateUserRequest, kv::PutRequest, v1::WriteCall};
 use telegraft_tests::{
     chat::{self, Member},
     client::HostClient,
@@ -316,5 +321,62 @@ async fn a_snapshot_is_taken_when_an_operator_asks_for_it() -> Result<()> {
     ensure!(unknown.code == 1 && unknown.stderr.contains("NOT_FOUND"), "{unknown:?}");
     let twice = at(cluster.client(1)?, &["--machine", "main", "machine", "snapshot", "other"]).await?;
     ensure!(twice.code == 2, "{twice:?}");
+    cluster.passed()
+}
+
+/// Runs a command on a host until it succeeds.
+async fn insist(cluster: &Cluster, id: u64, arguments: &[&str]) -> Result<()> {
+    until("a command to succeed", PATIENCE, async || {
+        let ran = at(cluster.client(id)?, arguments).await?;
+        ensure!(ran.code == 0, "{ran:?}");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_transfer_is_resumed_and_the_restored_host_sends_its_state_as_a_leader() -> Result<()> {
+    let tables = "[snapshots]\nsend_rate_max = \"512KiB\"\n[telemetry]\nlog_level = \"info\"\n".to_owned();
+    let mut cluster = Cluster::start_with(Plan { tables, ..Plan::default() }).await?;
+    cluster.install(telegraft_modules::KV).await?;
+    let seen = cluster.wait_until_applied().await?;
+    cluster.kill(3)?;
+    for key in 0..32 {
+        let payload = PutRequest { key: key.to_string(), value: vec![7; 1 << 16].into() }.encode_to_vec().into();
+        let put = WriteCall { method: "kv.v1.Kv/Put".to_owned(), payload, ..WriteCall::default() };
+        until("a write", PATIENCE, async || Ok(cluster.client(1)?.request(put.clone(), PATIENCE).await?)).await?;
+    }
+    for id in [1, 2] {
+        until("a compaction", PATIENCE, async || {
+            insist(&cluster, id, &["call", "Kv/Put", r#"{"key": "a"}"#]).await?;
+            insist(&cluster, id, &["machine", "snapshot"]).await?;
+            ensure!(first_index(&cluster, id).await? > seen + 32);
+            Ok(())
+        })
+        .await?;
+    }
+
+    let (begun, incoming) = (Instant::now(), cluster.host(3)?.data_dir().join("machines/1/incoming"));
+    cluster.host_mut(3)?.start()?;
+    until("a part of the snapshot", PATIENCE, async || {
+        ensure!(std::fs::read_dir(&incoming)?.flatten().any(|file| file.metadata().is_ok_and(|file| file.len() > 0)));
+        Ok(())
+    })
+    .await?;
+    cluster.kill(3)?;
+    cluster.start_host(3).await?;
+    has_snapshot(&cluster, 3, seen).await?;
+    ensure!(begun.elapsed() > Duration::from_secs(3), "2 MiB have arrived in {:?}", begun.elapsed());
+    // An election may have brought another host's snapshot, which begins again.
+    let output = cluster.host(3)?.output()?;
+    let elections = output.lines().filter(|line| line.contains("group=1 ") && line.contains("role=Follower leader="));
+    let leaders = [1, 2].map(|id| elections.clone().any(|line| line.contains(&format!("leader={id}"))));
+    ensure!(output.contains("a transfer is resumed") || leaders == [true, true], "the transfer began again");
+
+    cluster.wait_for_agreement().await?;
+    insist(&cluster, 1, &["cluster", "transfer-leader", "--to", "3"]).await?;
+    let id = cluster.join(3)?;
+    has_snapshot(&cluster, id, seen).await?;
+    cluster.wait_for_agreement().await?;
     cluster.passed()
 }

@@ -177,6 +177,26 @@ fn a_flipped_bit_in_a_table_names_the_entry() {
 
 /// RocksDB's checksums do not detect this damage, because the value was written like that. The log's own checksums do.
 #[test]
+fn a_log_that_is_opened_lazily_finds_damage_when_the_entry_is_read() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = written(folder.path());
+    let key = |index: Index| [&GROUP.to_be_bytes()[..], b"e", &index.to_be_bytes()].concat();
+    tampered(&path, |db, _| db.put(key(150), "other bytes").unwrap());
+    {
+        let (store, _writer) = telegraft_log::open(&path, small()).unwrap();
+        let log = store.group_lazily(GROUP).unwrap();
+        assert_eq!((log.last_index(), log.term(LAST).unwrap()), (LAST, 1));
+        assert_eq!(store.group_lazily(OTHER + 1).unwrap().last_index(), 0);
+        assert_eq!(log.entries(1, 150, u64::MAX).unwrap().len(), 149);
+        let said = chain(&log.entries(1, LAST, u64::MAX).map(drop).unwrap_err());
+        assert!(said.contains("entry 150 is damaged"), "{said}");
+    }
+    tampered(&path, |db, _| db.put(key(LAST), "other bytes").unwrap());
+    let said = damage(telegraft_log::open(&path, small()).unwrap().0.group_lazily(GROUP).err());
+    assert!(said.contains(&format!("entry {LAST} is damaged")), "{said}");
+}
+
+#[test]
 fn a_stored_value_that_was_changed_names_the_entry() {
     type Tamper = fn(&rocksdb::DB, &rocksdb::ColumnFamily);
     fn key(index: Index) -> Vec<u8> {

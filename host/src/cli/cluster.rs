@@ -75,8 +75,8 @@ machines serve. If it is interrupted, moves that have begun continue; run it aga
     /// Continue with one host if no majority of the hosts can ever start again
     #[command(after_help = "\
 Example:
-  telegraft cluster recover --data-dir /var/lib/telegraft --dry-run    on each stopped host that is left
-  telegraft cluster recover --data-dir /var/lib/telegraft              on the one with the newest entries
+  telegraft cluster recover --from-survivors --data-dir /var/lib/telegraft --dry-run    on each stopped host that is left
+  telegraft cluster recover --from-survivors --data-dir /var/lib/telegraft              on the one with the newest entries
   telegraft serve --data-dir /var/lib/telegraft
 
 All hosts must be stopped. Without --dry-run, run this on one host only. Writes that only other hosts have are lost. On each \
@@ -217,13 +217,18 @@ pub async fn hosts(connection: &Connection) -> Result<Vec<HostInfo>, Failure> {
 }
 
 /// Changes a host's part in the cluster. If the host is to leave, waits until others have replaced it.
-async fn change(connection: &Connection, id: u64, change: Change, output: Output) -> Result<(), Failure> {
+pub(super) async fn carry_out(connection: &Connection, id: u64, change: Change, output: Output) -> Result<(), Failure> {
     let step = async || {
         let request = connection.request(ChangeHost { host_id: id, change: change.into() });
         client(connection).change_host(request).await.map(|reply| reply.into_inner().votes_left)
     };
     let left = |left| format!("host {id} still votes in {}", counted(left, "group"));
-    until_done(connection, &format!("changing host {id}"), step, left, output).await?;
+    until_done(connection, &format!("changing host {id}"), step, left, output).await
+}
+
+/// Like [`carry_out`], and prints the result.
+async fn change(connection: &Connection, id: u64, change: Change, output: Output) -> Result<(), Failure> {
+    carry_out(connection, id, change, output).await?;
     let (word, text) = match change {
         Change::Drain => ("drained", "has no votes any more: it can be stopped for as long as necessary"),
         Change::Resume => ("active", "may vote and lead again"),

@@ -27,7 +27,7 @@ use super::{
 };
 
 /// Deadline of commands that copy a machine's data, unless `--timeout` sets another. A host copies about 100 MB a second.
-const COPY_TIMEOUT: Duration = Duration::from_secs(3600);
+pub(super) const COPY_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Interval at which to look whether data has been copied.
 const COPY_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval at which progress is printed.

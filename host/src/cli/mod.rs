@@ -31,6 +31,7 @@ mod module_trial;
 mod output;
 mod points;
 mod recover;
+mod repair;
 mod replay;
 mod secure;
 mod serve;
@@ -138,6 +139,9 @@ enum Command {
     /// Create a cluster, change its hosts, or transfer the leadership
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
+    /// Repair a host whose data is damaged
+    #[command(subcommand)]
+    Host(repair::HostCommand),
     /// Create, build, test, rehearse, activate, roll back, list and remove modules
     #[command(subcommand)]
     Module(module::ModuleCommand),
@@ -265,6 +269,7 @@ pub fn run() -> ExitCode {
         Command::Logs(args) => block_on(logs::run(target, args, output)),
         Command::Debug(command) => block_on(debug::run(target, command, output)),
         Command::Cluster(command) => block_on(cluster::run(target, command, output)),
+        Command::Host(command) => block_on(repair::run(target, command, output)),
         Command::Module(command) => block_on(module::run(target, command, output)),
         Command::Machine(command) => block_on(machine::run(target, command, output)),
         Command::Backup(args) => block_on(backup::backup(target, args, output)),

@@ -18,6 +18,9 @@ use crate::server::recovery::{Found, Survivor};
 pub struct RecoverArgs {
     #[command(flatten)]
     settings: SettingArgs,
+    /// Continue with the data of this host. This is the default, and the only source: for a backup, see `cluster init --from`
+    #[arg(long)]
+    from_survivors: bool,
     /// Only show what this host has, and what would be done
     #[arg(long)]
     dry_run: bool,

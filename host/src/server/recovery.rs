@@ -3,17 +3,21 @@
 //! All of the host's logs get an entry that removes the other members. The host then elects itself, and commits everything
 //! that it has: the cluster may have acknowledged any of its entries. Entries that only the lost hosts had are gone. The
 //! cluster gets a new id, so hosts with data of the old one are refused.
+//!
+//! Also sets aside the data of a host whose log is damaged, so that it can join its cluster as a new host.
 
 use std::{
     collections::BTreeSet,
+    fs,
     net::{TcpStream, ToSocketAddrs as _},
+    path::{Path, PathBuf},
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
 use anyhow::{Context as _, bail, ensure};
 use telegraft_directory::{DIRECTORY_GROUP, Directory, State};
-use telegraft_log::{KEEP_DATA, RocksReader, RocksWriter, Store};
+use telegraft_log::{KEEP_DATA, OpenError, RocksReader, RocksWriter, Store};
 use telegraft_machine::MachineOptions;
 use telegraft_ports::{ConfAt, LogReader as _, LogWrite, LogWriter as _, Machine, chain};
 use telegraft_proto::internal::MachineRecord;
@@ -30,8 +34,8 @@ use super::{
     machines::modules::DirectoryModules,
     operations::forks,
     state::{
-        given_up,
-        identity::{Id, Identity, Membership, Recovery},
+        damaged_log, given_up,
+        identity::{self, Id, Identity, Membership, Recovery},
     },
 };
 use crate::settings::{LogKind, Settings};
@@ -150,6 +154,60 @@ impl Survivor {
             }
         }
         Ok(())
+    }
+}
+
+/// The data of a stopped host that is to be replaced.
+pub struct OldData {
+    /// The host's id.
+    pub host_id: NodeId,
+    /// The id of its cluster.
+    pub cluster_id: String,
+    data_dir: PathBuf,
+}
+
+impl OldData {
+    /// Finds out whose data a folder has.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the host runs, or if the folder is not that of a member of a cluster.
+    pub fn inspect(data_dir: &Path) -> anyhow::Result<Self> {
+        let Some(member) = Identity::read(data_dir)?.and_then(|identity| identity.member) else {
+            bail!("{} has no data of a cluster's member: start the host", data_dir.display());
+        };
+        let log = data_dir.join(LOG_FOLDER);
+        if log.exists()
+            && let Err(error @ OpenError::Locked { .. }) = telegraft_log::open(&log, telegraft_log::Options::default())
+        {
+            return Err(error.into());
+        }
+        Ok(Self { host_id: member.host_id, cluster_id: member.cluster_id.to_string(), data_dir: data_dir.to_owned() })
+    }
+
+    /// Moves everything that belongs to the member into a folder within the data folder, and returns that. The host then starts
+    /// as a new one. May be repeated after an interruption.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file cannot be moved.
+    pub fn set_aside(&self) -> anyhow::Result<PathBuf> {
+        let aside = self.data_dir.join(format!("replaced-{}", self.host_id));
+        let move_all = || {
+            fs::create_dir_all(&aside)?;
+            for file in fs::read_dir(&self.data_dir)? {
+                let name = file?.file_name().to_string_lossy().into_owned();
+                let is_record = [forks::RECORD, damaged_log::RECORD].iter().any(|record| name.starts_with(record));
+                if is_record || [LOG_FOLDER, DIRECTORY_FOLDER, MACHINES_FOLDER, given_up::FOLDER].contains(&&*name) {
+                    fs::rename(self.data_dir.join(&name), aside.join(&name))?;
+                }
+            }
+            // Last, because a host with this file and without its log does not start.
+            fs::rename(self.data_dir.join(identity::FILE), aside.join(identity::FILE))?;
+            [&aside, &self.data_dir].into_iter().try_for_each(|folder| fs::File::open(folder)?.sync_all())
+        };
+        move_all().with_context(|| format!("cannot move the data to {}", aside.display()))?;
+        Ok(aside)
     }
 }
 

@@ -77,6 +77,8 @@ async fn tamper(cluster: &mut Cluster, id: u64) -> Result<()> {
     cluster.wait_until_applied().await?;
     ensure!(cluster.host_mut(id)?.terminate(PATIENCE)?.success());
     let file = cluster.host(id)?.data_dir().join("machines/1").join("machine.db");
+    // With valid checksums, so that the change is no damage.
+    telegraft_sqlite::checksums::register();
     let database = rusqlite::Connection::open(&file)?;
     let changed = database.execute("UPDATE pairs SET version = version + 5 WHERE key = CAST('a' AS BLOB)", [])?;
     ensure!(changed == 1, "{changed} rows were changed");
@@ -152,17 +154,20 @@ async fn check_others_continue(cluster: &Cluster, others: &[u64]) -> Result<()> 
     Ok(())
 }
 
-/// Checks that rebuilding the state from the log works, as the message of the halted machine recommends.
+/// Checks that rebuilding the state from the log works, as the message of the halted machine recommends, but
+/// not while no other replica runs.
 async fn check_rebuild(cluster: &mut Cluster, victim: u64) -> Result<()> {
-    cluster.kill(victim)?;
-    let folder = cluster.host(victim)?.data_dir().join("machines/1");
-    for entry in fs::read_dir(&folder)? {
-        let file = entry?.path();
-        if file.file_name().is_some_and(|name| name.to_string_lossy().starts_with("machine.db")) {
-            fs::remove_file(file)?;
-        }
-    }
-    cluster.start_host(victim).await?;
+    let others: Vec<u64> = cluster.ids().into_iter().filter(|id| *id != victim).collect();
+    others.iter().try_for_each(|id| cluster.kill(*id))?;
+    let refused = at(cluster.client(victim)?, &["host", "repair"]).await?;
+    ensure!(refused.code == 1 && refused.stderr.contains("may have the only good data"), "{refused:?}");
+    cluster.start_all().await?;
+    until("the repair", PATIENCE, async || {
+        let repaired = at(cluster.client(victim)?, &["host", "repair"]).await?;
+        ensure!(repaired.code == 0 && repaired.stdout.contains("has rebuilt main"), "{repaired:?}");
+        Ok(())
+    })
+    .await?;
     cluster.wait_for_leader().await?;
     let index = put(cluster.client(victim)?, "e").await?;
     until("the rebuilt machine to agree with the others", PATIENCE, async || {

@@ -18,6 +18,10 @@ pub(super) struct ReadError {
 enum Problem {
     #[error("entry {0} cannot be read")]
     Store(Index, #[source] rocksdb::Error),
+    #[error("the last entry cannot be read")]
+    Last(#[source] rocksdb::Error),
+    #[error("the key of the last entry is damaged")]
+    LastKey,
     #[error("entry {0} is missing")]
     Missing(Index),
     #[error("entry {index} is missing: the next one there is {next}")]
@@ -45,6 +49,20 @@ pub(super) fn exist(db: &DB, group: u64) -> Result<bool, ReadError> {
     let items = items_from(db, group, 0);
     items.status().map_err(|error| ReadError { group, problem: Problem::Store(0, error) })?;
     Ok(items.valid())
+}
+
+/// The index of a group's last entry; `None` if it has none from `low` on.
+pub(super) fn last_index(db: &DB, group: u64, low: Index) -> Result<Option<Index>, ReadError> {
+    let mut read_options = ReadOptions::default();
+    read_options.set_iterate_lower_bound(codec::entry_key(group, low));
+    read_options.set_iterate_upper_bound(codec::entries_end_key(group));
+    let mut items = db.raw_iterator_opt(read_options);
+    items.seek_to_last();
+    let found = match items.key() {
+        Some(key) => codec::parse_entry_key(key).map(|(_, index)| Some(index)).ok_or(Problem::LastKey),
+        None => items.status().map(|()| None).map_err(Problem::Last),
+    };
+    found.map_err(|problem| ReadError { group, problem })
 }
 
 /// Passes a group's entries from `low` on to `take`, in order, until it returns false. All entries before `high`

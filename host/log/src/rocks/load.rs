@@ -1,8 +1,7 @@
-//! Reads a group's log when it is opened, and verifies that every entry is present and valid, and that hard state,
-//! start and entries are consistent.
+//! Reads a group's log when it is opened, and verifies that hard state, start and entries are consistent.
 //!
-//! All entries are read once, so that a damaged entry is found at the start and not during an election. This is fast,
-//! because compaction keeps the log small. The entries are not kept in memory, because an idle log needs none there.
+//! Only the last entry is needed for that. The others are checked when they are read, or here if the caller asks for it. The
+//! entries are not kept in memory, because an idle log needs none there.
 
 use super::{
     database::Database,
@@ -14,11 +13,18 @@ use crate::{
     plan::{LogMeta, Position},
 };
 
+/// The entries that are read and checked when a log is opened.
+#[derive(Clone, Copy)]
+pub(super) enum Checked {
+    All,
+    Last,
+}
+
 /// Reads and checks a group's log.
-pub(super) fn load(database: &Database, group: u64) -> Result<LogMeta, OpenError> {
+pub(super) fn load(database: &Database, group: u64, checked: Checked) -> Result<LogMeta, OpenError> {
     let stored = Stored { database, group };
     let Some(mut meta) = stored.records()? else { return Ok(LogMeta::default()) };
-    meta.last = stored.last_entry(meta.start)?;
+    meta.last = stored.last_entry(meta.start, checked)?;
     check(&meta).map_err(|what| stored.corrupt(what))?;
     tracing::debug!(
         group,
@@ -75,15 +81,22 @@ impl Stored<'_> {
         Ok(Some(LogMeta { hard_state, conf, start, last: start, snapshot }))
     }
 
-    /// Reads all entries, and returns the last one's position.
-    fn last_entry(&self, start: Position) -> Result<Position, OpenError> {
+    /// Reads entries, and returns the last one's position.
+    fn last_entry(&self, start: Position, checked: Checked) -> Result<Position, OpenError> {
         let mut last = start;
         let mut decrease = None;
         let first = start.index.checked_add(1).ok_or_else(|| self.corrupt("the log starts at the end"))?;
+        let first = match checked {
+            Checked::All => first,
+            Checked::Last => {
+                let found = entries::last_index(&self.database.db, self.group, first);
+                found.map_err(|error| self.unreadable(error))?.unwrap_or(first)
+            }
+        };
         entries::scan(&self.database.db, self.group, first, None, |entry| {
             if entry.term < last.term {
                 decrease = Some(format!(
-                    "entry {} has term {}, but the one before it has term {}",
+                    "entry {} has term {}, but one before it has term {}",
                     entry.index, entry.term, last.term
                 ));
                 return false;

@@ -7,7 +7,7 @@ use std::{
 
 use super::{
     database::Database,
-    load::load,
+    load::{Checked, load},
     reader::{Log, RocksReader},
 };
 use crate::OpenError;
@@ -78,6 +78,20 @@ impl Store {
     /// [`OpenError::Corrupt`] if this group's log is damaged, [`OpenError::Store`] if it cannot be read. Neither
     /// concerns other groups.
     pub fn group(&self, id: u64) -> Result<RocksReader, OpenError> {
+        self.open_group(id, Checked::All)
+    }
+
+    /// Like [`Store::group`], but reads only the last entry, so that the time does not depend on the log's length. Damage to
+    /// other entries is found when they are read.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Store::group`].
+    pub fn group_lazily(&self, id: u64) -> Result<RocksReader, OpenError> {
+        self.open_group(id, Checked::Last)
+    }
+
+    fn open_group(&self, id: u64, checked: Checked) -> Result<RocksReader, OpenError> {
         let exclusive = {
             let mut logs = self.open.lock_for(id);
             if let Some(Some(log)) = logs.get(&id) {
@@ -86,7 +100,7 @@ impl Store {
             logs.insert(id, None);
             Exclusive { open: &self.open, group: id }
         };
-        let log = Arc::new(Log::new(Arc::clone(&self.database), id, load(&self.database, id)?));
+        let log = Arc::new(Log::new(Arc::clone(&self.database), id, load(&self.database, id, checked)?));
         exclusive.opened(Arc::clone(&log));
         Ok(RocksReader { log })
     }

@@ -160,7 +160,10 @@ impl ClusterService {
             waiting: String::new(),
             disk_free_bytes: host.space.free_bytes(),
             // They may name any machine.
-            alarms: if who.may_everywhere(host, Permission::Inspect) { alarms(host) } else { Vec::new() },
+            alarms: match who.may_everywhere(host, Permission::Inspect) {
+                true => alarms(host).into_iter().chain(self.machines.not_started()).collect(),
+                false => Vec::new(),
+            },
         }
     }
 
@@ -198,7 +201,7 @@ impl ClusterService {
             effect_digest,
             verified_index: reader.verified_index(),
             engine: telegraft_machine::engine_name().into(),
-            alarms: reader.alarms(),
+            alarms: group.doubts.warning().into_iter().chain(reader.alarms()).collect(),
             troubles: troubles(&self.host, group, reader),
         }
     }

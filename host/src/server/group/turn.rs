@@ -24,10 +24,10 @@ use crossbeam_channel::Receiver;
 use nix::time::{ClockId, clock_gettime};
 use prost::Message as _;
 use telegraft_directory::DIRECTORY_GROUP;
-use telegraft_node::{Input, Node, Write};
+use telegraft_node::{Input, Node, NodeFault, Write};
 use telegraft_ports::{LogReader, LogWrite, Ports};
 use telegraft_proto::internal::{Command, command::Body};
-use telegraft_raft::{Entry, EntryKind, Index, Message, MessageKind, NodeId, Role, Snapshot};
+use telegraft_raft::{Entry, EntryKind, Index, Message, MessageKind, NodeId, Role, Snapshot, StorageError};
 use tokio::sync::mpsc;
 
 use super::{
@@ -37,6 +37,7 @@ use super::{
     ticks::Clock,
 };
 use crate::server::state::{
+    damaged_log,
     faults::Fault,
     group::{GroupState, Leadership},
     host::HostState,
@@ -201,7 +202,10 @@ impl<S: LogReader> Turn<S> {
             // Read the clock after the inputs: a read that arrived during a pause of this process must not be judged by
             // a time before the pause.
             let lease_now = lease_clock()?;
-            self.node.turn(lease_now, self.inbox.drain(..), &mut self.ports)?;
+            let turned = self.node.turn(lease_now, self.inbox.drain(..), &mut self.ports);
+            if let Err(fault) = turned {
+                return Box::pin(self.after(fault)).await;
+            }
             self.inbox.append(&mut self.ports.reports);
             self.node.take_contradictions().into_iter().for_each(|one| self.group.doubts.raise(one));
             self.publish();
@@ -213,6 +217,26 @@ impl<S: LogReader> Turn<S> {
             if turns == 0 {
                 tokio::task::yield_now().await;
             }
+        }
+        Ok(())
+    }
+
+    /// If a machine's log cannot be read, quarantines that replica, and drops its inputs until `stop` is set. Other faults stop
+    /// the host.
+    async fn after(&mut self, fault: NodeFault) -> Result<(), Fault> {
+        let error = match fault {
+            NodeFault::Core(error @ StorageError::Other(_)) if self.group.id != DIRECTORY_GROUP => error,
+            other => return Err(other.into()),
+        };
+        damaged_log::quarantine(&self.host, &self.group, &error).await;
+        self.group.leadership.send_modify(|now| (now.role, now.leader) = (Role::Follower, 0));
+        while !self.stop.load(Relaxed) {
+            self.collect();
+            self.inbox.clear();
+            while self.inboxes.transfers.try_recv().is_ok() {}
+            while self.inboxes.reads.try_recv().is_ok() {}
+            while self.inboxes.writes.try_recv().is_ok() {}
+            self.inboxes.bell.rung().await;
         }
         Ok(())
     }

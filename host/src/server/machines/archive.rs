@@ -108,7 +108,7 @@ impl Progress {
     /// Writes the applied entries that the archive lacks. Returns `false` if there is no backup yet that they could follow.
     async fn catch_up(&mut self, place: &Place, machines: &Machines, machine: &Arc<Machine>) -> anyhow::Result<bool> {
         let group = &machine.group;
-        ensure!(!group.has_forked(), "this host's log has forked");
+        ensure!(!group.has_forked(), "this host's log has forked or is damaged");
         let (applied, through) = (group.applied_index(), group.archive.through.load(Relaxed));
         if through.min(self.restorable) >= applied {
             return Ok(true);

@@ -112,7 +112,12 @@ impl Machines {
         let current_at = newest.as_ref().map(|newest| newest.taken);
         let from = self.of_group(record.group).map_or(0, |machine| machine.group.archive.backup_from());
         let newest = newest.filter(|newest| newest.index >= from);
-        let is_fresh = |at: SystemTime| at.elapsed().is_ok_and(|age| age < host.settings.backups.interval);
+        let interval = host.settings.backups.interval;
+        // The leader has the most work, so it waits until followers that share the location have looked.
+        let leads = record.voters.len() > 1 && self.of_group(record.group).is_some_and(|machine| machine.group.leads());
+        let between_looks = if matches!(location, Location::Bucket(_)) { BUCKET_INTERVAL } else { INTERVAL };
+        let delay = if leads { (between_looks * 3 / 2).min(interval / 10) } else { Duration::ZERO };
+        let is_fresh = |at: SystemTime| at.elapsed().is_ok_and(|age| age < interval.saturating_add(delay));
         if is_being_written || newest.as_ref().is_some_and(|newest| is_fresh(newest.taken)) {
             return (current_at, Ok(()));
         }

@@ -205,7 +205,7 @@ impl Machines {
         }
         let started = match &self.logs {
             Logs::Durable(logs) => logs
-                .group(record.group)
+                .group_lazily(record.group)
                 .map_err(anyhow::Error::from)
                 .and_then(|log| self.start_machine(record, given_up, log)),
             Logs::Memory(logs) => self.start_machine(record, given_up, logs.group(record.group)),
@@ -496,6 +496,13 @@ impl Machines {
     /// Why the machine `main` could not be started on this host.
     pub fn main_failed(&self) -> Option<String> {
         self.failed(self.main_group()?)
+    }
+
+    /// Describes the machines that could not be started on this host. `None` if there are none.
+    pub fn not_started(&self) -> Option<String> {
+        let failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        let why = failed.values().next()?;
+        Some(format!("{} of this host's machines cannot be started, among them {why}", failed.len()))
     }
 
     /// Why a machine could not be started on this host.

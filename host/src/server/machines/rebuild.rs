@@ -112,6 +112,16 @@ pub async fn rebuild_now(machines: &Arc<Machines>, name: &str, deadline: Instant
     let (checking, of) = (machines.clone(), record.clone());
     let trusted = spawn_blocking(move || check(&checking, &of)).await;
     let trusted = trusted.map_err(|e| Refusal::defect("the check of the snapshots panicked").caused_by(e))??;
+    if let Some(machine) = machines.of_group(group)
+        && machine.has_halted()
+        && !machine.group.has_unusable_data()
+        && record.voters.len() > 1
+        && !machine.transfers.runs_elsewhere().await
+    {
+        let message = "no other host answers whose replica runs, so this one may have the only good data: start the hosts \
+                       that are down, or see \"A halted machine\" in docs/operations.md";
+        return Err(Refusal::new(Cause::NotChanged, message));
+    }
     host.damage.ask(group, trusted);
     loop {
         let rebuilt = machines.of_group(group).filter(|machine| {
@@ -152,7 +162,9 @@ fn check(machines: &Machines, record: &MachineRecord) -> Result<Index, Refusal> 
     match group.waits_for() {
         Some(wait) => refuse(format!("new data would not help: {wait}")),
         None if group.has_forked() => {
-            refuse("the log of this host has forked, so its data cannot be rebuilt: replace this host".to_owned())
+            let why = "the log of this host has forked or is damaged, so its data cannot be rebuilt: stop the host, and \
+                       replace it with `telegraft host repair --replace`";
+            refuse(why.to_owned())
         }
         // A machine that differs from the others may have done so before its newest snapshots.
         None if group.halted().is_some() && !group.has_unusable_data() && record.voters.len() > 1 => {

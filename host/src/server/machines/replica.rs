@@ -30,6 +30,7 @@ use crate::server::{
         transfer::Transfers,
     },
     state::{
+        damaged_log,
         faults::{Faults, spawn_task},
         given_up::GivenUp,
         group::GroupState,
@@ -106,6 +107,7 @@ impl Replica {
         if let Some(why) = forks::recorded(&host.settings.data_dir, id)? {
             group.halt_forked(why);
         }
+        damaged_log::check_if_recorded(host, &group, &reader);
         group.observe(machine.as_ref());
         group.positions.first.store(reader.first_index(), Relaxed);
 
@@ -138,16 +140,19 @@ impl Replica {
 
         let writes = Writes::new(host.clone(), group.clone(), node.clone(), forward.clone());
         let transfers = Transfers::new(host.clone(), group.clone(), node.clone());
+        let check = (id != DIRECTORY_GROUP && !is_new)
+            .then(|| Box::pin(damaged_log::check_later(host.clone(), group.clone(), log_reader.clone())));
         let forks = Forks::new(host.clone(), group.clone(), log_reader);
         let proposals = checkpoints::carry_proposals(host.clone(), writes.clone(), proposed);
         let follow = members::follow_directory(host.clone(), group.clone(), node.clone(), groups.clone());
         // Each group has these tasks, which wait almost always: they box what they rarely do, so that they are small.
-        let tasks = vec![
+        let mut tasks = vec![
             spawn_task("proposals", faults.clone(), proposals),
             spawn_task("members", faults.clone(), follow),
             spawn_task("unfit", faults.clone(), transfers.clone().pass_on_while_unfit()),
             spawn_task("forks", faults.clone(), forks.clone().examine_in_doubt()),
         ];
+        tasks.extend(check.map(|check| spawn_task("log's check", faults.clone(), check)));
         let behind_until = given_up.map_or(0, |old| old.log_index);
         let (running, tasks) = (Mutex::new(Some(running)), Mutex::new(tasks));
         Ok(Self { group, node, writes, transfers, forks, behind_until, running, tasks })

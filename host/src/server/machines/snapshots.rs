@@ -34,7 +34,7 @@ const SAVE_INTERVAL: Duration = Duration::from_millis(20);
 const ATTEMPTS_MAX: usize = 3;
 /// Bytes of a database for each of which `snapshots.entries` entries are applied between two snapshots.
 const SMALL_DATABASE_BYTES: u64 = 32 << 20;
-/// Maximum factor by which a large database stretches `snapshots.entries`. A restart reads the whole log.
+/// Maximum factor by which a large database stretches `snapshots.entries`. The log grows by this factor too.
 const STRETCH_MAX: u64 = 10;
 /// Number of snapshots that are kept of each machine, if there is disk space.
 const KEPT: usize = 2;
@@ -68,9 +68,6 @@ pub async fn keep_logs_short(machines: Arc<Machines>) {
                 false => Ok(()),
             };
             if let Err(error) = taken {
-                if error.kind == FaultKind::Damaged {
-                    machine.group.report_damage(&machine.host, &error);
-                }
                 tracing::warn!(group, error = %chain(&error), "no snapshot could be taken: the log keeps growing");
                 failed.insert(group, Instant::now());
             }
@@ -138,6 +135,9 @@ async fn take_and_compact(machines: &Arc<Machines>, machine: &Machine) -> Result
         Ok(Some(info)) => compact(machines, machine, KEPT).await.map(|()| Some(info)),
         taken => taken,
     };
+    if let Some(error) = taken.as_ref().err().filter(|error| error.kind == FaultKind::Damaged) {
+        machine.group.report_damage(&machine.host, error);
+    }
     let group = machine.group.id;
     if !machines.shared.host.directory.current().machines.contains_key(&group) {
         // It was dropped meanwhile.

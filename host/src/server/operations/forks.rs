@@ -35,10 +35,13 @@ const PAUSE: Duration = Duration::from_millis(500);
 /// Time limit for another host's answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The name of the file that records a fork, before the group's number.
+pub const RECORD: &str = "forked-";
+
 /// The file that records that a group's log has forked, and how that was found. A host that restarts must not take part
 /// in the group while the file exists.
 fn record_file(data_dir: &Path, group: u64) -> PathBuf {
-    data_dir.join(format!("forked-{group}"))
+    data_dir.join(format!("{RECORD}{group}"))
 }
 
 /// Returns why a group's log in this data folder is known to have forked, or `None` if it has not.

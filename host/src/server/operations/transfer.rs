@@ -33,6 +33,8 @@ const PAUSE: Duration = Duration::from_millis(20);
 const UNFIT_PAUSE: Duration = Duration::from_millis(500);
 /// Time limit for another host's report of its machine's condition.
 const CONDITION_TIMEOUT: Duration = Duration::from_millis(500);
+/// How often the others are asked before a command is refused because none has answered.
+const CONDITION_ATTEMPTS: u32 = 4;
 
 /// A completed transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -251,6 +253,19 @@ impl Transfers {
                     tracing::debug!(group = self.group.id, ?unfit, to = id, "leadership is not transferred");
                 }
                 Err(_) => return false,
+            }
+        }
+        false
+    }
+
+    /// Whether another voter answers that its machine is not halted.
+    pub async fn runs_elsewhere(&self) -> bool {
+        let voters = self.group.members().voters;
+        for _ in 0..CONDITION_ATTEMPTS {
+            let channels = self.host.channels().into_iter().filter(|(id, _)| voters.contains(id));
+            let conditions = futures::future::join_all(channels.map(|(id, channel)| self.condition(id, channel))).await;
+            if conditions.into_iter().flatten().any(|(_, condition)| !condition.halted) {
+                return true;
             }
         }
         false

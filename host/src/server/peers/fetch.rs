@@ -226,6 +226,9 @@ impl Fetches {
         let mut file = fs::OpenOptions::new().create(true).append(true).open(path).await?;
         let mut offset = file.metadata().await?.len();
         if offset < bytes {
+            if offset > 0 {
+                tracing::info!(group = request.group, file = request.name, offset, "a transfer is resumed");
+            }
             let peer = self.host.peer(from).context("the sender has left the cluster")?;
             let mut request = Request::new(SnapshotRequest { offset, ..request });
             introduce(&mut request, &self.host);

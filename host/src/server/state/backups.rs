@@ -9,6 +9,10 @@ use std::{
 /// Duration of one round over all machines at which an alarm is raised. A call that hangs reports no failure.
 const ROUND_TIME_MAX: Duration = Duration::from_secs(300);
 
+/// Time beyond `backups.interval` after which a backup is late. Hosts look into a bucket every ten minutes, a leader waits for
+/// its followers, and a large backup takes a while.
+const LATE_AFTER: Duration = Duration::from_secs(1_800);
+
 /// The newest backup of each machine, by group, and why there is no newer one.
 #[derive(Debug)]
 pub struct Backups {
@@ -81,6 +85,17 @@ impl Backups {
         Some(oldest.elapsed().unwrap_or_default())
     }
 
+    /// Describes the most outdated backup if it is late, for whatever reason. `None` if it is not. Only for a host that writes
+    /// backups, at this interval.
+    pub fn late(&self, interval: Duration) -> Option<String> {
+        // If the first call hangs, nothing is known.
+        let age = self.age().or_else(|| self.began.elapsed().ok())?;
+        (age > interval.saturating_add(LATE_AFTER)).then(|| {
+            let minutes = (age - interval).as_secs() / 60;
+            format!("a backup is {minutes} minutes late: backups.folder fails, does not answer, or is too slow")
+        })
+    }
+
     /// The number of machines whose backup is due and could not be written.
     pub fn failed(&self) -> usize {
         self.lock().values().filter(|known| known.failed.is_some()).count()
@@ -108,5 +123,23 @@ impl Backups {
             "the {} of the machine {machine}{others} could not be written, and is tried again every minute: {why}",
             self.what
         ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_is_late_half_an_hour_after_its_interval_although_nothing_has_failed() {
+        let (backups, minutes) = (Backups::new("backup"), |count: u64| Duration::from_secs(60 * count));
+        let late_at = |age| {
+            backups.set(1, "main", Some(SystemTime::now() - minutes(age)), None);
+            backups.late(minutes(60))
+        };
+        assert_eq!(late_at(80), None);
+        assert!(late_at(100).is_some_and(|said| said.contains("40 minutes late")));
+        let hanging = Backups { began: SystemTime::now() - minutes(100), ..Backups::new("backup") };
+        assert!(hanging.late(minutes(60)).is_some());
     }
 }

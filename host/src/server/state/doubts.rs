@@ -59,6 +59,15 @@ impl Doubts {
         self.newest().filter(|(_, at)| at.elapsed() < DOUBT_LASTS).map(|(contradiction, _)| contradiction)
     }
 
+    /// A warning about the contradictions since the start, which outlasts them. `None` if there were none.
+    pub fn warning(&self) -> Option<String> {
+        let (Contradiction { from, why, .. }, _) = (*self.newest())?;
+        Some(format!(
+            "other hosts have contradicted this one since its start, last host {from} ({why}): see this host's log, and compare \
+             the replicas with `telegraft status --digest`"
+        ))
+    }
+
     /// Number of contradictions since the start.
     pub fn count(&self) -> u64 {
         self.count.load(Relaxed)

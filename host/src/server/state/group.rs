@@ -261,17 +261,17 @@ impl GroupState {
         self.halted.borrow().clone()
     }
 
-    /// Whether this host's log has forked, so that it takes no part in consensus.
+    /// Whether this host's log has forked or is damaged, so that it takes no part in consensus.
     pub fn has_forked(&self) -> bool {
         self.forked.load(Relaxed)
     }
 
-    /// Halts the machine because the log has forked. `why` says how that was found, and what to do.
+    /// Halts the machine because the log has forked or is damaged. `why` says how that was found, and what to do.
     pub fn halt_forked(&self, why: String) {
         tracing::error!(
             group = self.id,
             why,
-            "this host's log has forked: the host no longer takes part in the group, and serves nothing of it"
+            "this host's log has forked or cannot be read: the host no longer takes part in the group, and serves nothing of it"
         );
         self.halted.send_modify(|now| {
             self.forked.store(true, Relaxed);

@@ -21,7 +21,7 @@ use telegraft_raft::{Index, NodeId};
 use crate::settings::HostAddress;
 
 /// The file's name in the data folder.
-const FILE: &str = "identity";
+pub const FILE: &str = "identity";
 
 /// Version of the file's format.
 const FORMAT: u32 = 1;

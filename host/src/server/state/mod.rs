@@ -10,6 +10,7 @@ pub mod clock;
 pub mod condition;
 pub mod connections;
 pub mod damage;
+pub mod damaged_log;
 pub mod directory;
 pub mod disk;
 pub mod doubts;

@@ -10,7 +10,9 @@ pub fn alarms(host: &HostState) -> Vec<String> {
     let is_low = host.space.level() == Level::Low;
     let space = host.space.describe(&host.settings.disk).filter(|_| is_low);
     let damage = host.damage.describe(|group| host.machine_name(group));
-    [space, host.backups.describe(), host.archives.describe(), host.archives.overdue()]
+    let backups = &host.settings.backups;
+    let late = host.backups.late(backups.interval).filter(|_| !backups.folder.as_os_str().is_empty());
+    [space, late, host.backups.describe(), host.archives.describe(), host.archives.overdue()]
         .into_iter()
         .flatten()
         .chain(damage)

@@ -20,12 +20,12 @@ use crate::{
 
 /// Size of SQLite's pages.
 const PAGE_BYTES: usize = 4096;
-/// The pages of a database up to this one are the roots of the host's own tables.
+/// The pages of a database up to this one are the roots of the host's own tables, so they are in use.
 const ROOT_PAGES: usize = 10;
 /// Bytes at the beginning of a write-ahead file of the log that cannot be padding, which has no checksum.
 const UNPADDED_BYTES: usize = (32 << 10) - 6;
 
-/// Damages all files of one kind. With a damaged log the host must refuse to start, and is replaced. Other damage it
+/// Damages all files of one kind. A damaged log the host must report, and is replaced. Other damage it
 /// must report, and repair by itself.
 ///
 /// # Errors
@@ -57,8 +57,14 @@ pub async fn inflict(cluster: &mut Cluster, damage: Damage, host: u64, rng: &mut
     let lines_before = process.output()?.lines().count();
     if matches!(damage.file, FileKind::LogWal | FileKind::LogTable) {
         process.start()?;
-        let status = process.wait_for_end(PATIENCE).context("with a damaged log")?;
-        ensure!(status.code().is_some_and(|code| code != 0), "host {host} has ended with {status}");
+        let ended = until("the damaged log to be noticed", PATIENCE, async || {
+            let ended = process.ended();
+            ensure!(ended.is_some() || process.output()?.lines().skip(lines_before).any(reports_damage));
+            Ok(ended)
+        });
+        if let Some(status) = ended.await? {
+            ensure!(status.code().is_some_and(|code| code != 0), "host {host} has ended with {status}");
+        }
         replace(cluster, host, &host_id.to_string()).await?;
     } else {
         cluster.start_host(host).await?;
@@ -76,8 +82,7 @@ pub async fn inflict(cluster: &mut Cluster, damage: Damage, host: u64, rng: &mut
 fn change(path: &Path, damage: Damage, rng: &mut Rng) -> Result<usize> {
     let mut bytes = fs::read(path)?;
     let position = match damage.file {
-        // SQLite has no checksums, but notices missing pages, and a change of a page's first byte, which is its type.
-        FileKind::Database => PAGE_BYTES * rng.usize(1..ROOT_PAGES),
+        FileKind::Database => rng.usize(PAGE_BYTES..PAGE_BYTES * ROOT_PAGES),
         FileKind::LogWal => rng.usize(..bytes.len().min(UNPADDED_BYTES)),
         _ => rng.usize(..bytes.len()),
     };

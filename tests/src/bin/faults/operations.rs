@@ -246,8 +246,8 @@ fn start_without_data(cluster: &mut Cluster, host: u64) -> Result<()> {
     host.start()
 }
 
-/// Flips a bit in one of the host's files that have checksums, or truncates it, and notes that in the host's log. SQLite's
-/// databases have no checksums; the comparison of replicas finds those that differ. The newest write-ahead file is not
+/// Flips a bit in the host's log, snapshots or modules, or truncates such a file, and notes that in the host's log.
+/// The newest write-ahead file is not
 /// truncated, because a host cannot distinguish that from a torn write.
 fn damage(host: &HostProcess, rng: &mut Rng) -> Result<()> {
     let data = host.data_dir();

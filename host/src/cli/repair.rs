@@ -1,0 +1,117 @@
+//! `telegraft host repair`: rebuilds the halted replicas of a running host, or replaces a stopped host whose log is damaged.
+
+use clap::{Args, Subcommand};
+use serde_json::json;
+use telegraft_ports::chain;
+use telegraft_proto::v1::{MachineStatus, RebuildMachine, change_host::Change};
+
+use super::{
+    cluster,
+    connect::Target,
+    failure::Failure,
+    machines::{COPY_TIMEOUT, confirmed},
+    output::{Output, grouped},
+    serve::SettingArgs,
+};
+use crate::server::recovery::OldData;
+
+/// `telegraft host`
+#[derive(Subcommand, Debug)]
+pub enum HostCommand {
+    /// Rebuild a host's halted replicas, or with --replace all of its data
+    #[command(after_help = "\
+Examples:
+  telegraft host repair --host 10.0.0.2:7400                           the halted machines of this running host
+  telegraft host repair --replace --config host.toml --host OTHER      on a stopped host whose log is damaged
+
+A damaged database is rebuilt from a snapshot and the log, or from another host; a host does that by itself the first two \
+times. A log has the host's votes and what it has acknowledged, so a host whose log is damaged must become another member: \
+--replace removes it from the cluster, and sets its data aside. At its next start it joins, and copies all data.")]
+    Repair(Box<RepairArgs>),
+}
+
+/// `telegraft host repair`
+#[derive(Args, Debug)]
+pub struct RepairArgs {
+    /// Replace the stopped host that has these settings. --host names another host of its cluster
+    #[arg(long)]
+    replace: bool,
+    /// Do not ask for confirmation
+    #[arg(long, requires = "replace")]
+    yes: bool,
+    #[command(flatten)]
+    settings: SettingArgs,
+}
+
+/// Runs a `host` command.
+pub async fn run(target: &Target, HostCommand::Repair(args): &HostCommand, output: Output) -> Result<(), Failure> {
+    if args.replace { replace(target, args, output).await } else { rebuild_halted(target, output).await }
+}
+
+/// Rebuilds the data of the machines that have halted on a host, or of the one that `--machine` names.
+async fn rebuild_halted(target: &Target, output: Output) -> Result<(), Failure> {
+    let connection = target.connect().await?;
+    let status = connection.status(false).await.map_err(|status| Failure::of_status("asking the host", &status))?;
+    if !status.waiting.is_empty() {
+        return Err(Failure::refused(status.waiting));
+    }
+    let is_meant = |machine: &&MachineStatus| target.machine.is_empty() || machine.machine == target.machine;
+    let halted = status.machines.iter().filter(|machine| !machine.halted.is_empty() && !machine.changes_engine);
+    let (host_id, mut rebuilt, mut failures) = (status.host_id, Vec::new(), Vec::new());
+    for MachineStatus { machine, .. } in halted.filter(is_meant) {
+        let request = connection.request_within(RebuildMachine { name: machine.clone() }, COPY_TIMEOUT);
+        match connection.machines().rebuild(request).await {
+            Ok(done) => {
+                let index = done.into_inner().applied_index;
+                if !output.json {
+                    output.line(&format!("host {host_id} has rebuilt {machine} up to index {}", grouped(index)));
+                }
+                rebuilt.push(json!({ "machine": machine, "applied_index": index }));
+            }
+            Err(status) => failures.push(Failure::of_status(&format!("rebuilding {machine}"), &status).message),
+        }
+    }
+    if !failures.is_empty() {
+        return Err(Failure::refused(failures.join("\n")));
+    }
+    if output.json {
+        return output.json(&json!({ "host_id": host_id, "rebuilt": rebuilt, "alarms": status.alarms }));
+    }
+    if rebuilt.is_empty() {
+        output.line(&format!("host {host_id} has no halted machine to rebuild"));
+    }
+    status.alarms.iter().for_each(|alarm| output.line(&format!("warning: {alarm}")));
+    Ok(())
+}
+
+/// Removes a stopped host from its cluster, and only then sets its data aside: the cluster refuses if it needs that data.
+async fn replace(target: &Target, args: &RepairArgs, output: Output) -> Result<(), Failure> {
+    let failed = |error: anyhow::Error| Failure::refused(chain(&*error));
+    let old = OldData::inspect(&args.settings.load()?.settings.data_dir).map_err(failed)?;
+    let (id, connection) = (old.host_id, target.connect().await?);
+    let status = connection.status(false).await.map_err(|status| Failure::of_status("asking the host", &status))?;
+    if status.cluster_id != old.cluster_id || status.host_id == id {
+        return Err(Failure::usage(format!("name another host of the cluster of host {id} with --host")));
+    }
+    let question =
+        format!("Host {id} leaves the cluster {}, and joins again as a new host.\nType its id", status.cluster);
+    if !args.yes && !confirmed(&question, &id.to_string()) {
+        return Err(Failure::refused("nothing was changed: type the host's id, or give --yes"));
+    }
+    let hosts = cluster::hosts(&connection).await?;
+    // An earlier attempt may have removed it.
+    if hosts.iter().any(|host| host.host_id == id) {
+        cluster::carry_out(&connection, id, Change::Replace, output).await?;
+    }
+    let aside = old.set_aside().map_err(failed)?;
+    let join = hosts.iter().find(|host| host.host_id == status.host_id).map_or("", |host| &host.peer_address);
+    if output.json {
+        return output.json(&json!({ "host_id": id, "old_data": aside, "join": join }));
+    }
+    output.line(&format!(
+        "Host {id} is no longer a member, and its data is in {}: remove that when everything works.\nStart the host, with \
+         `--join {join}` unless its settings name other hosts. It joins under a new id, and copies the data.",
+        aside.display()
+    ));
+    Ok(())
+}
