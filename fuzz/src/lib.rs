@@ -21,6 +21,9 @@ use tempfile::TempDir;
 
 use self::probe::{PROBE, Probe, Rig, call, set, whole};
 
+/// A JWK set, which also has JWTs that its keys have signed.
+pub const JWTS: &str = include_str!("../../tests/tests/access/jwts.json");
+
 /// The second version of [`PROBE`], which the machines of [`machine`] have, and have not activated.
 pub static NEWER: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let init = ["ALTER TABLE t ADD COLUMN more", ""];
@@ -71,11 +74,12 @@ pub fn machine() -> (Rig, TempDir) {
 /// Bytes before the database in a machine's snapshot. `host/machine/src/snapshots/format.rs` describes them.
 const SNAPSHOT_HEAD: usize = 56;
 
-/// The database in a machine's snapshot, damaged.
+/// The database in a machine's snapshot, damaged, with checksums of its pages that fit.
 #[must_use]
 pub fn damaged(snapshot: &[u8], damage: &Damage<'_>) -> Vec<u8> {
     let mut database = snapshot.get(SNAPSHOT_HEAD..).unwrap_or_default().to_vec();
     damage.apply(&mut database);
+    telegraft_sqlite::checksums::seal(&mut database);
     database
 }
 

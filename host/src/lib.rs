@@ -8,5 +8,5 @@ pub mod cli;
 pub mod location;
 pub mod server;
 pub mod settings;
-mod signature;
+pub mod signature;
 pub mod tls;

@@ -15,8 +15,9 @@ use telegraft_directory::{Directory, FEATURE_LEVEL, State, command};
 use telegraft_fuzz::folder;
 use telegraft_ports::{Digest, Machine as _};
 use telegraft_proto::internal::{
-    AdmitHost, BalanceReplicas, CreateMachine, DropMachine, FoundCluster, HostRecord, RemoveModule, RenameMachine,
-    SetHostState, StoreModule, directory_command::Body,
+    AccessRecord, AdmitHost, BalanceReplicas, CreateMachine, DropMachine, DropWebhook, FoundCluster, HostRecord,
+    RemoveAccess, RemoveModule, RenameMachine, ReportWebhooks, SetHostState, StoreModule, WebhookProgress,
+    WebhookRecord, directory_command::Body,
 };
 use telegraft_raft::{Entry, EntryKind, Snapshot, SnapshotMeta};
 
@@ -34,7 +35,7 @@ impl<'a> Arbitrary<'a> for Data {
 }
 
 fn body(u: &mut Unstructured<'_>) -> Result<Body> {
-    Ok(match u.int_in_range(0..=12)? {
+    Ok(match u.int_in_range(0..=17)? {
         0 => {
             let hosts = (0..u.int_in_range(0..=3)?).map(|_| host(u)).collect::<Result<_>>()?;
             Body::FoundCluster(FoundCluster { cluster_id: u.arbitrary()?, name: name(u)?, hosts, founder: id(u)? })
@@ -56,8 +57,38 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
             Body::StoreModule(StoreModule { digest: digest(u)?, size, offset, data })
         }
         11 => Body::RemoveModule(RemoveModule { digest: digest(u)?, retired: u.int_in_range(0..=16)? }),
+        12 => Body::PutAccess(AccessRecord {
+            kind: u.int_in_range(0..=5)?,
+            name: name(u)?,
+            grants: vec![text(u, &["admin", "read@a", "a@b*"])?],
+            permissions: u
+                .arbitrary::<bool>()?
+                .then(|| text(u, &["read", "write"]))
+                .into_iter()
+                .collect::<Result<_>>()?,
+            key: digest(u)?,
+            expires_us: u.arbitrary()?,
+        }),
+        13 => Body::RemoveAccess(RemoveAccess { kind: u.int_in_range(0..=5)?, name: name(u)? }),
+        14 => Body::CreateWebhook(WebhookRecord {
+            name: name(u)?,
+            group: id(u)?,
+            url: text(u, &["http://a/b"])?,
+            shown_url: text(u, &["http://a/"])?,
+            topics: vec![name(u)?],
+            prefixes: vec![name(u)?],
+            secret: digest(u)?,
+            progress: u.arbitrary::<bool>()?.then(|| progress(u)).transpose()?,
+        }),
+        15 => Body::DropWebhook(DropWebhook { name: name(u)? }),
+        16 => Body::ReportWebhooks(ReportWebhooks { reports: vec![progress(u)?] }),
         _ => Body::BalanceReplicas(BalanceReplicas {}),
     })
+}
+
+fn progress(u: &mut Unstructured<'_>) -> Result<WebhookProgress> {
+    let (index, number, waiting_us, failure) = u.arbitrary()?;
+    Ok(WebhookProgress { id: u.int_in_range(0..=32)?, term: id(u)?, index, number, waiting_us, failure })
 }
 
 const MODULE: &[u8] = b"a module";
@@ -88,7 +119,12 @@ fn id(u: &mut Unstructured<'_>) -> Result<u64> {
 }
 
 fn name(u: &mut Unstructured<'_>) -> Result<String> {
-    if u.ratio(7, 8)? { u.choose(&["main", "a", "b", "c"]).map(|name| (*name).to_owned()) } else { u.arbitrary() }
+    text(u, &["main", "a", "b", "c"])
+}
+
+/// Mostly one of the usual texts.
+fn text(u: &mut Unstructured<'_>, usual: &[&str]) -> Result<String> {
+    if u.ratio(7, 8)? { u.choose(usual).map(|text| (*text).to_owned()) } else { u.arbitrary() }
 }
 
 fn open(folder: &Path) -> (Directory, Arc<Mutex<State>>) {

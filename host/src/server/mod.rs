@@ -69,6 +69,8 @@ use tokio::{
 };
 
 pub use self::{
+    access::jwt::Keys as JwtKeys,
+    api::webhooks::urls as webhook_urls,
     listen::Remote,
     peers::wire,
     state::telemetry::{recent::RecentLines, stderr::stderr_for_log},

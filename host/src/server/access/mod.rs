@@ -11,5 +11,5 @@
 
 mod algorithms;
 pub mod credentials;
-mod jwt;
+pub mod jwt;
 pub mod who;

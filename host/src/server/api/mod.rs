@@ -62,7 +62,7 @@ mod trial_report;
 mod upload;
 pub mod waiting;
 pub mod web;
-mod webhooks;
+pub mod webhooks;
 
 use std::sync::Arc;
 

@@ -83,7 +83,11 @@ impl WebhooksService {
 }
 
 /// A URL in its normal form, and the same without the parts that may be secret.
-fn urls(text: &str) -> Result<(String, String), Refusal> {
+///
+/// # Errors
+///
+/// Refuses a text that is not an HTTP URL.
+pub fn urls(text: &str) -> Result<(String, String), Refusal> {
     let refusal = || Refusal::bad_call("a webhook's URL looks like https://HOST/PATH or http://HOST:PORT/PATH");
     let url = Url::parse(text).map_err(|error| refusal().caused_by(error))?;
     if !matches!(url.scheme(), "http" | "https") {
