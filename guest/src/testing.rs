@@ -278,7 +278,7 @@ impl<M: Module> TestMachine<M> {
         self.next_us = self.next_us.saturating_add(STEP_US);
         self.store.begin(&self.context);
         let reply = self.store.entry(|store| run(store, &self.context))?;
-        self.live.commit(index, self.store.take_outputs());
+        self.live.commit(index, self.context.time_us, self.store.take_outputs());
         Ok(reply)
     }
 

@@ -78,14 +78,14 @@ pub(super) struct Live {
 }
 
 impl Live {
-    /// Keeps the outputs of an entry that has succeeded.
-    pub(super) fn commit(&mut self, index: u64, outputs: Outputs) {
+    /// Keeps the outputs of an entry that has succeeded. As on a host, an alarm for a past time is due at the entry's time.
+    pub(super) fn commit(&mut self, index: u64, time_us: u64, outputs: Outputs) {
         self.emitted.extend((0..).map(|number| (index, number)).zip(outputs.emitted));
         for (name, alarm) in outputs.alarms {
             match alarm {
-                Some(alarm) => {
-                    self.alarms.insert(name, PendingAlarm { due_us: Some(alarm.at_us), alarm, failure: None })
-                }
+                Some(alarm) => self
+                    .alarms
+                    .insert(name, PendingAlarm { due_us: Some(alarm.at_us.max(time_us)), alarm, failure: None }),
                 None => self.alarms.remove(&name),
             };
         }
@@ -254,6 +254,20 @@ mod tests {
         let [parked] = &machine.alarms()[..] else { panic!("{:?}", machine.alarms()) };
         assert_eq!((parked.alarm.failures, parked.due_us), (10, None));
         assert_eq!(parked.failure.as_ref().unwrap().message, "no");
+    }
+
+    #[test]
+    fn an_alarm_for_a_past_time_counts_as_set_for_the_time_of_its_write() {
+        let mut machine = TestMachine::<Ringing>::new();
+        for alarms in [&[("c", 2), ("b", 3)][..], &[("a", 1)]] {
+            let set = |cx: &Command<'_>| {
+                alarms.iter().for_each(|(name, at_us)| cx.set_alarm(name, *at_us, &[]));
+                Ok(())
+            };
+            machine.command(set).unwrap();
+        }
+        machine.advance(Duration::from_secs(1));
+        assert_eq!(machine.events().iter().map(|event| &*event.topic).collect::<Vec<_>>(), ["b", "c", "a"]);
     }
 
     #[test]

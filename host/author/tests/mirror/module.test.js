@@ -33,3 +33,35 @@ test("a test subscribes and fires alarms", () => {
   assert.deepEqual([dueUs, failures, failure.code], [undefined, 10, "ABORTED"]);
   assert.deepEqual(machine.events().map(({ topic }) => topic), ["Odd_Names.V1.Users/Hear/tower", "bell"]);
 });
+
+/** A module whose `init` calls a function with the store. */
+const steps = { init: (store, _context, step) => step?.(store) };
+
+test("an alarm for a past time counts as set for the time of its write", () => {
+  const machine = new Machine(steps);
+  machine.upgrade((store) => [store.setAlarm("c", 2n), store.setAlarm("b", 3n)]);
+  machine.timeUs += 1n;
+  machine.upgrade((store) => store.setAlarm("a", 1n));
+  assert.deepEqual(machine.alarms().map(({ name }) => name), ["b", "c", "a"]);
+});
+
+test("a call that breaks a limit fails even if it catches that", () => {
+  const times = (length, step) => (store) => Array.from({ length }, () => step(store));
+  for (const [step, code] of [
+    [(store) => store.emit(""), "ABORTED"],
+    [(store) => store.emit("é".repeat(129)), "ABORTED"],
+    [(store) => store.follow("x", "changes/users"), "ABORTED"],
+    [(store) => store.cancelAlarm("a\nb"), "ABORTED"],
+    [(store) => store.emit("x", new Uint8Array((1 << 20) + 1)), "RESOURCE_EXHAUSTED"],
+    [(store) => store.setAlarm("x", 1n, new Uint8Array((64 << 10) + 1)), "RESOURCE_EXHAUSTED"],
+    [times(4, (store) => store.emit("x", new Uint8Array(1 << 20))), "RESOURCE_EXHAUSTED"],
+    [times(10_001, (store) => store.emit("x")), "RESOURCE_EXHAUSTED"],
+  ]) {
+    const machine = new Machine(steps);
+    assert.throws(() => machine.upgrade((store) => assert.throws(() => step(store))), { code });
+    assert.deepEqual(machine.events(), []);
+  }
+  const machine = new Machine(steps);
+  machine.upgrade(times(10_000, (store) => store.emit("x".repeat(256))));
+  assert.equal(machine.events().length, 10_000);
+});

@@ -36,3 +36,37 @@ class Bells(unittest.TestCase):
         (parked,) = machine.alarms()
         self.assertEqual((parked.due_us, parked.failures, parked.failure.code), (None, 10, "ABORTED"))
         self.assertEqual([event.topic for event in machine.events()], ["Odd_Names.V1.Users/Hear/tower", "bell"])
+
+
+class Steps:
+    """A module whose `init` calls a function with the store."""
+
+    def init(self, store, _context, step):
+        if step:
+            step(store)
+
+
+class AsOnAHost(unittest.TestCase):
+    def test_an_alarm_for_a_past_time_counts_as_set_for_the_time_of_its_write(self):
+        machine = Machine(Steps())
+        machine.upgrade(lambda store: [store.set_alarm("c", 2), store.set_alarm("b", 3)])
+        machine.time_us += 1
+        machine.upgrade(lambda store: store.set_alarm("a", 1))
+        self.assertEqual([alarm.name for alarm in machine.alarms()], ["b", "c", "a"])
+
+    def test_a_call_that_breaks_a_limit_fails_even_if_it_catches_that(self):
+        for step, code in [
+            (lambda store: store.emit(""), "ABORTED"),
+            (lambda store: store.emit("é" * 129), "ABORTED"),
+            (lambda store: store.follow("x", "changes/users"), "ABORTED"),
+            (lambda store: store.cancel_alarm("a\nb"), "ABORTED"),
+            (lambda store: store.emit("x", bytes((1 << 20) + 1)), "RESOURCE_EXHAUSTED"),
+            (lambda store: store.set_alarm("x", 1, bytes((64 << 10) + 1)), "RESOURCE_EXHAUSTED"),
+            (lambda store: [store.emit("x", bytes(1 << 20)) for _ in range(4)], "RESOURCE_EXHAUSTED"),
+            (lambda store: [store.emit("x") for _ in range(10_001)], "RESOURCE_EXHAUSTED"),
+        ]:
+            machine = Machine(Steps())
+            with self.assertRaisesRegex(Failure, code):
+                machine.upgrade(lambda store: self.assertRaises(Failure, step, store))
+            machine.upgrade(lambda store: [store.emit("x" * 256) for _ in range(10_000)])
+            self.assertEqual(len(machine.events()), 10_000)

@@ -1,6 +1,6 @@
 // Runs a module in memory: its real dispatch and its real statements, on SQLite in Node.js
-// (sql.js), without a host. It does not have the host's rules and limits: SQL that the host rejects
-// may work here.
+// (sql.js), without a host. Events and alarms have the host's limits. SQL does not have its rules
+// and limits: what the host rejects may work here.
 
 import { create, fromBinary, toBinary } from "@bufbuild/protobuf";
 import initSqlJs from "sql.js";
@@ -14,13 +14,19 @@ const { Database } = await initSqlJs();
 const FIRST_PAUSE_US = 1_000_000n;
 const ATTEMPTS_MAX = 10;
 
+// The host's limits: of a topic or an alarm's name, of the payloads, and of all events and changes of alarms in one call.
+const NAME_BYTES_MAX = 256;
+const EVENT_BYTES_MAX = 1 << 20;
+const ALARM_BYTES_MAX = 64 << 10;
+const COUNT_MAX = 10_000;
+const BYTES_MAX = 4 << 20;
+
 /** SQLite in memory. */
 export class MemoryStore extends Store {
   constructor() {
     super();
     this.database = new Database();
-    /** What the current entry has emitted: a `topic` with a `payload`, or with `other` and `isFollowed`. */
-    this.emitted = [];
+    this.beginEntry(0n);
     /** The alarms by their names; see `Machine.alarms`. */
     this.alarms = new Map();
   }
@@ -66,33 +72,66 @@ export class MemoryStore extends Store {
   }
 
   emit(topic, payload = new Uint8Array()) {
-    this.#requireWrite();
+    this.#admit([topic], [], payload.length, EVENT_BYTES_MAX);
     this.emitted.push({ topic, payload });
   }
 
   follow(topic, other) {
-    this.#requireWrite();
+    this.#admit([topic, other], []);
     this.emitted.push({ topic, other, isFollowed: true });
   }
 
   unfollow(topic, other) {
-    this.#requireWrite();
+    this.#admit([topic, other], []);
     this.emitted.push({ topic, other, isFollowed: false });
   }
 
   setAlarm(name, atUs, payload = new Uint8Array()) {
-    this.#requireWrite();
-    this.alarms.set(name, { name, payload, atUs, dueUs: atUs, failures: 0 });
+    this.#admit([], [name], payload.length, ALARM_BYTES_MAX);
+    // As on a host, an alarm for a past time is due at the time of its entry.
+    const dueUs = atUs > this.entry.timeUs ? atUs : this.entry.timeUs;
+    this.alarms.set(name, { name, payload, atUs, dueUs, failures: 0 });
   }
 
   cancelAlarm(name) {
-    this.#requireWrite();
+    this.#admit([], [name]);
     this.alarms.delete(name);
   }
 
-  #requireWrite() {
+  /** For `Machine`. */
+  beginEntry(timeUs) {
+    /** What the current entry has emitted: a `topic` with a `payload`, or with `other` and `isFollowed`. */
+    this.emitted = [];
+    /** Its time, the number and size of its events and changes of alarms, and the first one that was refused. */
+    this.entry = { timeUs, count: 0, bytes: 0, refusal: undefined };
+  }
+
+  /** Checks an event or a change of an alarm like a host, which ends the call even if the module catches the failure. */
+  #admit(topics, names, payloadBytes = 0, payloadMax = 0) {
+    const { entry } = this;
+    const refuse = (code, why) => {
+      throw (entry.refusal ??= new Failure(code, `the module cannot emit this event, or change this alarm: ${why}`));
+    };
     if (this.database.exec("PRAGMA query_only")[0].values[0][0]) {
-      throw new Failure("ABORTED", "only writes and migrations can emit events and change alarms");
+      refuse("ABORTED", "only writes and migrations can do that");
+    }
+    if (topics.some((topic) => topic.startsWith("changes/"))) {
+      refuse("ABORTED", `topics that begin with "changes/" are the host's`);
+    }
+    for (const name of [...topics, ...names]) {
+      const bytes = Buffer.byteLength(name);
+      if (bytes < 1 || bytes > NAME_BYTES_MAX || /\p{Cc}/u.test(name)) {
+        refuse("ABORTED", `a topic or a name must have 1 to ${NAME_BYTES_MAX} bytes, and no control characters`);
+      }
+      entry.bytes += bytes;
+    }
+    if (payloadBytes > payloadMax) {
+      refuse("RESOURCE_EXHAUSTED", `the payload has ${payloadBytes} bytes, over the limit of ${payloadMax}`);
+    }
+    entry.count += 1;
+    entry.bytes += payloadBytes;
+    if (entry.count > COUNT_MAX || entry.bytes > BYTES_MAX) {
+      refuse("RESOURCE_EXHAUSTED", `one call can have at most ${COUNT_MAX} of them, with ${BYTES_MAX} bytes in all`);
     }
   }
 }
@@ -214,7 +253,8 @@ export class Machine {
    */
   alarms() {
     const due = ({ dueUs }) => dueUs ?? 1n << 64n;
-    return [...this.store.alarms.values()].sort((a, b) => Number(due(a) - due(b)) || (a.name < b.name ? -1 : 1));
+    const byName = (a, b) => Buffer.compare(Buffer.from(a.name), Buffer.from(b.name));
+    return [...this.store.alarms.values()].sort((a, b) => Number(due(a) - due(b)) || byName(a, b));
   }
 
   /**
@@ -258,9 +298,12 @@ export class Machine {
   #rollingBack(run) {
     this.store.database.exec("SAVEPOINT entry");
     const alarms = new Map(this.store.alarms);
-    this.store.emitted = [];
+    this.store.beginEntry(this.timeUs);
     try {
       const reply = run();
+      if (this.store.entry.refusal) {
+        throw this.store.entry.refusal;
+      }
       this.#emitted.push(...this.store.emitted.map((emitted, number) => ({ position: `${this.index}.${number}`, ...emitted })));
       return reply;
     } catch (error) {

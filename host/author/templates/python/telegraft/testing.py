@@ -1,10 +1,11 @@
 """Runs a module in memory: its real dispatch and its real statements, on your Python's `sqlite3`, without a host.
 
-It does not have the host's rules and limits: SQL that the host rejects may work here.
+Events and alarms have the host's limits. SQL does not have its rules and limits: what the host rejects may work here.
 """
 
 import collections
 import math
+import re
 import sqlite3
 
 from . import ON_ALARM, Context, Failure, Store, StoreError, codec
@@ -21,14 +22,21 @@ PendingAlarm = collections.namedtuple("PendingAlarm", "name payload at_us due_us
 _FIRST_PAUSE_US = 1_000_000
 _ATTEMPTS_MAX = 10
 
+# The host's limits: of a topic or an alarm's name, of the payloads, and of all events and changes of alarms in one call.
+_NAME_BYTES_MAX = 256
+_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
+_EVENT_BYTES_MAX = 1 << 20
+_ALARM_BYTES_MAX = 64 << 10
+_COUNT_MAX = 10_000
+_BYTES_MAX = 4 << 20
+
 
 class MemoryStore(Store):
     """SQLite in memory."""
 
     def __init__(self):
         self.connection = sqlite3.connect(":memory:", isolation_level=None)
-        #: What the current entry has emitted: "emit", a topic and a payload; or "follow" or "unfollow", and two topics.
-        self.emitted = []
+        self._begin_entry(0)
         #: Each `PendingAlarm`, by its name.
         self.alarms = {}
 
@@ -51,28 +59,50 @@ class MemoryStore(Store):
         return [column[0] for column in cursor.description or ()], rows
 
     def emit(self, topic, payload=b""):
-        self._require_write()
+        self._admit([topic], [], payload, _EVENT_BYTES_MAX)
         self.emitted.append(("emit", topic, payload))
 
     def follow(self, topic, other):
-        self._require_write()
+        self._admit([topic, other], [])
         self.emitted.append(("follow", topic, other))
 
     def unfollow(self, topic, other):
-        self._require_write()
+        self._admit([topic, other], [])
         self.emitted.append(("unfollow", topic, other))
 
     def set_alarm(self, name, at_us, payload=b""):
-        self._require_write()
-        self.alarms[name] = PendingAlarm(name, payload, at_us, at_us, 0, None)
+        self._admit([], [name], payload, _ALARM_BYTES_MAX)
+        # As on a host, an alarm for a past time is due at the time of its entry.
+        self.alarms[name] = PendingAlarm(name, payload, at_us, max(at_us, self._time_us), 0, None)
 
     def cancel_alarm(self, name):
-        self._require_write()
+        self._admit([], [name])
         self.alarms.pop(name, None)
 
-    def _require_write(self):
+    def _begin_entry(self, time_us):
+        #: What the current entry has emitted: "emit", a topic and a payload; or "follow" or "unfollow", and two topics.
+        self.emitted = []
+        self._time_us, self._count, self._bytes, self._refusal = time_us, 0, 0, None
+
+    def _admit(self, topics, names, payload=b"", payload_max=0):
+        """Checks an event or a change of an alarm like a host, which ends the call even if the module catches the failure."""
+        sizes = [len(name.encode()) for name in topics + names]
+        self._count += 1
+        self._bytes += sum(sizes) + len(payload)
         if self.connection.execute("PRAGMA query_only").fetchone()[0]:
-            raise Failure("ABORTED", "only writes and migrations can emit events and change alarms")
+            code, why = "ABORTED", "only writes and migrations can do that"
+        elif any(topic.startswith("changes/") for topic in topics):
+            code, why = "ABORTED", 'topics that begin with "changes/" are the host\'s'
+        elif not all(1 <= size <= _NAME_BYTES_MAX for size in sizes) or _CONTROL.search("".join(topics + names)):
+            code, why = "ABORTED", f"a topic or a name must have 1 to {_NAME_BYTES_MAX} bytes, and no control characters"
+        elif len(payload) > payload_max:
+            code, why = "RESOURCE_EXHAUSTED", f"the payload has {len(payload)} bytes, over the limit of {payload_max}"
+        elif self._count > _COUNT_MAX or self._bytes > _BYTES_MAX:
+            code, why = "RESOURCE_EXHAUSTED", f"one call can have at most {_COUNT_MAX} of them, with {_BYTES_MAX} bytes in all"
+        else:
+            return
+        self._refusal = self._refusal or Failure(code, f"the module cannot emit this event, or change this alarm: {why}")
+        raise self._refusal
 
 
 class Subscriber:
@@ -202,9 +232,12 @@ class Machine:
     def _rolling_back(self, run):
         """Rolls back what an entry wrote if it fails, like the host."""
         self.store.connection.execute("SAVEPOINT entry")
-        alarms, self.store.emitted = dict(self.store.alarms), []
+        self.store._begin_entry(self.time_us)
+        alarms = dict(self.store.alarms)
         try:
             reply = run()
+            if self.store._refusal:
+                raise self.store._refusal
             self._emitted += [((self.index, number), *emitted) for number, emitted in enumerate(self.store.emitted)]
             return reply
         except BaseException:
