@@ -1,5 +1,7 @@
 //! Applies one entry within the open transaction, in a savepoint of its own.
 
+use std::ops::ControlFlow;
+
 use bytes::Bytes;
 use telegraft_ports::{Cause, Ended, MachineFault, Rejection};
 use telegraft_proto::internal::{Command, command::Body};
@@ -16,6 +18,15 @@ use crate::{
     agree::chain::{self, hash_schema},
     core::batch::Batch,
 };
+
+/// How a client's call has ended.
+struct Ran {
+    result: Result<Bytes, Ended>,
+    /// Whether the result comes from an instance that has run earlier entries.
+    reused: bool,
+    /// Whether the first instance that ran it was worn.
+    worn: bool,
+}
 
 impl SqliteMachine {
     /// Applies one entry within the open transaction. If `failed` is given, the entry is known to fail with it and is
@@ -86,38 +97,26 @@ impl SqliteMachine {
         let result = match body {
             Body::Call(call) => {
                 let ask = Ask::Apply { method: &call.method, payload: &call.payload, caller: command.caller.as_ref() };
-                match self.audit(batch, index, &ask)? {
-                    Audit::Lost { rejection, worn } => return self.lost_by_reuse(index, rejection, worn),
-                    audit @ (Audit::None | Audit::Watched(_)) => {
-                        let kept = self.reuses(batch, index);
-                        reused = kept && batch.has_instance();
-                        let called = self.core.call(batch, &ask, kept);
-                        worn = called.worn;
-                        match called.answer {
-                            Err(Ended::Fault(fault)) => return Err(fault),
-                            _ if (called.worn || called.died) && self.core.undo()? => {
-                                reused = false;
-                                self.core.execute("SAVEPOINT _telegraft_entry")?;
-                                self.core.call(batch, &ask, false).answer
-                            }
-                            result => {
-                                if let Audit::Watched(fresh) = audit {
-                                    self.compare(batch, index, fresh, &result)?;
-                                }
-                                result
-                            }
-                        }
-                    }
-                    Audit::Ran(digest) => {
-                        // Keep this instance if there is none yet.
-                        let keep = !batch.has_instance();
-                        let result = self.core.call(batch, &ask, keep).answer;
-                        self.compare(batch, index, digest, &result)?;
-                        result
+                match self.run_call(batch, &ask)? {
+                    ControlFlow::Break(lost) => return Ok(lost),
+                    ControlFlow::Continue(ran) => {
+                        (reused, worn) = (ran.reused, ran.worn);
+                        ran.result
                     }
                 }
             }
-            _ => self.run_own(batch, body),
+            Body::ModuleChunk(chunk) => self.core.take_chunk(batch, index, chunk),
+            Body::Activate(activate) => self.core.activate(batch, index, activate),
+            Body::SetLimits(set) => self.core.set_limits(batch, set),
+            Body::Rollback(rollback) => self.core.roll_back(batch, index, rollback),
+            Body::Remove(remove) => self.core.remove(batch, remove),
+            Body::SetEngine(set) => self.core.set_engine(batch, index, set),
+            Body::EndReuse(end) => self.core.end_reuse(batch, end),
+            Body::Checkpoint(checkpoint) => self.core.checkpoint(batch, index, checkpoint),
+            Body::DigestReport(report) => self.core.take_report(batch, report),
+            Body::FireAlarm(_) => self.core.fire_alarm(batch),
+            Body::ChangeAlarms(change) => self.core.change_alarms(batch, change),
+            Body::SetEvents(set) => self.core.set_events(batch, set),
         };
         let result = result.and_then(|reply| self.check_references().map(|()| reply));
         match result.and_then(|reply| self.core.store_outputs(batch).map(|()| reply)) {
@@ -140,24 +139,43 @@ impl SqliteMachine {
         }
     }
 
-    /// Runs an entry that is not a client's call.
-    fn run_own(&mut self, batch: &mut Batch, body: &Body) -> Result<Bytes, Ended> {
+    /// Runs a client's call, in a reused instance if the machine allows that. Breaks if the open transaction is lost.
+    fn run_call(&mut self, batch: &mut Batch, ask: &Ask<'_>) -> Result<ControlFlow<Applied, Ran>, MachineFault> {
         let index = batch.meta().applied;
-        match body {
-            Body::Call(_) => Err(Cause::EmptyCommand.into()),
-            Body::ModuleChunk(chunk) => self.core.take_chunk(batch, index, chunk),
-            Body::Activate(activate) => self.core.activate(batch, index, activate),
-            Body::SetLimits(set) => self.core.set_limits(batch, set),
-            Body::Rollback(rollback) => self.core.roll_back(batch, index, rollback),
-            Body::Remove(remove) => self.core.remove(batch, remove),
-            Body::SetEngine(set) => self.core.set_engine(batch, index, set),
-            Body::EndReuse(end) => self.core.end_reuse(batch, end),
-            Body::Checkpoint(checkpoint) => self.core.checkpoint(batch, index, checkpoint),
-            Body::DigestReport(report) => self.core.take_report(batch, report),
-            Body::FireAlarm(_) => self.core.fire_alarm(batch),
-            Body::ChangeAlarms(change) => self.core.change_alarms(batch, change),
-            Body::SetEvents(set) => self.core.set_events(batch, set),
-        }
+        let (mut reused, mut worn) = (false, false);
+        let result = match self.audit(batch, index, ask)? {
+            Audit::Lost { rejection, worn } => {
+                return self.lost_by_reuse(index, rejection, worn).map(ControlFlow::Break);
+            }
+            audit @ (Audit::None | Audit::Watched(_)) => {
+                let kept = self.reuses(batch, index);
+                reused = kept && batch.has_instance();
+                let called = self.core.call(batch, ask, kept);
+                worn = called.worn;
+                match called.answer {
+                    Err(Ended::Fault(fault)) => return Err(fault),
+                    _ if (called.worn || called.died) && self.core.undo()? => {
+                        reused = false;
+                        self.core.execute("SAVEPOINT _telegraft_entry")?;
+                        self.core.call(batch, ask, false).answer
+                    }
+                    result => {
+                        if let Audit::Watched(fresh) = audit {
+                            self.compare(batch, index, fresh, &result)?;
+                        }
+                        result
+                    }
+                }
+            }
+            Audit::Ran(digest) => {
+                // Keep this instance if there is none yet.
+                let keep = !batch.has_instance();
+                let result = self.core.call(batch, ask, keep).answer;
+                self.compare(batch, index, digest, &result)?;
+                result
+            }
+        };
+        Ok(ControlFlow::Continue(Ran { result, reused, worn }))
     }
 
     /// Rejects an entry after which rows refer to rows that do not exist.

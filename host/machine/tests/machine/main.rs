@@ -13,6 +13,7 @@ mod failures;
 mod golden;
 mod guests;
 mod live;
+mod live_init;
 mod modules;
 mod probe;
 mod reading;
