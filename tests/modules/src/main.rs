@@ -7,11 +7,20 @@ use std::{env, ffi::OsString, fs, path::Path, process::ExitCode};
 use anyhow::{Context, Result};
 use sha2::{Digest, Sha256};
 
+const USAGE: &str = "usage: telegraft-modules DIR\n\nWrites the modules of this repository into DIR.";
+
 fn main() -> ExitCode {
     let arguments: Vec<OsString> = env::args_os().skip(1).collect();
-    let [folder] = arguments.as_slice() else {
-        eprintln!("usage: telegraft-modules DIR\n\nWrites the modules of this repository into DIR.");
-        return ExitCode::from(2);
+    let folder = match arguments.as_slice() {
+        [flag] if flag == "--help" || flag == "-h" => {
+            println!("{USAGE}");
+            return ExitCode::SUCCESS;
+        }
+        [folder] if !folder.as_encoded_bytes().starts_with(b"-") => folder,
+        _ => {
+            eprintln!("{USAGE}");
+            return ExitCode::from(2);
+        }
     };
     match write_all(Path::new(folder)) {
         Ok(()) => ExitCode::SUCCESS,

@@ -101,6 +101,12 @@ fn the_program_writes_the_modules_and_prints_their_digests() {
 
     let without = Command::new(env!("CARGO_BIN_EXE_telegraft-modules")).output().expect("runs");
     assert_eq!(without.status.code(), Some(2));
+    for (flag, code) in [("--help", 0), ("--unknown", 2)] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_telegraft-modules"));
+        let run = command.arg(flag).current_dir(folder.path()).output().expect("runs");
+        assert!([run.stdout, run.stderr].concat().starts_with(b"usage:") && !folder.path().join(flag).exists());
+        assert_eq!(run.status.code(), Some(code));
+    }
     let file = target.join("chat.wasm");
     let onto_file = Command::new(env!("CARGO_BIN_EXE_telegraft-modules")).arg(&file).output().expect("runs");
     assert_eq!(onto_file.status.code(), Some(1));
