@@ -110,7 +110,7 @@ impl Members {
             let asked = WatchEvents { method: SUBSCRIBE.to_owned(), request, ..WatchEvents::default() };
             let begun = connections[number % connections.len()].events().watch(token::request(asked)).await;
             bar.inc(1);
-            Ok(begun.map_err(|status| Failure::of_status("subscribing", &status))?.into_inner())
+            Ok(begun.map_err(|status| Failure::of_read("subscribing", &status))?.into_inner())
         };
         stream::iter(0..count).map(subscribe).buffer_unordered(CONCURRENCY).try_collect().await
     }

@@ -185,7 +185,7 @@ pub async fn role(target: &Target, command: &RoleCommand, output: Output) -> Res
 pub async fn whoami(target: &Target, output: Output) -> Result<(), Failure> {
     let connection = target.connect().await?;
     let me = connection.access().who_am_i(connection.request(GetIdentity {})).await;
-    let me = me.map_err(|status| Failure::of_status("the host does not say who you are", &status))?.into_inner();
+    let me = me.map_err(|status| Failure::of_read("the host does not say who you are", &status))?.into_inner();
     if output.json {
         let expires = (me.expires_us != 0).then(|| time_text(me.expires_us));
         return output.json(
@@ -223,7 +223,7 @@ pub async fn remove(connection: &Connection, kind: Kind, name: &str) -> Result<(
 /// Fetches the entries of one kind.
 pub async fn list(connection: &Connection, kind: Kind) -> Result<Vec<AccessEntry>, Failure> {
     let listed = connection.access().list(connection.request(ListAccessEntries { kind: kind.into() })).await;
-    Ok(listed.map_err(|status| Failure::of_status("the list was refused", &status))?.into_inner().entries)
+    Ok(listed.map_err(|status| Failure::of_read("the list was refused", &status))?.into_inner().entries)
 }
 
 /// Reports a change of the entry `name`; `told` is for people.

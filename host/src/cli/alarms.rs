@@ -85,7 +85,7 @@ async fn list(connection: &Connection, args: &AlarmsArgs) -> Result<AlarmList, F
             only_parked: args.parked,
         });
         let page = AlarmsClient::new(connection.channel.clone()).list(request).await;
-        let mut page = page.map_err(|status| Failure::of_status("listing the alarms", &status))?.into_inner();
+        let mut page = page.map_err(|status| Failure::of_read("listing the alarms", &status))?.into_inner();
         list.alarms.append(&mut page.alarms);
         list = AlarmList { alarms: list.alarms, ..page };
         if list.next_page_token.is_empty() || list.alarms.len() >= args.limit as usize {

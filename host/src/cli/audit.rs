@@ -4,7 +4,7 @@ use clap::Args;
 use comfy_table::Cell;
 use serde_json::{Value, json};
 use telegraft_directory::DONE;
-use telegraft_proto::v1::{AuditEntry, GetAuditLog};
+use telegraft_proto::v1::{AuditEntry, GetAuditLog, GetIdentity};
 
 use super::{
     access::time_text,
@@ -35,8 +35,7 @@ pub async fn run(target: &Target, args: &AuditArgs, output: Output) -> Result<()
     loop {
         let request = connection.request(GetAuditLog { after, limit: if after.is_some() { PAGE } else { args.last } });
         let page = connection.access().audit(request).await;
-        let page =
-            page.map_err(|status| Failure::of_status("the audit log was not read", &status))?.into_inner().entries;
+        let page = page.map_err(|status| Failure::of_read("the audit log was not read", &status))?.into_inner().entries;
         after = page.last().map(|last| last.number).filter(|_| after.is_some() && page.len() == PAGE as usize);
         entries.extend(page);
         if after.is_none() {
@@ -54,6 +53,12 @@ pub async fn run(target: &Target, args: &AuditArgs, output: Output) -> Result<()
         output.line("there are no records");
     } else {
         print_table(&entries, output);
+    }
+    if connection.access().who_am_i(connection.request(GetIdentity {})).await.is_ok_and(|me| me.get_ref().open) {
+        stderr_line(
+            "note: this host is open (access.required is not set), so it does not record what anonymous callers do to modules, \
+             limits and alarms. `telegraft machine history` lists activations and limits; docs/access.md says how to require access",
+        );
     }
     Ok(())
 }

@@ -140,7 +140,7 @@ async fn write(target: &Target, file: &Path) -> Result<BackupInfo, Failure> {
 async fn receive(target: &Target, mut to: impl Write) -> Result<(), Failure> {
     let connection = target.connect().await?;
     let request = connection.request_within(BackupMachine { machine: connection.machine.clone() }, TIMEOUT);
-    let failed = |status| Failure::of_status("the backup", &status);
+    let failed = |status| Failure::of_read("the backup", &status);
     let mut parts = connection.machines().backup(request).await.map_err(failed)?.into_inner();
     let bar = ProgressBar::new_spinner();
     if let Ok(style) = ProgressStyle::with_template("{spinner} backing up: {bytes}, {binary_bytes_per_sec}") {

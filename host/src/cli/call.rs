@@ -235,7 +235,7 @@ pub async fn request(target: &Target, args: &RequestArgs, output: Output) -> Res
         expires_index: 0,
     };
     let reply = connection.telegraft().client_request(connection.request(call)).await;
-    print_reply(&name, reply.map(tonic::Response::into_inner), method.as_ref(), output)
+    print_reply(reply.map_err(|status| Failure::of_status(&name, &status))?.into_inner(), method.as_ref(), output)
 }
 
 /// Sends a read with `ClientQuery`.
@@ -256,16 +256,10 @@ pub async fn query(target: &Target, args: &QueryArgs, output: Output) -> Result<
         min_index,
     };
     let reply = connection.telegraft().client_query(connection.request(call)).await;
-    print_reply(&name, reply.map(tonic::Response::into_inner), method.as_ref(), output)
+    print_reply(reply.map_err(|status| Failure::of_read(&name, &status))?.into_inner(), method.as_ref(), output)
 }
 
-fn print_reply(
-    name: &str,
-    reply: Result<CallReply, Status>,
-    method: Option<&Method>,
-    output: Output,
-) -> Result<(), Failure> {
-    let reply = reply.map_err(|status| Failure::of_status(name, &status))?;
+fn print_reply(reply: CallReply, method: Option<&Method>, output: Output) -> Result<(), Failure> {
     let answer = match method {
         Some(method) => method.decode(reply.payload)?,
         None => Value::String(to_hex(&reply.payload)),
@@ -310,7 +304,8 @@ pub async fn call(target: &Target, args: &CallArgs, output: Output) -> Result<()
         client.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
         client.unary(request, path, Bare).await
     };
-    let reply = reply.await.map_err(|status| Failure::of_status(&method.name, &status))?;
+    let failure = if method.query { Failure::of_read } else { Failure::of_status };
+    let reply = reply.await.map_err(|status| failure(&method.name, &status))?;
     let index = reply.metadata().get("telegraft-index").and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
     let answer = method.decode(reply.into_inner())?;
     if output.json {

@@ -213,7 +213,7 @@ async fn restore_main(target: &Target, backup: &Path) -> Result<(), Failure> {
 /// Returns the host's refusal.
 pub async fn hosts(connection: &Connection) -> Result<Vec<HostInfo>, Failure> {
     let list = client(connection).hosts(connection.request(ListHosts {})).await;
-    list.map(|list| list.into_inner().hosts).map_err(|status| Failure::of_status("listing the hosts", &status))
+    list.map(|list| list.into_inner().hosts).map_err(|status| Failure::of_read("listing the hosts", &status))
 }
 
 /// Changes a host's part in the cluster. If the host is to leave, waits until others have replaced it.

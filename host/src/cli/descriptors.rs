@@ -53,7 +53,7 @@ impl Service {
             .modules()
             .describe(request)
             .await
-            .map_err(|status| Failure::of_status("describing the active module", &status))?
+            .map_err(|status| Failure::of_read("describing the active module", &status))?
             .into_inner();
         if description.service.is_empty() {
             return Ok(None);

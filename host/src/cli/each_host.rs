@@ -62,7 +62,7 @@ impl<'a, T: Default> EachHost<'a, T> {
         let mut all = Self { hosts: Vec::new(), target, listed: None };
         if which.hosts.is_empty() {
             let listed = list(&target.connect().await?).await;
-            all.set(listed.map_err(|status| Failure::of_status("cannot list the hosts", &status))?);
+            all.set(listed.map_err(|status| Failure::of_read("cannot list the hosts", &status))?);
         } else {
             all.hosts = which.hosts.iter().map(|address| Asked::new(0, address.clone())).collect();
         }
@@ -99,7 +99,7 @@ impl<'a, T: Default> EachHost<'a, T> {
                     .await
                     .map_err(|why| Failure::new(Kind::Unreachable, format!("cannot reach {}: {why}", host.address)))?,
             };
-            let reply = call(&connection, &host.known).await.map_err(|status| Failure::of_status(doing, &status))?;
+            let reply = call(&connection, &host.known).await.map_err(|status| Failure::of_read(doing, &status))?;
             host.connection = Some(connection);
             Ok(reply)
         }))

@@ -69,7 +69,24 @@ impl Failure {
 
     /// Creates a failure from a failed call: its status, the reason, and advice. `doing` says what was attempted.
     pub fn of_status(doing: &str, status: &Status) -> Self {
+        Self::of_call(doing, status, true)
+    }
+
+    /// Like [`Self::of_status`], for a call that cannot write. It does not say whether something was written.
+    pub fn of_read(doing: &str, status: &Status) -> Self {
+        Self::of_call(doing, status, false)
+    }
+
+    /// Adds what earlier calls of the same command have done, and what to do about that.
+    pub fn after(mut self, done: &str) -> Self {
+        self.message = format!("{}\n  note: {done}", self.message.replace(NOTHING_WRITTEN, ""));
+        self.details["note"] = done.into();
+        self
+    }
+
+    fn of_call(doing: &str, status: &Status, may_write: bool) -> Self {
         let (code, text) = code_and_text(status);
+        let text = if is_broken(status) && !may_write { "the connection broke before the reply" } else { text };
         let code_name = code_name(code);
         let info = status.get_details_error_info();
         let reason = info.as_ref().map(|info| info.reason.clone()).unwrap_or_default();
@@ -86,11 +103,17 @@ impl Failure {
             message.push_str(&format!("\n  leader: {leader}"));
         }
         match applied.as_str() {
-            "no" => message.push_str("\n  applied: no, nothing was written"),
+            _ if !may_write => {}
+            "no" => message.push_str(NOTHING_WRITTEN),
             "unknown" => message.push_str("\n  applied: unknown, the write may or may not have happened"),
             _ => {}
         }
-        if let Some(advice) = advice(code, &reason, &applied, &limit, &cause) {
+        let advice = match code {
+            _ if may_write => advice(code, &reason, &applied, &limit, &cause),
+            Code::DeadlineExceeded if applied != "no" => Some("allow more time with --timeout 30s"),
+            _ => advice(code, &reason, "no", &limit, &cause),
+        };
+        if let Some(advice) = advice {
             message.push_str(&format!("\n  what to do: {advice}"));
         }
         if is_broken(status) {
@@ -141,6 +164,9 @@ impl From<anyhow::Error> for Failure {
         Self::refused(chain(&*error))
     }
 }
+
+/// The line of a write that was certainly not applied.
+const NOTHING_WRITTEN: &str = "\n  applied: no, nothing was written";
 
 /// Why a host may close a connection that it has just accepted, and what to do.
 pub const PORT_MAY_BE_FULL: &str = "if the host closes connections at once, its client port may be full: have clients \
@@ -243,7 +269,7 @@ fn advice(code: Code, reason: &str, applied: &str, limit: &str, cause: &str) -> 
             Some("put a valid token into the variable TELEGRAFT_TOKEN, or name its file with --token-file")
         }
         ("DENIED", _) => Some("`telegraft whoami` shows your roles; an admin can give you others"),
-        ("POSITION_TOO_OLD" | "POSITION_AHEAD", _) => {
+        ("POSITION_TOO_OLD" | "POSITION_AHEAD" | "OTHER_ORIGIN", _) => {
             Some("`telegraft machine events` shows which events are kept; without --after, `watch` shows the new ones")
         }
         ("OVERLOADED", _) => Some("try again in a moment, or with fewer clients at once"),

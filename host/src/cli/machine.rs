@@ -173,6 +173,11 @@ impl FromStr for Setting {
             .split_once('=')
             .ok_or_else(|| "write NAME=VALUE, for example fuel=500000000 or value_bytes=2MiB".to_owned())?;
         let (name, value) = (name.trim(), value.trim());
+        if let Some(flag @ ("bytes" | "age")) = name.strip_prefix("events_") {
+            return Err(format!(
+                "{name} belongs to the window of events: use `telegraft machine events --{flag} {value}`"
+            ));
+        }
         let limit = LIMITS.iter().find(|limit| limit.name == name).ok_or_else(|| {
             let names: Vec<&str> = LIMITS.iter().map(|limit| limit.name).collect();
             format!("there is no limit {name:?}; the limits are {}", names.join(", "))
@@ -206,7 +211,7 @@ pub async fn run(target: &Target, command: &MachineCommand, output: Output) -> R
             let connection = target.connect().await?;
             let request = GetHistory { machine: connection.machine.clone(), limit: args.limit.unwrap_or(0) };
             let history = connection.machines().history(connection.request(request)).await;
-            let history = history.map_err(|status| Failure::of_status("getting the machine's history", &status))?;
+            let history = history.map_err(|status| Failure::of_read("getting the machine's history", &status))?;
             print_history(&history.into_inner().entries, output)
         }
     }
@@ -223,7 +228,7 @@ async fn limits(target: &Target, args: &LimitsArgs, output: Output) -> Result<()
     let connection = target.connect().await?;
     let request = connection.request(GetLimits { machine: connection.machine.clone() });
     let before = connection.machines().limits(request).await;
-    let before = before.map_err(|status| Failure::of_status("getting the limits", &status))?.into_inner();
+    let before = before.map_err(|status| Failure::of_read("getting the limits", &status))?.into_inner();
     if args.set.is_empty() {
         return print_limits(&before, output);
     }

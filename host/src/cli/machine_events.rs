@@ -52,14 +52,16 @@ pub async fn run(target: &Target, args: &EventsArgs, output: Output) -> Result<(
         remove_tables: args.remove_table.clone(),
     };
     let (connection, machine) = (target.connect().await?, target.machine.clone());
-    let (doing, reply) = if change == ConfigureEvents::default() {
+    let reply = if change == ConfigureEvents::default() {
         let request = connection.request(GetEventSettings { machine });
-        ("getting the settings of events", connection.events().settings(request).await)
+        let reply = connection.events().settings(request).await;
+        reply.map_err(|status| Failure::of_read("getting the settings of events", &status))
     } else {
         let request = connection.request(ConfigureEvents { machine, ..change });
-        ("changing the settings of events", connection.events().configure(request).await)
+        let reply = connection.events().configure(request).await;
+        reply.map_err(|status| Failure::of_status("changing the settings of events", &status))
     };
-    print(&reply.map_err(|status| Failure::of_status(doing, &status))?.into_inner(), output)
+    print(&reply?.into_inner(), output)
 }
 
 fn print(settings: &EventSettings, output: Output) -> Result<(), Failure> {

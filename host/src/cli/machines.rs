@@ -3,26 +3,29 @@
 
 use std::{
     io::{IsTerminal as _, Write as _},
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
 use clap::Args;
 use comfy_table::Cell;
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
 use telegraft_directory::MAIN_NAME;
+use telegraft_ports::chain;
 use telegraft_proto::v1::{
     CreateMachine, DropMachine, ListMachines, MachineInfo, RebuildMachine, RebuiltMachine, RenameMachine, TakeSnapshot,
     TakenSnapshot,
 };
+use telegraft_wasm::{check_complexity, check_preamble};
 use tonic::Code;
 
 use super::{
     connect::{Connection, TIMEOUT, Target},
     failure::Failure,
     module::{UPLOAD_TIMEOUT, activate, read, upload},
-    output::{Output, grouped, number},
+    output::{Output, grouped},
     streams::stderr_line,
 };
 
@@ -111,10 +114,9 @@ pub(super) fn replicas(text: &str) -> Result<u32, String> {
 ///
 /// # Errors
 ///
-/// Returns the cluster's refusal, or fails if the module's file cannot be read.
+/// Returns the cluster's refusal, or fails if the module's file is not a valid component.
 pub async fn create(target: &Target, args: &CreateArgs, output: Output) -> Result<(), Failure> {
-    // Read the file first, so that an unreadable file does not leave a machine without a module.
-    let module = args.module.as_deref().map(read).transpose()?;
+    let module = args.module.as_deref().map(checked).transpose()?;
     let connection = target.connect().await?;
     let message = CreateMachine { name: args.name.clone(), replicas: args.replicas, from: args.from.clone() };
     let request = connection.request_within(message, if args.from.is_empty() { TIMEOUT } else { UPLOAD_TIMEOUT });
@@ -122,10 +124,24 @@ pub async fn create(target: &Target, args: &CreateArgs, output: Output) -> Resul
     let created = created.map_err(|status| Failure::of_status("creating the machine", &status))?.into_inner();
     if let Some(bytes) = module {
         let own = Connection { machine: created.name.clone(), ..connection };
-        let digest = upload(&own, bytes, !output.json).await?.digest;
-        activate(&own, &digest, false).await?;
+        let installed = async { activate(&own, &upload(&own, bytes, !output.json).await?.digest, false).await }.await;
+        let name = &created.name;
+        installed.map_err(|failure| {
+            failure.after(&format!(
+                "the machine {name} was created. Give it a module with `telegraft module activate FILE --machine {name}`, or \
+                 remove it with `telegraft machine drop {name}`"
+            ))
+        })?;
     }
     print(&[created], output)
+}
+
+/// Reads a module, with the checks that need no compiler, so that a wrong file does not leave a machine without a module.
+fn checked(file: &Path) -> Result<Bytes, Failure> {
+    let bytes = read(file)?;
+    let refused = |bad| Failure::usage(format!("no machine was created: {}: {}", file.display(), chain(&bad)));
+    check_preamble(&bytes).and_then(|()| check_complexity(&bytes)).map_err(refused)?;
+    Ok(bytes)
 }
 
 /// Lists the machines.
@@ -139,7 +155,7 @@ pub async fn list(target: &Target, args: &ListArgs, output: Output) -> Result<()
     loop {
         let request = ListMachines { prefix: args.prefix.clone(), limit: PAGE, page_token };
         let page = connection.machines().list(connection.request(request)).await;
-        let page = page.map_err(|status| Failure::of_status("listing the machines", &status))?.into_inner();
+        let page = page.map_err(|status| Failure::of_read("listing the machines", &status))?.into_inner();
         machines.extend(page.machines);
         page_token = page.next_page_token;
         if page_token.is_empty() {
@@ -206,7 +222,7 @@ pub(super) async fn replace(connection: &Connection, name: &str, to: &str) -> Re
 pub(super) async fn find(connection: &Connection, name: &str) -> Result<Option<MachineInfo>, Failure> {
     let request = ListMachines { prefix: name.to_owned(), limit: 1, page_token: String::new() };
     let page = connection.machines().list(connection.request(request)).await;
-    let page = page.map_err(|status| Failure::of_status("looking for the machine", &status))?.into_inner();
+    let page = page.map_err(|status| Failure::of_read("looking for the machine", &status))?.into_inner();
     Ok(page.machines.into_iter().find(|machine| machine.name == name))
 }
 
@@ -313,16 +329,21 @@ pub(super) fn print(machines: &[MachineInfo], output: Output) -> Result<(), Fail
         let machines: Vec<Value> = machines.iter().map(json_of).collect();
         return output.json(&json!({ "machines": machines }));
     }
-    let mut table = output.table(&["machine", "replicas", "hosts"]);
+    let mut table = output.table(&["machine", "replicas", "voters"]);
     for machine in machines {
         let voters: Vec<String> = machine.voters.iter().map(u64::to_string).collect();
-        table.add_row(vec![Cell::new(&machine.name), number(machine.replicas), Cell::new(voters.join(", "))]);
+        let replicas = match machine.replicas as usize {
+            _ if machine.name == MAIN_NAME => "all hosts".to_owned(),
+            wanted if wanted == voters.len() => wanted.to_string(),
+            wanted => format!("{} of {wanted}", voters.len()),
+        };
+        table.add_row(vec![Cell::new(&machine.name), Cell::new(replicas), Cell::new(voters.join(", "))]);
     }
     output.print_table(&table);
     Ok(())
 }
 
-/// A machine for programs.
+/// A machine for programs. `replicas` is the number that was asked for; `main` has none, since it is on all hosts.
 pub(super) fn json_of(MachineInfo { name, group, replicas, voters }: &MachineInfo) -> Value {
-    json!({ "name": name, "group": group, "replicas": replicas, "voters": voters })
+    json!({ "name": name, "group": group, "replicas": (name != MAIN_NAME).then_some(replicas), "voters": voters })
 }

@@ -334,7 +334,7 @@ fn confirm(what: &str) -> Result<(), Failure> {
 pub async fn list(connection: &Connection) -> Result<Vec<ModuleInfo>, Failure> {
     let request = connection.request(ListModules { machine: connection.machine.clone() });
     let result = connection.modules().list(request).await;
-    Ok(result.map_err(|status| Failure::of_status("listing the modules", &status))?.into_inner().modules)
+    Ok(result.map_err(|status| Failure::of_read("listing the modules", &status))?.into_inner().modules)
 }
 
 /// Describes a module as JSON.

@@ -85,5 +85,5 @@ async fn of_active(target: &Target) -> Result<Bytes, Failure> {
     let connection = target.connect().await?;
     let request = connection.request(DescribeModule { machine: connection.machine.clone() });
     let described = connection.modules().describe(request).await;
-    Ok(described.map_err(|status| Failure::of_status("describing the active module", &status))?.into_inner().service)
+    Ok(described.map_err(|status| Failure::of_read("describing the active module", &status))?.into_inner().service)
 }

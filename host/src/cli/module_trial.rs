@@ -55,7 +55,7 @@ pub async fn dry_run(connection: &Connection, bytes: Bytes, reuse: bool, output:
     let chunks = chunks(bytes, TryModule { machine: connection.machine.clone(), reuse, ..TryModule::default() });
     let request = connection.request_within(chunks, DRY_RUN_TIMEOUT);
     let report = connection.modules().dry_run(request).await;
-    let report = report.map_err(|status| Failure::of_status("the dry run was refused", &status))?.into_inner();
+    let report = report.map_err(|status| Failure::of_read("the dry run was refused", &status))?.into_inner();
     if output.json {
         output.json(&dry_run_json(&report))?;
     } else {
@@ -80,7 +80,7 @@ pub async fn rehearse(
     // There is no deadline, because the time to rebuild the state grows with the log. The host ends the rehearsal when
     // this process ends.
     let events = connection.modules().rehearse(super::token::request(chunks(bytes, head))).await;
-    let events = events.map_err(|status| Failure::of_status("the rehearsal was refused", &status))?.into_inner();
+    let events = events.map_err(|status| Failure::of_read("the rehearsal was refused", &status))?.into_inner();
     let bar = if output.json { ProgressBar::hidden() } else { progress() };
     let received = receive(events, &bar).await;
     bar.finish_and_clear();
@@ -118,7 +118,7 @@ struct Received {
 async fn receive(mut events: Streaming<RehearsalEvent>, bar: &ProgressBar) -> Result<Received, Failure> {
     let (mut modules, mut differences) = (Vec::new(), Vec::new());
     loop {
-        let event = events.message().await.map_err(|status| Failure::of_status("the rehearsal failed", &status))?;
+        let event = events.message().await.map_err(|status| Failure::of_read("the rehearsal failed", &status))?;
         match event {
             Some(RehearsalEvent { event: Some(Event::Progress(RehearsalProgress { stage, done, total })) }) => {
                 bar.set_length(total);

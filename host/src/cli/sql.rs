@@ -71,7 +71,7 @@ pub async fn run(target: &Target, args: &SqlArgs, output: Output) -> Result<(), 
     spinner.enable_steady_tick(Duration::from_millis(100));
     let selected = connection.machines().select(connection.request_within(request, timeout)).await;
     spinner.finish_and_clear();
-    let selected = selected.map_err(|status| Failure::of_status("the statement", &status))?.into_inner();
+    let selected = selected.map_err(|status| Failure::of_read("the statement", &status))?.into_inner();
     if output.json {
         output.json(&as_json(&selected))?;
     } else if args.csv {

@@ -111,7 +111,7 @@ async fn ask(address: String, timeout: Timeout, digest: bool) -> (Seen, Option<F
     };
     let denied =
         answer.as_ref().err().filter(|status| matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied));
-    let denied = denied.map(|status| Failure::of_status("the status was refused", status));
+    let denied = denied.map(|status| Failure::of_read("the status was refused", status));
     (Seen { address, answer: answer.map_err(|status| in_one_line(&status)) }, denied)
 }
 
@@ -189,7 +189,7 @@ impl Verdict {
         let leads = |machine: &MachineStatus| machine.term == newest && machine.role() == Role::Leader;
         self.leader = machines.iter().find(|(_, machine)| leads(machine)).map(|(id, _)| *id);
         if self.leader.is_none() {
-            self.troubles.push("there is no leader: writes wait until a majority of the hosts is up".to_owned());
+            self.look_for_unreachable_leader(&machines, newest);
         }
         self.compare_digests(&machines);
         self.compare_effects(&machines);
@@ -204,6 +204,24 @@ impl Verdict {
         for (id, machine) in &machines {
             let fresh = machine.alarms.iter().filter(|alarm| alarms.insert(alarm));
             self.notes.extend(fresh.map(|alarm| format!("host {id}: {alarm}")));
+        }
+    }
+
+    /// No host that has answered leads in the newest term. The leader may be one that only this command cannot reach.
+    fn look_for_unreachable_leader(&mut self, machines: &[(u64, &MachineStatus)], term: u64) {
+        let followed = |machine: &MachineStatus| {
+            let is_connected = machine.peers.iter().any(|peer| peer.host_id == machine.leader_id && peer.connected);
+            (machine.term == term && is_connected).then_some(machine.leader_id)
+        };
+        let mut leaders = machines.iter().filter_map(|(_, machine)| followed(machine));
+        self.leader = leaders.find(|leader| machines.iter().all(|(id, _)| id != leader));
+        match self.leader {
+            Some(id) => self
+                .notes
+                .push(format!("host {id} leads: other hosts are connected to it, but it does not answer this command")),
+            None => {
+                self.troubles.push("there is no leader: writes wait until a majority of the hosts is up".to_owned())
+            }
         }
     }
 

@@ -189,7 +189,11 @@ pub struct Inspection {
 }
 
 /// Checks the first 8 bytes: magic number, version and layer.
-pub(crate) fn check_preamble(bytes: &[u8]) -> Result<(), BadModule> {
+///
+/// # Errors
+///
+/// If they are not those of a component.
+pub fn check_preamble(bytes: &[u8]) -> Result<(), BadModule> {
     match bytes.get(..8) {
         Some([0, b'a', b's', b'm', 0x0d, 0, 1, 0]) => Ok(()),
         Some([0, b'a', b's', b'm', 1, 0, 0, 0]) => Err(BadModule::CoreModule),

@@ -50,7 +50,8 @@ pub use bindings::Contract;
 pub use compiler::{Compiler, CompilerOptions, CompilerProcess, check_complexity, compile_for_parent};
 pub use engine::{CompilerError, PROCESSOR, SETTINGS, WASMTIME};
 pub use inspect::{
-    BadModule, Description, Inspection, Method, Service, StreamFields, decode_descriptors, decode_service, label,
+    BadModule, Description, Inspection, Method, Service, StreamFields, check_preamble, decode_descriptors,
+    decode_service, label,
 };
 pub use instance::{Ask, Context, Cost, Guest, describe};
 pub use limits::{InstanceLimits, MEMORY_BYTES_MAX};

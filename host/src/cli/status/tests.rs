@@ -67,6 +67,22 @@ fn a_leader_of_an_older_term_is_not_the_leader() {
 }
 
 #[test]
+fn a_leader_that_only_the_command_cannot_reach_is_the_leader() {
+    let verdict = |connected| {
+        let leader = telegraft_proto::v1::PeerStatus { host_id: 1, connected, ..Default::default() };
+        let follower = with(host(2, Role::Follower, 3, 10), |machine| machine.peers = vec![leader]);
+        Verdict::of(&[unreachable("a:1"), follower], MAIN_NAME)
+    };
+    let (alive, lost) = (verdict(true), verdict(false));
+    assert_eq!(
+        (alive.leader, &*alive.troubles),
+        (Some(1), &["a:1 cannot be reached: connection refused".to_owned()][..])
+    );
+    assert!(alive.notes[0].starts_with("host 1 leads"), "{alive:?}");
+    assert!(lost.leader.is_none() && lost.troubles[1].contains("no leader"), "{lost:?}");
+}
+
+#[test]
 fn digests_are_compared_at_equal_indexes_only() {
     let same_index =
         [with_digest(host(1, Role::Leader, 3, 10), "aa"), with_digest(host(2, Role::Follower, 3, 10), "bb")];
