@@ -53,6 +53,9 @@ async fn the_console_is_public_and_only_its_own_origins_may_call() -> Result<()>
     ensure!(script.header("content-type").starts_with("text/javascript"), "{:?}", script.headers);
     let moved = Call::new(Method::GET, "/ui/chat").send(first.http).await?;
     ensure!(moved.header("location") == format!("http://{}/ui/chat", first.client), "{moved:?}");
+    let mapped = Call::new(Method::GET, "/ui").with("host", "localhost:1").send(first.http).await?;
+    let advice = format!("leads to port {}", first.client.port());
+    ensure!(mapped.status == 404 && String::from_utf8_lossy(&mapped.body).contains(&advice), "{mapped:?}");
 
     let (own, port) = (first.client.to_string(), second.client.port());
     for (origin, called, status) in [

@@ -1,6 +1,7 @@
 //! HTTP without gRPC: `/metrics`, `/livez` and `/readyz`, and the way to the console.
 
 mod bounds;
+mod console;
 mod meters;
 pub mod metrics;
 mod page;
@@ -16,7 +17,7 @@ use axum::{
     Router,
     extract::State,
     http::{StatusCode, Uri, header::CONTENT_TYPE},
-    response::{IntoResponse, Redirect},
+    response::IntoResponse,
     routing::get,
 };
 use tokio::sync::Mutex;
@@ -29,17 +30,9 @@ pub fn router(machines: Arc<Machines>) -> Router {
         .route("/metrics", get(metrics))
         .route("/livez", get(async || "ok\n"))
         .route("/readyz", get(ready))
-        .route("/ui", get(console))
-        .route("/ui/{*page}", get(console))
+        .route("/ui", get(console::lead_to))
+        .route("/ui/{*page}", get(console::lead_to))
         .with_state(machines)
-}
-
-/// The console is on the client port, where its calls go.
-async fn console(State(machines): State<Arc<Machines>>, uri: Uri) -> Redirect {
-    let host = &machines.shared().host;
-    let [client, ..] = host.settings.tls.ports();
-    let scheme = if client.is_on() { "https" } else { "http" };
-    Redirect::temporary(&format!("{scheme}://{}{}", host.address.client, uri.path()))
 }
 
 async fn ready(State(machines): State<Arc<Machines>>, uri: Uri) -> impl IntoResponse {
