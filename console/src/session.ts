@@ -177,7 +177,7 @@ export async function follow(
   signal: AbortSignal,
   onEvent: (event: Event) => void,
 ) {
-  let after = request.after ?? "";
+  let [after, origin] = [request.after ?? "", ""];
   let failures = 0;
   for (let address = host.value.address; !signal.aborted; await sleep(pauseAfter(failures++))) {
     const [moved, silent] = [new AbortController(), new AbortController()];
@@ -192,7 +192,8 @@ export async function follow(
           acceptedAt ??= Date.now();
           clearTimeout(timer);
           timer = setTimeout(() => silent.abort(), SILENCE_MS);
-          after = event.position;
+          origin ||= event.origin;
+          after = `${event.position}@${origin}`;
           onEvent(event);
         }
       });

@@ -97,6 +97,8 @@ test("a module is tried, uploaded, activated and rolled back", async () => {
   await confirm(page, "Roll back");
   await row(card(page, "History"), "rolled back").waitFor();
   await seen(card(page, "Uploaded modules").locator("tbody tr").last(), "active");
+  // No module was active before this one.
+  await button(card(page, "Uploaded modules"), "Roll back").waitFor({ state: "detached" });
 });
 
 let indexOfCall;

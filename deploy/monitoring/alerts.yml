@@ -103,6 +103,23 @@ groups:
           summary: "Alarms of a module have failed too often, and no longer fire."
           description: "`telegraft status` names the machine, and `telegraft machine alarms --parked` says why. Fix the cause, then retry or cancel them."
 
+      - alert: TelegraftWebhookFailing
+        expr: max by (job, webhook) (telegraft_webhook_failing - telegraft_webhook_stopped) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The webhook {{ $labels.webhook }} keeps failing."
+          description: "`telegraft webhook list` says why. Fix the endpoint before its events leave the machine's window."
+
+      - alert: TelegraftWebhookStopped
+        expr: max by (job, webhook) (telegraft_webhook_stopped) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "The webhook {{ $labels.webhook }} has stopped, and its endpoint misses events."
+          description: "It does not continue by itself. `telegraft webhook list` says why, and what to do."
+
       - alert: TelegraftBackupFailing
         expr: telegraft_backups_failed + telegraft_archives_failed > 0
         for: 10m

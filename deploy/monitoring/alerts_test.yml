@@ -139,6 +139,22 @@ tests:
         eval_time: 10m
         exp_samples: []
 
+  - name: a webhook fails briefly, then for long, and then its events leave the window
+    interval: 1m
+    input_series:
+      - {series: 'telegraft_webhook_failing{job="telegraft",instance="a",webhook="w"}', values: '1x2 0 1x20'}
+      - {series: 'telegraft_webhook_stopped{job="telegraft",instance="a",webhook="w"}', values: '0x19 1x4'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 12m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 15m
+        exp_samples: [{labels: '{alertname="TelegraftWebhookFailing"}', value: 1}]
+      - expr: *firing
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="TelegraftWebhookStopped"}', value: 1}]
+
   - name: a clock drifts
     interval: 1m
     input_series:

@@ -25,6 +25,14 @@ pub mod internal {
     include!(concat!(env!("OUT_DIR"), "/telegraft.internal.v1.rs"));
 }
 
+impl internal::command::Body {
+    /// Whether this is a client's call or an alarm. These run the module's `apply`; all other commands operate the machine.
+    #[must_use]
+    pub fn is_call_or_alarm(&self) -> bool {
+        matches!(self, Self::Call(_) | Self::FireAlarm(_))
+    }
+}
+
 /// The service of the chat module.
 pub mod chat {
     #![allow(clippy::all)]

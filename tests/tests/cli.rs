@@ -5,9 +5,10 @@ use std::{fs, io, process::Stdio};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use telegraft_modules::{CHAT, KV};
+use telegraft_proto::v1::{ListModules, modules_client::ModulesClient};
 use telegraft_tests::{
     cluster::{Cluster, Plan},
-    command::{Ran, telegraft, telegraft_with},
+    command::{Ran, at, telegraft, telegraft_with},
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -317,4 +318,41 @@ async fn the_benchmark_measures_snapshots_restarts_and_catching_up() -> Result<(
     let found = bench(KV, "catch-up --own-cluster --clients 2 --preload 200").await?.remove(0);
     ensure!(found["applied_per_second"].is_number() && found["entries"].as_u64() > Some(200), "{found}");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commands_say_what_they_have_done_and_what_they_have_not() -> Result<()> {
+    let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    cluster.install(KV).await?;
+    let (host, folder) = (cluster.client(1)?, cluster.folder()?);
+    let run = async |line: &str| at(host, &line.split(' ').collect::<Vec<_>>()).await;
+    // The last one is a valid component, which only a host refuses.
+    for (name, bytes) in [("text", &b"no module"[..]), ("cut", &KV[..KV.len() / 2]), ("empty", &KV[..8])] {
+        fs::write(folder.join(name), bytes)?;
+        let ran = run(&format!("machine create {name} --module {}", folder.join(name).display())).await?;
+        let truth = if name == "empty" { "the machine empty was created" } else { "no machine was created" };
+        ensure!(ran.code != 0 && ran.stderr.contains(truth) && !ran.stderr.contains("nothing was written"), "{ran:?}");
+    }
+    let list = run("machine list").await?.stdout;
+    let rows: Vec<String> =
+        list.lines().skip(1).map(|row| row.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+    ensure!(rows == ["empty 1 of 3 1", "main all hosts 1"], "{list}");
+
+    let audit = run("audit").await?;
+    ensure!(audit.code == 0 && audit.stderr.contains("this host is open"), "{audit:?}");
+    for (line, is_write) in [
+        ("sql wrong", false),
+        ("module list --machine none", false),
+        ("query kv.v1.Kv/None --raw 00", false),
+        ("request kv.v1.Kv/None --raw 00", true),
+    ] {
+        let ran = run(line).await?;
+        ensure!(ran.code == 1 && ran.stderr.contains("nothing was written") == is_write, "{line}: {ran:?}");
+    }
+    let mut modules = ModulesClient::new(host.channel());
+    ensure!(modules.list(ListModules::default()).await?.get_ref().rollback_digest.is_empty());
+    cluster.install(CHAT).await?;
+    let listed = modules.list(ListModules::default()).await?.into_inner();
+    ensure!(listed.rollback_digest == listed.modules[0].digest, "{listed:?}");
+    cluster.passed()
 }

@@ -310,11 +310,22 @@ async fn a_webhook_stops_at_a_gap_and_ends_with_its_machine() -> Result<()> {
     create("late URL/late --json").await?.json()?;
     write(&cluster, [send("first")]).await?;
     listed(&cluster, 1, "late", |webhook| fails_with(webhook, "redirects are not followed")).await?;
+    let status = run(&cluster, 1, "status").await?;
+    ensure!(status.code == 0 && status.stdout.contains("note: host 1: the webhook late fails"), "{status:?}");
     write(&cluster, [emit("lost", vec![0; 8 << 10])]).await?;
     write(&cluster, [send("after the gap")]).await?;
-    endpoint.status.store(204, Relaxed);
+    // The loss is reported while the endpoint still fails.
     let stopped = listed(&cluster, 1, "late", |webhook| fails_with(webhook, "left the machine's window")).await?;
-    ensure!(endpoint.events("/late", 1).await?.len() == 1 && endpoint.seen().iter().all(|seen| seen.path == "/late"));
+    let (status, metrics) =
+        (run(&cluster, 1, "status").await?, get(cluster.host(1)?.addresses().http, "/metrics").await?.body);
+    ensure!(status.code == 1 && status.stdout.contains("! host 1: the webhook late has stopped"), "{status:?}");
+    ensure!(
+        stopped["stopped"] == true && metrics.contains("telegraft_webhook_stopped{webhook=\"late\"} 1"),
+        "{metrics}"
+    );
+    ensure!(cluster.host(1)?.output()?.contains("a webhook has stopped"));
+    ensure!(endpoint.seen().iter().all(|seen| seen.path == "/late"));
+    endpoint.status.store(204, Relaxed);
 
     for (rest, words) in [
         ("late URL", "already exists"),
@@ -332,6 +343,7 @@ async fn a_webhook_stops_at_a_gap_and_ends_with_its_machine() -> Result<()> {
     run(&cluster, 1, "webhook remove late --json").await?.json()?;
     create(&format!("late URL/again --json --after {}", oldest.context("no position")?)).await?.json()?;
     assert_eq!(endpoint.events("/again", 1).await?[0]["payload"]["text"], "after the gap");
+    run(&cluster, 1, "status --json").await?.json()?;
 
     run(&cluster, 1, "machine create other --from main --json").await?.json()?;
     create("other URL --machine other --json").await?.json()?;

@@ -48,13 +48,14 @@ class Subscription(Generic[Item]):
     """
 
     def __init__(self, client: Client, asked, decode: Callable[..., Item]) -> None:
-        self._client, self._asked, self._decode = client, asked, decode
+        self._client, self._asked, self._decode, self._origin = client, asked, decode, ""
         self._host, self._stream, self._closed = client._machine.host, None, threading.Event()
         self._open()
 
     @property
     def position(self) -> str:
-        """The position up to which all events have been returned. Another subscription can continue after it."""
+        """The position up to which all events have been returned. Another subscription can continue after it. It names its
+        log, so it is refused with the reason `OTHER_ORIGIN` after a restore or a recovery."""
         return self._asked.after
 
     def with_state(self, read: Callable[[Client], Value]) -> Iterator[State[Value] | Item]:
@@ -65,7 +66,7 @@ class Subscription(Generic[Item]):
 
     def resume(self, after: str, read: Callable[[Client], Value]) -> Iterator[State[Value] | Item]:
         """Like `with_state`, but continues after a stored `position`. It reads the state only if `after` is empty, too
-        old, or beyond the machine's log. Subscribe without a position before this call."""
+        old, or not in the machine's log. Subscribe without a position before this call."""
         self._drop_stream()
         # The client must not observe the position before a host has accepted it: it could not read if that is ahead.
         self._asked.after = after
@@ -113,10 +114,16 @@ class Subscription(Generic[Item]):
                 try:
                     yield from self
                 except Error as error:
-                    if error.reason not in ("POSITION_TOO_OLD", "POSITION_AHEAD"):
+                    if error.reason == "OTHER_ORIGIN":
+                        # The client's index may belong to the other log too, and reads would wait for it.
+                        with self._client._lock:
+                            self._client._machine.index = _index_of(error.metadata.get("index", ""))
+                        self._origin = error.metadata.get("origin", "")
+                    elif error.reason in ("POSITION_TOO_OLD", "POSITION_AHEAD"):
+                        # Otherwise a host that is behind could answer with a state that is too old as well.
+                        self._client.observe(_index_of(error.metadata.get("oldest", "")))
+                    else:
                         raise
-                    # Otherwise a host that is behind could answer with a state that is too old as well.
-                    self._client.observe(_index_of(error.metadata.get("oldest", "")))
                     needs_state = True
 
     def _read_state(self, read: Callable[[Client], Value]) -> State[Value]:
@@ -136,7 +143,9 @@ class Subscription(Generic[Item]):
             begun = time.monotonic()
             try:
                 stream = self._stream = self._host.watch(self._asked)
-                return self._pass(self._host.first_event(stream, min(deadline, begun + limit)).position)
+                first = self._host.first_event(stream, min(deadline, begun + limit))
+                self._origin = first.origin
+                return self._pass(first.position)
             except Error as error:
                 self._drop_stream()
                 self._move_on(error)
@@ -163,7 +172,7 @@ class Subscription(Generic[Item]):
 
     def _pass(self, position: str) -> None:
         self._client.observe(_index_of(position))
-        self._asked.after = position
+        self._asked.after = f"{position}@{self._origin}"
 
 
 def _index_of(position: str) -> int:

@@ -14,7 +14,7 @@ _MESSAGES = {
     "StreamReply": "id:uint64 reply:CallReply failure:CallFailure",
     "CallFailure": "code:int32 message:string details:bytes",
     "WatchEvents": "machine:string topics:string[] after:string prefixes:string[] method:string request:bytes",
-    "Event": "position:string topic:string payload:bytes time_us:uint64",
+    "Event": "position:string topic:string payload:bytes time_us:uint64 origin:string",
     "Status": "code:int32 message:string details:Any[]",
     "Any": "type_url:string value:bytes",
     "ErrorInfo": "reason:string domain:string metadata:Pair[]",

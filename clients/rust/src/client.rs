@@ -72,7 +72,7 @@ pub(crate) struct Cluster {
 #[derive(Default)]
 pub(crate) struct Machine {
     pub name: String,
-    index: AtomicU64,
+    pub index: AtomicU64,
     /// Position of the host that gets the calls.
     host: AtomicUsize,
     located_at: Mutex<Option<Instant>>,

@@ -69,8 +69,10 @@ type Decode<M> = Box<dyn Fn(Event) -> Result<M, DecodeError> + Send + Sync>;
 /// The events of a subscription, in their order, each once. It ends when it is dropped.
 pub struct Subscription<M> {
     client: Client,
-    /// Its `after` is the position.
+    /// Its `after` is the position, with its origin.
     asked: WatchEvents,
+    /// Names the machine's log, as a host has last said.
+    origin: String,
     decode: Decode<M>,
     /// The host that has the stream, or is asked next.
     host: usize,
@@ -80,12 +82,20 @@ pub struct Subscription<M> {
 impl<M> Subscription<M> {
     async fn begin(client: &Client, asked: WatchEvents, decode: Decode<M>) -> Result<Self, Error> {
         let asked = WatchEvents { machine: client.machine.name.clone(), ..asked };
-        let mut subscription = Self { client: client.clone(), asked, decode, host: client.current().0, stream: None };
+        let mut subscription = Self {
+            client: client.clone(),
+            asked,
+            origin: String::new(),
+            decode,
+            host: client.current().0,
+            stream: None,
+        };
         subscription.open().await?;
         Ok(subscription)
     }
 
-    /// The position up to which all events have been returned. Another subscription can continue after it.
+    /// The position up to which all events have been returned. Another subscription can continue after it. It names its log, so
+    /// it is refused with the reason `OTHER_ORIGIN` after a restore or a recovery.
     pub fn position(&self) -> &str {
         &self.asked.after
     }
@@ -108,7 +118,7 @@ impl<M> Subscription<M> {
                     let message = (!event.topic.is_empty()).then(|| (self.decode)(event)).transpose();
                     let undecodable = |e| Error::new(Code::Internal, format!("the event {position}: {e}"), Applied::No);
                     let message = message.map_err(undecodable);
-                    self.pass(position);
+                    self.pass(&position);
                     if let Some(message) = message? {
                         return Ok(message);
                     }
@@ -134,7 +144,7 @@ impl<M> Subscription<M> {
     }
 
     /// Like [`Subscription::with_state`], but continues after a stored [position](WithState::position). It reads the state
-    /// only if `after` is empty, too old, or beyond the machine's log. Subscribe without a position before this call.
+    /// only if `after` is empty, too old, or not in the machine's log. Subscribe without a position before this call.
     pub fn resume<S, F, R>(mut self, after: &str, read: F) -> WithState<M, F>
     where
         F: FnMut(Client) -> R,
@@ -154,7 +164,8 @@ impl<M> Subscription<M> {
             let begun = Instant::now();
             let error = match cluster.hosts[self.host].watch(self.asked.clone(), deadline.min(begun + limit)).await {
                 Ok((first, stream)) => {
-                    self.pass(first.position);
+                    self.origin = first.origin;
+                    self.pass(&first.position);
                     self.stream = Some(stream);
                     return Ok(());
                 }
@@ -183,9 +194,9 @@ impl<M> Subscription<M> {
         Ok(error)
     }
 
-    fn pass(&mut self, position: String) {
-        self.client.observe(index_of(&position));
-        self.asked.after = position;
+    fn pass(&mut self, position: &str) {
+        self.client.observe(index_of(position));
+        self.asked.after = format!("{position}@{}", self.origin);
     }
 }
 
@@ -231,13 +242,21 @@ where
     ///
     /// # Errors
     ///
-    /// Those of `read`, and those of [`Subscription::next`] other than `POSITION_TOO_OLD` and `POSITION_AHEAD`.
+    /// Those of `read`, and those of [`Subscription::next`] other than `POSITION_TOO_OLD`, `POSITION_AHEAD` and
+    /// `OTHER_ORIGIN`.
     pub async fn next(&mut self) -> Result<Update<S, M>, Error> {
         if !self.needs_state {
             match self.events.next().await {
                 Err(error) if matches!(error.reason.as_str(), "POSITION_TOO_OLD" | "POSITION_AHEAD") => {
                     // Otherwise a host that is behind could answer with a state that is too old as well.
                     self.events.client.observe(error.metadata.get("oldest").map_or(0, |oldest| index_of(oldest)));
+                    self.needs_state = true;
+                }
+                Err(error) if error.reason == "OTHER_ORIGIN" => {
+                    // The client's index may belong to the other log too, and reads would wait for it.
+                    let newest = error.metadata.get("index").map_or(0, |index| index_of(index));
+                    self.events.client.machine.index.store(newest, Relaxed);
+                    self.events.origin = error.metadata.get("origin").cloned().unwrap_or_default();
                     self.needs_state = true;
                 }
                 other => return other.map(Update::Event),
@@ -251,7 +270,7 @@ where
             let message = "the function of `with_state` must get a reply to a read, with the client that it is given";
             return Err(Error::new(Code::FailedPrecondition, message, Applied::No));
         }
-        self.events.pass(index.to_string());
+        self.events.pass(&index.to_string());
         self.needs_state = false;
         Ok(Update::State(state))
     }

@@ -213,6 +213,7 @@ export class Client implements Transport {
     return {
       client: this,
       reporting: (onRead) => this.with({ onRead }),
+      resetIndex: (index) => void (this.state.index = index),
       hosts,
       first: this.state.host,
       timeoutMs: this.limitMs(timeoutMs),

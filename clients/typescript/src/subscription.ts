@@ -14,6 +14,8 @@ export interface Source {
   client: Client;
   /** A view of the client that reports the index of each reply to a read. */
   reporting(onRead: (index: bigint) => void): Client;
+  /** Replaces the index that reads of the machine must reflect. */
+  resetIndex(index: bigint): void;
   hosts: Host[];
   first: Host;
   timeoutMs: number;
@@ -40,6 +42,8 @@ export class Subscription<Item> implements AsyncIterable<Item> {
   readonly #close = () => this.close();
   #host: Host;
   #stream?: Watch;
+  /** Names the machine's log, as a host has last said. */
+  #origin = "";
 
   private constructor(source: Source, asked: WatchEvents, decode: (event: Event) => Item) {
     [this.#source, this.#asked, this.#decode, this.#host] = [source, asked, decode, source.first];
@@ -61,7 +65,10 @@ export class Subscription<Item> implements AsyncIterable<Item> {
     }
   }
 
-  /** The position up to which all events have been yielded. Another subscription can continue after it. */
+  /**
+   * The position up to which all events have been yielded. Another subscription can continue after it. It names its log, so
+   * it is refused with the reason `OTHER_ORIGIN` after a restore or a recovery.
+   */
   get position(): string {
     return this.#asked.after;
   }
@@ -93,7 +100,7 @@ export class Subscription<Item> implements AsyncIterable<Item> {
 
   /**
    * Like `withState`, but continues after a stored `position`. It reads the state only if `after` is empty, too old, or
-   * beyond the machine's log. Subscribe without a position before this call.
+   * not in the machine's log. Subscribe without a position before this call.
    */
   resume<State>(after: string, read: (client: Client) => Promise<State>): AsyncGenerator<Update<State, Item>, void> {
     this.#dropStream();
@@ -111,9 +118,14 @@ export class Subscription<Item> implements AsyncIterable<Item> {
           for await (const event of this.#events()) yield { kind: "event", event };
         } catch (error) {
           if (!(error instanceof TelegraftError)) throw error;
-          if (error.reason !== "POSITION_TOO_OLD" && error.reason !== "POSITION_AHEAD") throw error;
-          // Otherwise a host that is behind could answer with a state that is too old as well.
-          this.#source.client.observe(indexOf(error.info.oldest ?? ""));
+          if (error.reason === "OTHER_ORIGIN") {
+            // The client's index may belong to the other log too, and reads would wait for it.
+            this.#source.resetIndex(indexOf(error.info.index ?? ""));
+            this.#origin = error.info.origin ?? "";
+          } else if (error.reason === "POSITION_TOO_OLD" || error.reason === "POSITION_AHEAD") {
+            // Otherwise a host that is behind could answer with a state that is too old as well.
+            this.#source.client.observe(indexOf(error.info.oldest ?? ""));
+          } else throw error;
           needsState = true;
         }
       }
@@ -163,7 +175,9 @@ export class Subscription<Item> implements AsyncIterable<Item> {
       const begun = performance.now();
       try {
         this.#stream = this.#host.watch({ ...this.#asked }, this.#source.header);
-        return this.#pass((await this.#stream.next(Math.min(deadline, begun + limit))).position);
+        const first = await this.#stream.next(Math.min(deadline, begun + limit));
+        this.#origin = first.origin ?? "";
+        return this.#pass(first.position);
       } catch (failure) {
         const error = this.#moveOn(failure);
         const wait = (pause * (1 + Math.random())) / 2 + (error.retryDelayMs ?? 0);
@@ -198,7 +212,7 @@ export class Subscription<Item> implements AsyncIterable<Item> {
 
   #pass(position: string): void {
     this.#source.client.observe(indexOf(position));
-    this.#asked.after = position;
+    this.#asked.after = `${position}@${this.#origin}`;
   }
 }
 

@@ -18,7 +18,7 @@ const MESSAGES = {
   StreamReply: "id:uint64 reply:CallReply failure:CallFailure",
   CallFailure: "code:int32 message:string details:bytes",
   WatchEvents: "machine:string topics:string[] after:string prefixes:string[] method:string request:bytes",
-  Event: "position:string topic:string payload:bytes time_us:uint64",
+  Event: "position:string topic:string payload:bytes time_us:uint64 origin:string",
   Status: "code:int32 message:string details:Any[]",
   Any: "type_url:string value:bytes",
   ErrorInfo: "reason:string domain:string metadata:Pair[]",
@@ -53,6 +53,8 @@ export interface Event {
   payload: Uint8Array;
   /** The time of its entry, in microseconds since the Unix epoch. */
   timeUs: bigint;
+  /** Only in the first message of a stream, which the library does not yield. */
+  origin?: string;
 }
 
 export interface Messages {

@@ -60,7 +60,7 @@ function Chats({ machine, user, onExit }: { machine: string; user: User; onExit:
         if (event.what.case === "reminder") announce(`Reminder: ${event.what.value.content}`);
         if (event.what.case === "joined" || event.what.case === "left") lists.reload();
       }).catch((error) => {
-        if (error.reason !== "POSITION_TOO_OLD" && error.reason !== "POSITION_AHEAD") throw error;
+        if (!["POSITION_TOO_OLD", "POSITION_AHEAD", "OTHER_ORIGIN"].includes(error.reason)) throw error;
         setRound(round + 1);
       });
     },

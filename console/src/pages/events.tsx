@@ -78,7 +78,7 @@ export function EventsPage({ machine }: { machine: string }) {
               <input name="prefix" placeholder="all topics" />
             </Field>
             <Field label="After">
-              <input name="after" class="small" placeholder="position" pattern="\d+(\.\d+)?" />
+              <input name="after" class="small" placeholder="position" pattern="\d+(\.\d+)?(@.+)?" />
             </Field>
             <button>Follow</button>
             <button type="button" disabled={!isLive} onClick={() => setRequest(undefined)}>

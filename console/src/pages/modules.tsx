@@ -58,7 +58,7 @@ function activate(machine: string, module: ModuleInfo | UploadedModule, done: ()
   });
 }
 
-function rollBack(machine: string, module: ModuleInfo, done: () => void) {
+function rollBack(machine: string, module: ModuleInfo, before: ModuleInfo, done: () => void) {
   confirm({
     title: `Roll back ${named(module)}?`,
     verb: "Roll back",
@@ -66,8 +66,8 @@ function rollBack(machine: string, module: ModuleInfo, done: () => void) {
     body: (
       <>
         <p>
-          The module that was active before it becomes active again. If that would lose data, the rollback is refused,
-          and says how much.
+          {named(before)}, which was active before it, becomes active again. If that would lose data, the rollback is
+          refused, and says how much.
         </p>
         <label class="check">
           <input type="checkbox" name="discard" /> If necessary, discard all writes since the activation
@@ -203,9 +203,10 @@ export function ModulesPage({ machine }: { machine: string }) {
     // So that the same file can be chosen again after a build.
     input.value = "";
   }
+  const before = modules.value?.modules.find(({ digest }) => digest === modules.value?.rollbackDigest);
   const actions = (module: ModuleInfo) =>
     module.active ? (
-      <button onClick={() => rollBack(machine, module, reload)}>Roll back</button>
+      before && <button onClick={() => rollBack(machine, module, before, reload)}>Roll back</button>
     ) : (
       <button onClick={() => activate(machine, module, reload)}>Activate</button>
     );

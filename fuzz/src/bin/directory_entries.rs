@@ -79,6 +79,7 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
             prefixes: vec![name(u)?],
             secret: digest(u)?,
             progress: u.arbitrary::<bool>()?.then(|| progress(u)).transpose()?,
+            origin: name(u)?,
         }),
         15 => Body::DropWebhook(DropWebhook { name: name(u)? }),
         16 => Body::ReportWebhooks(ReportWebhooks { reports: vec![progress(u)?] }),
@@ -88,7 +89,15 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
 
 fn progress(u: &mut Unstructured<'_>) -> Result<WebhookProgress> {
     let (index, number, waiting_us, failure) = u.arbitrary()?;
-    Ok(WebhookProgress { id: u.int_in_range(0..=32)?, term: id(u)?, index, number, waiting_us, failure })
+    Ok(WebhookProgress {
+        id: u.int_in_range(0..=32)?,
+        term: id(u)?,
+        index,
+        number,
+        waiting_us,
+        failure,
+        stopped: u.arbitrary()?,
+    })
 }
 
 const MODULE: &[u8] = b"a module";

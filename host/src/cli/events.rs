@@ -9,7 +9,7 @@ use bytes::Bytes;
 use clap::Args;
 use prost::Message as _;
 use serde_json::{Map, Value, json};
-use telegraft_machine::{CHANGES_PREFIX, Position};
+use telegraft_machine::{BadPosition, CHANGES_PREFIX, Position};
 use telegraft_proto::v1::{Event, RowChange, SqlValue, WatchEvents};
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
@@ -54,18 +54,25 @@ pub struct WatchArgs {
     /// The method's request in JSON, or @FILE, or @- for standard input [default: {}]
     #[arg(long, value_name = "JSON|@FILE", requires = "method")]
     request: Option<String>,
-    /// Begin after this position, such as 4711 or 4711.2 [default: after the newest write]
-    #[arg(long, value_name = "POSITION")]
-    after: Option<Position>,
+    /// Begin after this position, such as 4711 or 4711.2; with @ORIGIN, only if it belongs to the machine's log [default: after
+    /// the newest write]
+    #[arg(long, value_name = "POSITION[@ORIGIN]", value_parser = position)]
+    after: Option<String>,
     /// End after so many events
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     count: Option<u64>,
+}
+
+fn position(text: &str) -> Result<String, BadPosition> {
+    text.split_once('@').map_or(text, |(position, _)| position).parse::<Position>().map(|_| text.to_owned())
 }
 
 /// A subscription that outlasts its streams.
 struct Watch {
     /// Its `after` is the last position that was received.
     asked: WatchEvents,
+    /// The origin of the positions.
+    origin: String,
     /// The streaming methods of the active module, whose messages are decoded.
     methods: Vec<Method>,
     /// Addresses at which it may be resumed.
@@ -90,7 +97,7 @@ pub async fn run(target: &Target, args: &WatchArgs, output: Output) -> Result<()
         let Err(status) = ended else { return Ok(()) };
         attempt += 1;
         if !may_resume(&status) || (watch.streams == 0 && attempt >= watch.hosts.len()) {
-            return Err(Failure::of_status("watching", &status));
+            return Err(Failure::of_read("watching", &status));
         }
         if watch.streams > streams {
             let why =
@@ -119,7 +126,7 @@ impl Watch {
             machine: target.machine.clone(),
             topics: args.topics.clone(),
             prefixes: args.prefix.clone(),
-            after: args.after.map(|after| after.to_string()).unwrap_or_default(),
+            after: args.after.clone().unwrap_or_default(),
             ..WatchEvents::default()
         };
         if let Some(name) = &args.method {
@@ -131,7 +138,15 @@ impl Watch {
         let listed = list(&connection).await.unwrap_or_default().hosts.into_iter().map(|host| host.client_address);
         let others = listed.filter(|address| !target.hosts.contains(address));
         let hosts = target.hosts.iter().cloned().chain(others).collect();
-        Ok(Self { asked, methods: Vec::new(), hosts, left: args.count.unwrap_or(u64::MAX), streams: 0, output })
+        Ok(Self {
+            asked,
+            origin: String::new(),
+            methods: Vec::new(),
+            hosts,
+            left: args.count.unwrap_or(u64::MAX),
+            streams: 0,
+            output,
+        })
     }
 
     /// Prints the events of one stream. Succeeds if no more are wanted.
@@ -148,7 +163,8 @@ impl Watch {
         while let Some(event) = events.message().await? {
             if std::mem::take(&mut is_first) {
                 self.streams += 1;
-                stderr_line(format_args!("watching after {}", event.position));
+                self.origin.clone_from(&event.origin);
+                stderr_line(format_args!("watching after {}@{}", event.position, self.origin));
             }
             if !event.topic.is_empty() {
                 let written = writeln!(io::stdout(), "{}", self.line(&event));
@@ -159,7 +175,7 @@ impl Watch {
             if self.left == 0 {
                 return Ok(());
             }
-            self.asked.after = event.position;
+            self.asked.after = format!("{}@{}", event.position, self.origin);
         }
         Err(Status::unavailable("the stream has ended"))
     }
@@ -168,7 +184,8 @@ impl Watch {
         let (Event { position, topic, .. }, time) = (event, time_text(event.time_us));
         let (kind, payload) = self.decoded(event);
         if self.output.json {
-            return json!({ "position": position, "time": time, "topic": topic, kind: payload }).to_string();
+            return json!({ "position": position, "origin": self.origin, "time": time, "topic": topic, kind: payload })
+                .to_string();
         }
         let payload = match payload {
             Value::String(bytes) if kind == "hex" => format!("x'{bytes}'"),

@@ -51,7 +51,7 @@ pub async fn run(target: &Target, HostCommand::Repair(args): &HostCommand, outpu
 /// Rebuilds the data of the machines that have halted on a host, or of the one that `--machine` names.
 async fn rebuild_halted(target: &Target, output: Output) -> Result<(), Failure> {
     let connection = target.connect().await?;
-    let status = connection.status(false).await.map_err(|status| Failure::of_status("asking the host", &status))?;
+    let status = connection.status(false).await.map_err(|status| Failure::of_read("asking the host", &status))?;
     if !status.waiting.is_empty() {
         return Err(Failure::refused(status.waiting));
     }
@@ -89,7 +89,7 @@ async fn replace(target: &Target, args: &RepairArgs, output: Output) -> Result<(
     let failed = |error: anyhow::Error| Failure::refused(chain(&*error));
     let old = OldData::inspect(&args.settings.load()?.settings.data_dir).map_err(failed)?;
     let (id, connection) = (old.host_id, target.connect().await?);
-    let status = connection.status(false).await.map_err(|status| Failure::of_status("asking the host", &status))?;
+    let status = connection.status(false).await.map_err(|status| Failure::of_read("asking the host", &status))?;
     if status.cluster_id != old.cluster_id || status.host_id == id {
         return Err(Failure::usage(format!("name another host of the cluster of host {id} with --host")));
     }

@@ -108,7 +108,7 @@ async fn list(target: &Target, output: Output) -> Result<(), Failure> {
     let connection = target.connect().await?;
     let listed = connection.webhooks().list(connection.request(ListWebhooks {})).await;
     let mut webhooks =
-        listed.map_err(|status| Failure::of_status("the list was refused", &status))?.into_inner().webhooks;
+        listed.map_err(|status| Failure::of_read("the list was refused", &status))?.into_inner().webhooks;
     webhooks.retain(|webhook| target.machine.is_empty() || webhook.machine == target.machine);
     if output.json {
         return output.json(&json!({ "webhooks": webhooks.iter().map(to_json).collect::<Vec<_>>() }));
@@ -128,7 +128,11 @@ async fn list(target: &Target, output: Output) -> Result<(), Failure> {
             Cell::new(if topics.is_empty() { "*".to_owned() } else { topics.join(", ") }),
             number(&webhook.position),
             number(humantime::format_duration(Duration::from_secs(webhook.lag_us / 1_000_000))),
-            if webhook.failure.is_empty() { output.good("ok") } else { output.bad("failing") },
+            match (webhook.stopped, webhook.failure.is_empty()) {
+                (true, _) => output.bad("stopped"),
+                (false, true) => output.good("ok"),
+                (false, false) => output.bad("failing"),
+            },
         ]);
     }
     output.print_table(&table);
@@ -139,9 +143,10 @@ async fn list(target: &Target, output: Output) -> Result<(), Failure> {
 }
 
 fn to_json(webhook: &Webhook) -> Value {
-    let Webhook { name, machine, url, topics, prefixes, signed, position, lag_us, failure } = webhook;
+    let Webhook { name, machine, url, topics, prefixes, signed, position, lag_us, failure, stopped } = webhook;
     json!({
         "name": name, "machine": machine, "url": url, "topics": topics, "prefixes": prefixes, "signed": signed,
         "position": position, "lag_us": lag_us, "failure": (!failure.is_empty()).then_some(failure),
+        "stopped": stopped,
     })
 }

@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use telegraft_client::{Client, Options};
-use telegraft_proto::v1::{ConfigureEvents, events_client::EventsClient};
+use telegraft_proto::v1::{ConfigureEvents, WatchEvents, events_client::EventsClient};
 use telegraft_tests::{
     cluster::Cluster,
     command::at,
@@ -77,7 +77,8 @@ pub async fn all(driver: &Driver, cluster: &mut Cluster) -> Result<()> {
     let client = json!({ "hosts": addresses(cluster), "stream": false, "machine": MACHINE, "attempt_ms": 30_000 });
     let both = Both { driver, client, writer };
     subscriptions_resume_at_another_host(&both, cluster).await?;
-    the_state_is_read_again_when_the_position_is_too_old(&both, cluster).await
+    the_state_is_read_again_when_the_position_is_too_old(&both, cluster).await?;
+    the_state_is_read_again_after_a_restore(&both, cluster).await
 }
 
 async fn subscriptions_resume_at_another_host(both: &Both<'_>, cluster: &mut Cluster) -> Result<()> {
@@ -140,5 +141,37 @@ async fn the_state_is_read_again_when_the_position_is_too_old(both: &Both<'_>, c
 
     let refused = both.subscribe("old", "topics", "a", "1").await?;
     ensure!(refused["code"] == Code::OutOfRange as i32 && refused["reason"] == "POSITION_TOO_OLD", "{refused}");
+    Ok(())
+}
+
+async fn the_state_is_read_again_after_a_restore(both: &Both<'_>, cluster: &Cluster) -> Result<()> {
+    let (host, file) = (cluster.client(2)?, cluster.folder()?.join("beacon.tar").display().to_string());
+    at(host, &["backup", &file, "--machine", MACHINE, "--json"]).await?.json()?;
+    both.subscribe("restored", "state", "d", "").await?;
+    // The library's client sees indexes that the restored machine does not have.
+    for _ in 0..30 {
+        both.write("other", &["undone"]).await?;
+    }
+    let begun = both.subscribe("undone", "method", "other", "").await?;
+    ensure!(both.next("restored").await?["state"].is_u64());
+    both.expect("restored", &["while reading"]).await?;
+    at(host, &["restore", &file, "--into", MACHINE, "--replace", "--yes", "--json"]).await?.json()?;
+    let stored = begun["position"].as_str().unwrap_or_default();
+    for host in cluster.clients() {
+        let asked = WatchEvents { machine: MACHINE.to_owned(), after: stored.to_owned(), ..WatchEvents::default() };
+        until("the restored machine on every host", PATIENCE, async || {
+            let answer = EventsClient::new(host.channel()).watch(asked.clone()).await;
+            ensure!(answer.is_err_and(|status| status.code() == Code::OutOfRange));
+            Ok(())
+        })
+        .await?;
+    }
+
+    let update = both.next("restored").await?;
+    ensure!(update["state"].is_u64(), "{update}");
+    both.expect("restored", &["while reading"]).await?;
+    for refused in [both.next("undone").await?, both.subscribe("stale", "topics", "d", stored).await?] {
+        ensure!(refused["reason"] == "OTHER_ORIGIN", "{refused}");
+    }
     Ok(())
 }

@@ -140,7 +140,8 @@ async fn over_web(host: SocketAddr, signal: &Signal) -> Result<()> {
         ensure!(own.header("telegraft-position") == "0", "{own:?}");
         checked(&end["error"], "deadline_exceeded", "deadline")?;
         let (replies, _) = generic.streamed()?;
-        ensure!(replies.first() == Some(&json!({"position": "0"})), "{replies:?}");
+        let first = json!({"position": "0", "origin": own.header("telegraft-origin")});
+        ensure!(replies.first() == Some(&first), "{replies:?}");
         ensure!(replies.get(1).is_some_and(|event| event["position"] == signal.position), "{replies:?}");
         for (answer, last_flags) in [(proto, 2), (web, 0x80)] {
             let frames = frames(&answer.body)?;

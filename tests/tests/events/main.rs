@@ -1,11 +1,12 @@
 //! Whole-cluster tests of subscriptions. Here: what a subscriber gets, and the command line. `resume` has hosts that fail,
-//! `bounds` the window and slow subscribers, and `edge` permissions, hosts without a replica, Connect and gRPC-Web.
+//! `origins` restores and recoveries, `bounds` the window and slow subscribers, and `edge` permissions, hosts without a replica, Connect and gRPC-Web.
 
 mod beacon;
 mod bounds;
 #[path = "../access/closed.rs"]
 mod closed;
 mod edge;
+mod origins;
 mod resume;
 #[path = "../web/wire.rs"]
 #[expect(dead_code, reason = "the tests of the web protocols use the rest")]
@@ -126,13 +127,15 @@ async fn a_method_s_stream_follows_its_selection_and_resumes_with_the_one_that_i
     cluster.passed()
 }
 
-/// Runs `telegraft watch --json`. Returns its lines without their times.
+/// Runs `telegraft watch --json`. Returns its lines without their times and origins.
 async fn watched(host: &HostClient, line: &str) -> Result<Vec<Value>> {
     let ran = at(host, &["watch", "--json"].into_iter().chain(line.split(' ')).collect::<Vec<_>>()).await?;
     ensure!(ran.code == 0, "{ran:?}");
     let parsed = |line| {
         let mut event: Value = serde_json::from_str(line)?;
-        event.as_object_mut().and_then(|fields| fields.remove("time")).context("no time")?;
+        for name in ["time", "origin"] {
+            event.as_object_mut().and_then(|fields| fields.remove(name)).context(name)?;
+        }
         Ok(event)
     };
     ran.stdout.lines().map(parsed).collect()
@@ -170,6 +173,8 @@ async fn the_command_line_sets_the_row_feed_and_decodes_events() -> Result<()> {
     ensure!(shown.stdout.contains("64MiB, for 2h") && shown.stdout.contains("no tables"), "{shown:?}");
     for (line, words) in [
         ("machine events --bytes 10", "must be 4KiB to 16GiB"),
+        ("machine events --add-table link", "no table \"link\""),
+        ("machine limits --set events_bytes=1GiB", "telegraft machine events --bytes 1GiB"),
         ("call Listen", "telegraft watch --method"),
         ("watch --after 99999", "POSITION_AHEAD"),
     ] {

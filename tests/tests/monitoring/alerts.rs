@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, fs, path::Path, process::Stdio, time::Duration};
 
-use telegraft_proto::beacon::step::Action;
+use telegraft_proto::beacon::{Emit, step::Action};
 use telegraft_tests::{alarms, process};
 use tokio::process::{Child, Command};
 
@@ -190,8 +190,23 @@ async fn park_an_alarm(cluster: &Cluster, prometheus: &mut Prometheus) -> Result
         alarms::park(cluster, "beacon").await.map(drop)
     };
     prometheus.fires(&["AlarmsParked"], fail).await?;
+    lose_a_webhook(cluster, prometheus).await?;
     at(cluster.client(1)?, &["--json", "machine", "drop", "beacon", "--yes"]).await?.json()?;
     alarms::set_clocks_ahead(cluster, 0)
+}
+
+/// Lets the endpoint of a webhook be down for longer than the window of the machine `beacon` lasts.
+async fn lose_a_webhook(cluster: &Cluster, prometheus: &mut Prometheus) -> Result<()> {
+    for line in ["machine events --bytes 4KiB", "webhook create down http://127.0.0.1:1"] {
+        let arguments: Vec<&str> = line.split(' ').chain(["--machine", "beacon", "--json"]).collect();
+        at(cluster.client(1)?, &arguments).await?.json()?;
+    }
+    let emit = async |bytes| {
+        let event = Action::Emit(Emit { topic: "t".into(), payload: vec![0; bytes].into() });
+        alarms::run(cluster.clients(), "beacon", vec![alarms::step(event)]).await.map(drop)
+    };
+    prometheus.fires(&["WebhookFailing"], async || emit(1).await).await?;
+    prometheus.fires(&["WebhookStopped"], async || emit(8 << 10).await).await
 }
 
 async fn break_hosts(cluster: &mut Cluster, prometheus: &mut Prometheus) -> Result<()> {

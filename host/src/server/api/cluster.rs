@@ -31,7 +31,7 @@ use crate::server::{
         group::GroupState,
         host::HostState,
         refusal::{Cause, Refusal},
-        troubles::{alarms, troubles},
+        troubles::{alarms, failing_webhooks, troubles},
     },
 };
 
@@ -201,7 +201,13 @@ impl ClusterService {
             effect_digest,
             verified_index: reader.verified_index(),
             engine: telegraft_machine::engine_name().into(),
-            alarms: group.doubts.warning().into_iter().chain(reader.alarms()).collect(),
+            alarms: group
+                .doubts
+                .warning()
+                .into_iter()
+                .chain(reader.alarms())
+                .chain(failing_webhooks(&self.host, group))
+                .collect(),
             troubles: troubles(&self.host, group, reader),
         }
     }

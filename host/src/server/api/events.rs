@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
 use telegraft_directory::{ACCESS_LEVEL, Permission};
-use telegraft_machine::{Live, Position, Subscription, WATCHED_TABLES_MAX, Window, can_be_watched};
+use telegraft_machine::{Live, Position, Selected, Subscription, Value, WATCHED_TABLES_MAX, Window, can_be_watched};
 use telegraft_proto::{
     internal::{Command, SetEvents, command::Body},
     v1::{ConfigureEvents, Consistency, Event, EventSettings, GetEventSettings, WatchEvents, events_server::Events},
@@ -16,7 +16,7 @@ use super::{
     audit::Action,
     client::Calls,
     request::timeout,
-    subscriptions::{Form, OfMethod, position, respond},
+    subscriptions::{Form, OfMethod, respond},
 };
 use crate::{
     server::{
@@ -54,10 +54,10 @@ impl Events for EventsService {
         check_selection(&asked)?;
         host.subscribers.check_topics(asked.topics.len(), asked.prefixes.len(), &host.ports.bounds)?;
         let WatchEvents { machine, topics, after, prefixes, method, request } = asked;
-        let after = position(&after)?;
         let calls = Calls(self.machines.named_for_calls(&machine).await?);
+        let deadline = calls.writes.deadline(timeout);
+        let after = calls.events.position(&after, deadline).await?;
         let subscriber = if method.is_empty() {
-            let deadline = calls.writes.deadline(timeout);
             let after = match after {
                 Some(after) => after,
                 None => calls.events.newest(deadline).await?,
@@ -90,6 +90,7 @@ impl Events for EventsService {
         let calls = Calls(self.machines.named_for_calls(&machine).await?);
         let deadline = calls.writes.deadline(timeout);
         check_settings(&set, &settings(&calls, Consistency::Linearizable, 0, deadline).await?.tables)?;
+        check_tables(&calls, &set.add_tables, deadline).await?;
         let action = Action { who: &who, name: "machine.events", machine: &machine, detail: detail(&set) };
         let submitted =
             calls.writes.submit(Command { body: Some(Body::SetEvents(set)), ..Command::default() }, deadline);
@@ -136,6 +137,29 @@ fn check_settings(set: &SetEvents, watched: &[String]) -> Result<(), Refusal> {
     let lower = |tables: &[String]| tables.iter().map(|table| table.to_ascii_lowercase()).collect::<BTreeSet<_>>();
     let kept = &lower(watched) - &lower(&set.remove_tables);
     if kept.union(&lower(&set.add_tables)).count() > WATCHED_TABLES_MAX { Err(too_many()) } else { Ok(()) }
+}
+
+/// Refuses tables that the machine does not have: a misspelled name would give a feed that stays empty.
+async fn check_tables(calls: &Calls, added: &[String], deadline: Instant) -> Result<(), Refusal> {
+    if added.is_empty() {
+        return Ok(());
+    }
+    let (reader, added) = (calls.reader.clone(), added.to_vec());
+    let query = Box::new(move |_: &_| {
+        let (index, Selected { rows, complete }) = reader.columns()?;
+        // A view has a row without a column.
+        let exists = |name: &str| {
+            let is_of = |row: &[Value]| matches!(row, [Value::Text(table), Value::Text(_), _] if table.eq_ignore_ascii_case(name));
+            rows.values.chunks(rows.columns.len()).any(is_of)
+        };
+        Ok(Some((index, added.iter().find(|name| complete && !exists(name)).cloned())))
+    });
+    match calls.reads.run("events".to_owned(), query, Consistency::Linearizable, 0, deadline).await?.1 {
+        Some(name) => Err(Refusal::bad_call(format!(
+            "the machine has no table {name:?}: `telegraft sql --schema` lists its tables"
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// A change of the settings, for the audit log.

@@ -235,7 +235,9 @@ impl Modules for ModulesService {
         let of = self.of(&Who::of(request.extensions()), Permission::Inspect, &request.get_ref().machine).await?;
         let _turn = of.host.ports.bounds.begin_inspection().await?;
         let modules = of.records()?.iter().map(|record| of.info(record)).collect();
-        Ok(Response::new(ModuleList { modules }))
+        let before = read_blocking(|| of.reader.module_before())?;
+        let rollback_digest = before.map(|record| record.digest.to_string()).unwrap_or_default();
+        Ok(Response::new(ModuleList { modules, rollback_digest }))
     }
 
     async fn describe(&self, request: Request<DescribeModule>) -> Result<Response<ModuleDescription>, Status> {

@@ -43,6 +43,8 @@ use crate::server::{
 
 /// Metadata of the response to a subscription: the position after which its stream begins.
 pub const POSITION_METADATA: &str = "telegraft-position";
+/// Metadata of the response to a subscription: the origin of its positions.
+const ORIGIN_METADATA: &str = "telegraft-origin";
 /// The field `position` of `telegraft.v1.Event`.
 const EVENT_POSITION: u32 = 1;
 /// Size up to which messages are joined to one frame, in bytes. Larger ones are sent without a copy.
@@ -55,16 +57,6 @@ pub enum Form {
     Events,
     /// The payloads, with the position as the field with this number.
     Payloads(u32),
-}
-
-/// Reads `after`; `None` if it is empty.
-///
-/// # Errors
-///
-/// Fails if it is not a position.
-pub fn position(after: &str) -> Result<Option<Position>, Refusal> {
-    let parsed = (!after.is_empty()).then(|| after.parse::<Position>()).transpose();
-    parsed.map_err(|error| Refusal::bad_call("`after` is not a position").caused_by(error))
 }
 
 /// A call of a module's streaming method.
@@ -95,7 +87,10 @@ impl OfMethod {
         calls.check_not_halted()?;
         let after = match after {
             Some(after) => Some(after),
-            None => position(&text_field(request.clone(), stream_fields(calls, &method)?.0.after)?)?,
+            None => {
+                let after = text_field(request.clone(), stream_fields(calls, &method)?.0.after)?;
+                calls.events.position(&after, deadline).await?
+            }
         };
         if let Some(after) = after {
             calls.events.until_reached(after, deadline).await?;
@@ -174,10 +169,13 @@ pub fn respond<T: Default>(
     end: Option<Instant>,
 ) -> Response<T> {
     let (mut response, position) = (Response::new(T::default()), subscriber.position());
-    if let Ok(value) = position.to_string().parse() {
-        response.metadata_mut().insert(POSITION_METADATA, value);
+    let first = v1::Event { origin: subscriber.origin(), ..v1::Event::default() };
+    for (key, value) in [(POSITION_METADATA, &position.to_string()), (ORIGIN_METADATA, &first.origin)] {
+        if let Ok(value) = value.parse() {
+            response.metadata_mut().insert(key, value);
+        }
     }
-    let first = (form == Form::Events).then(|| Frame::data(message(&[], EVENT_POSITION, position)));
+    let first = (form == Form::Events).then(|| Frame::data(message(&first.encode_to_vec(), EVENT_POSITION, position)));
     let next = move |state: Option<(Subscriber, Arc<HostState>, Vec<Event>)>| async move {
         // Events count for `events.memory_max` until the transport has taken their frames.
         let (mut subscriber, host, sent) = state?;
@@ -231,7 +229,7 @@ fn frames(events: &[Event], form: Form, position: Position) -> Vec<Frame<Bytes>>
             // No field has the number 0.
             Form::Events => event.encoded(0, |event| {
                 let (topic, payload, time_us) = (event.topic().to_owned(), event.payload().clone(), event.time_us());
-                let rest = v1::Event { position: String::new(), topic, payload, time_us };
+                let rest = v1::Event { topic, payload, time_us, ..v1::Event::default() };
                 message(&rest.encode_to_vec(), EVENT_POSITION, event.position())
             }),
         };

@@ -11,7 +11,7 @@ use telegraft_proto::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{access::AccessService, request::timeout, subscriptions::position};
+use super::{access::AccessService, request::timeout};
 use crate::server::{
     access::who::Who,
     machines::{Machine, Machines},
@@ -35,7 +35,8 @@ impl Webhooks for WebhooksService {
         let machine = self.machines.named_for_calls(&machine).await?;
         let Position { index, number } = first_position(&machine, &after, timeout).await?;
         let (group, progress) = (machine.group.id, Some(WebhookProgress { index, number, ..Default::default() }));
-        let record = WebhookRecord { name, group, url, shown_url, topics, prefixes, secret, progress };
+        let origin = self.access.host.origin(group);
+        let record = WebhookRecord { name, group, url, shown_url, topics, prefixes, secret, progress, origin };
         self.access.change(&who, Body::CreateWebhook(record.clone()), timeout).await?;
         Ok(Response::new(self.shown(&record)))
     }
@@ -78,6 +79,7 @@ impl WebhooksService {
             position: Position { index: progress.index, number: progress.number }.to_string(),
             lag_us: lag_us(&progress, host.clock.now_us()),
             failure: progress.failure,
+            stopped: progress.stopped,
         }
     }
 }
@@ -99,7 +101,9 @@ pub fn urls(text: &str) -> Result<(String, String), Refusal> {
 /// The position after which a new webhook begins. It is checked like that of a subscription.
 async fn first_position(machine: &Machine, after: &str, timeout: Option<Duration>) -> Result<Position, Refusal> {
     let deadline = machine.writes.deadline(timeout);
-    let Some(after) = position(after)? else { return machine.events.newest(deadline).await };
+    let Some(after) = machine.events.position(after, deadline).await? else {
+        return machine.events.newest(deadline).await;
+    };
     machine.events.subscribe(Subscription::of_topics(Vec::new(), Vec::new(), after), None, deadline).await?;
     Ok(after)
 }

@@ -195,8 +195,9 @@ impl Writes {
         }
         let Some(_inside) = self.group.gate.enter() else { return Attempt::NotApplied };
         // Only calls and alarms are refused: the hosts' own reports resolve the difference.
-        let is_call = matches!(command.body, Some(Body::Call(_) | Body::FireAlarm(_)));
-        if is_call && let Some(why) = self.group.unsettled() {
+        if command.body.as_ref().is_some_and(Body::is_call_or_alarm)
+            && let Some(why) = self.group.unsettled()
+        {
             return Attempt::Halted(self.led(Refusal::new(Cause::Unsettled, why)));
         }
         if let Some(why) = condition::lacks_space(&self.host, &self.group)
@@ -397,8 +398,8 @@ fn takes_space(group: u64, command: &Command) -> bool {
             let change = DirectoryCommand::decode(call.payload.clone()).ok().and_then(|command| command.body);
             matches!(change, Some(Change::CreateMachine(_) | Change::StoreModule(_)))
         }
-        Some(Body::Call(_) | Body::FireAlarm(_) | Body::ModuleChunk(_) | Body::Activate(_)) => true,
-        _ => false,
+        Some(Body::ModuleChunk(_) | Body::Activate(_)) => true,
+        other => other.as_ref().is_some_and(Body::is_call_or_alarm),
     }
 }
 

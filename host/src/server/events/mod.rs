@@ -36,7 +36,7 @@ use super::{
     state::{
         group::GroupState,
         host::HostState,
-        refusal::{Cause, Refusal},
+        refusal::{Cause, INDEX_KEY, ORIGIN_KEY, Refusal},
     },
 };
 
@@ -75,6 +75,33 @@ impl Events {
                 confirmed.map(|()| Position::end_of(group.applied_index()))
             }
         }
+    }
+
+    /// Reads the `after` of a request: a position, and maybe `@` and its origin. `None` if it is empty.
+    ///
+    /// # Errors
+    ///
+    /// Fails if it is not a position, and with [`Cause::OtherOrigin`] if it belongs to another log.
+    pub async fn position(&self, after: &str, deadline: Instant) -> Result<Option<Position>, Refusal> {
+        if after.is_empty() {
+            return Ok(None);
+        }
+        let (position, origin) = after.split_once('@').unwrap_or((after, ""));
+        let position: Position =
+            position.parse().map_err(|error| Refusal::bad_call("`after` is not a position").caused_by(error))?;
+        let own = self.stored.origin();
+        if origin.is_empty() || origin == own {
+            return Ok(Some(position));
+        }
+        // This fails on a host that has not heard yet that its machine was replaced, so the client asks another one.
+        let newest = self.newest(deadline).await?;
+        let message = format!(
+            "the position {position} belongs to another log than this machine's, whose origin is {own}: the machine was restored \
+             or replaced, or its cluster was recovered. Read the state again, and subscribe after the index of that read"
+        );
+        Err(Refusal::new(Cause::OtherOrigin, message)
+            .with_metadata(ORIGIN_KEY, own)
+            .with_metadata(INDEX_KEY, newest.index))
     }
 
     /// Waits until this host has applied the entry of a position.

@@ -47,6 +47,11 @@ impl Stored {
         self.group.ahead.index().max(self.group.applied_index())
     }
 
+    /// Names the machine's log.
+    pub fn origin(&self) -> String {
+        self.host.origin(self.group.id)
+    }
+
     /// Reads the next events of a subscription, in a state that has the entry `needed`.
     pub async fn page(
         self: &Arc<Self>,

@@ -60,6 +60,11 @@ impl Subscriber {
         self.position
     }
 
+    /// Names the log that its positions belong to.
+    pub fn origin(&self) -> String {
+        self.hub.stored.origin()
+    }
+
     /// Waits for the next events. If there are none, returns an empty list about every eight seconds, provided that
     /// [`Self::position`] has moved. Dropping the future loses no event.
     ///

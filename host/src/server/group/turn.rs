@@ -138,7 +138,7 @@ fn adds_calls(message: &Message) -> bool {
     let is_call = |entry: &Entry| {
         let command = Command::decode(entry.data.clone());
         entry.kind == EntryKind::Normal
-            && command.is_ok_and(|command| matches!(command.body, Some(Body::Call(_) | Body::FireAlarm(_))))
+            && command.is_ok_and(|command| command.body.as_ref().is_some_and(Body::is_call_or_alarm))
     };
     message.kind == MessageKind::Append && message.entries.iter().any(is_call)
 }

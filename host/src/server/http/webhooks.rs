@@ -20,6 +20,11 @@ pub fn render(host: &HostState, page: &mut Page<'_>) {
         all().map(|(labels, progress)| (labels, fails(progress))),
     );
     page.many(
+        "telegraft_webhook_stopped",
+        "1 if a webhook cannot continue without a gap, and sends nothing more; `telegraft webhook list` says what to do.",
+        all().map(|(labels, progress)| (labels, u8::from(progress.stopped))),
+    );
+    page.many(
         "telegraft_webhook_lag_seconds",
         "Age of the oldest event that waits for a webhook's endpoint; 0 if none does.",
         all().map(|(labels, progress)| (labels, seconds(lag_us(progress, now_us)))),

@@ -33,11 +33,7 @@ pub struct Place {
 impl Place {
     /// The place of a machine in the location of all machines.
     pub fn of(location: &Location, host: &HostState, record: &MachineRecord) -> Self {
-        let cluster: String = host.member.cluster_id.to_string().chars().take(8).collect();
-        Self {
-            location: location.within(&record.name.replace('/', "+")),
-            origin: format!("{cluster}.{}", record.group),
-        }
+        Self { location: location.within(&record.name.replace('/', "+")), origin: host.origin(record.group) }
     }
 
     /// Where the segments of the log are.

@@ -219,6 +219,12 @@ impl HostState {
         self.directory.current().machines.get(&group).map(|machine| machine.name.clone()).unwrap_or_default()
     }
 
+    /// The origin of a machine, which names its log. A machine that is restored or recovered has another one.
+    pub fn origin(&self, group: u64) -> String {
+        let cluster: String = self.member.cluster_id.to_string().chars().take(8).collect();
+        format!("{cluster}.{group}")
+    }
+
     /// The refusal of a call to a machine that does not exist. It suggests similar names only if every caller may know them.
     pub fn unknown_machine(&self, name: &str) -> Refusal {
         let directory = if self.settings.access.required { Arc::default() } else { self.directory.current() };

@@ -27,8 +27,11 @@ pub const LIMIT_KEY: &str = "limit";
 pub const CAUSE_KEY: &str = "cause";
 
 /// Key of an index in the metadata of an `ErrorInfo`: the entry of a write that the machine has rejected, or for
-/// [`Cause::WriteExpired`] the leader's commit index.
+/// [`Cause::WriteExpired`] and [`Cause::OtherOrigin`] the leader's commit index.
 pub const INDEX_KEY: &str = "index";
+
+/// Key of the machine's origin in the metadata of an `ErrorInfo`, for [`Cause::OtherOrigin`].
+pub const ORIGIN_KEY: &str = "origin";
 
 /// Key of the oldest position after which a stream can begin, in the metadata of [`Cause::PositionTooOld`].
 pub const OLDEST_KEY: &str = "oldest";
@@ -160,6 +163,8 @@ pub enum Cause {
     PositionTooOld,
     /// A subscriber's position is beyond the machine's log.
     PositionAhead,
+    /// A subscriber's position belongs to another log than the machine's.
+    OtherOrigin,
     /// A subscriber has let its events wait for too long.
     SubscriberTooSlow,
     /// A subscription must begin again, because its module, its machine's name or its caller's roles have changed.
@@ -214,6 +219,7 @@ const ON_THE_WIRE: &[(Cause, Code, &str)] = &[
     (Cause::Unsettled, Code::Unavailable, "REPLICAS_DIFFER"),
     (Cause::PositionTooOld, Code::OutOfRange, "POSITION_TOO_OLD"),
     (Cause::PositionAhead, Code::OutOfRange, "POSITION_AHEAD"),
+    (Cause::OtherOrigin, Code::OutOfRange, "OTHER_ORIGIN"),
     (Cause::SubscriberTooSlow, Code::ResourceExhausted, "SUBSCRIBER_TOO_SLOW"),
     (Cause::Resume, Code::Unavailable, "RESUME"),
 ];

@@ -1,7 +1,11 @@
 //! The current problems of this host, and what to do about them, for `telegraft status`. The reason for a halted
 //! machine is reported separately ([`GroupState::halted`]).
 
+use std::time::Duration;
+
+use telegraft_directory::lag_us;
 use telegraft_machine::{ALARM_ATTEMPTS_MAX, MachineReader};
+use telegraft_proto::internal::WebhookProgress;
 
 use super::{certificate_names, clock, condition, doubts, group::GroupState, host::HostState, space::Level};
 
@@ -40,6 +44,7 @@ pub fn troubles(host: &HostState, group: &GroupState, machine: &MachineReader) -
         .into_iter()
         .chain(of_group)
         .chain(parked(host, group, machine))
+        .chain(stopped_webhooks(host, group))
         .chain(full)
         .chain(space)
         .chain(clock)
@@ -56,4 +61,35 @@ fn parked(host: &HostState, group: &GroupState, machine: &MachineReader) -> Opti
             host.machine_name(group.id)
         )
     })
+}
+
+/// Describes a machine's webhooks that send nothing more.
+fn stopped_webhooks(host: &HostState, group: &GroupState) -> Vec<String> {
+    webhooks(host, group, |name, progress| {
+        progress.stopped.then(|| {
+            format!("the webhook {name} has stopped, and its endpoint misses events: `telegraft webhook list` says what to do")
+        })
+    })
+}
+
+/// Describes a machine's webhooks that are being retried. Nothing is lost yet, so they are not a problem.
+pub fn failing_webhooks(host: &HostState, group: &GroupState) -> Vec<String> {
+    webhooks(host, group, |name, progress| {
+        (!progress.stopped && !progress.failure.is_empty()).then(|| {
+            let lag =
+                humantime::format_duration(Duration::from_secs(lag_us(progress, host.clock.now_us()) / 1_000_000));
+            format!("the webhook {name} fails, and its events have waited for {lag}: `telegraft webhook list` says why")
+        })
+    })
+}
+
+/// Describes some of a machine's webhooks. All hosts know them, so only the leader does.
+fn webhooks(
+    host: &HostState,
+    group: &GroupState,
+    describe: impl Fn(&str, &WebhookProgress) -> Option<String>,
+) -> Vec<String> {
+    let directory = host.directory.current();
+    let own = directory.webhooks.values().filter(|webhook| webhook.group == group.id && group.leads());
+    own.filter_map(|webhook| describe(&webhook.name, webhook.progress.as_ref()?)).collect()
 }
