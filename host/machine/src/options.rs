@@ -9,7 +9,7 @@ use std::{
 use telegraft_ports::ModuleStore;
 
 /// Version of this crate's results. Raised with every change that could change a result; see [`engine_name`].
-const SETTINGS: u32 = 4;
+const SETTINGS: u32 = 5;
 
 /// Default maximum number of idle connections that a machine keeps open for reads.
 pub const IDLE_READERS_MAX: usize = 8;

@@ -32,7 +32,8 @@ pub struct Limits {
     /// Bytes of one value in a statement, parameter or row, and of one row.
     pub value_bytes: u64,
     /// Logical bytes of all rows of the guest's tables: 8 per row, 8 per number, 1 per null, and the length of texts
-    /// and blobs. An entry that would leave more is rejected, unless it does not make the data larger.
+    /// and blobs. An entry that would leave more is rejected, unless it does not make the data larger. Events
+    /// are kept in what the rows leave.
     pub database_bytes: u64,
     /// Bytes of one module.
     pub module_bytes: u64,

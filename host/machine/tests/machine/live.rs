@@ -294,6 +294,26 @@ fn an_alarm_that_fails_is_retried_with_growing_pauses_and_then_parked() {
 }
 
 #[test]
+fn events_are_kept_in_what_the_data_leaves_of_its_limit() {
+    let mut rig = beacon(false);
+    rig.one(run([sql("CREATE TABLE large (data BLOB)")])).unwrap();
+    let limit = rig.reader.data_bytes() + 100_000;
+    rig.one(set(internal::Limits { database_bytes: limit, ..Default::default() })).unwrap();
+    let events_bytes = |rig: &Rig| rig.reader.live().unwrap().1.bytes_used;
+    for _ in 0..200 {
+        rig.one(run([emit("a", [0; 1_000])])).unwrap();
+    }
+    assert!((90_000..=100_000).contains(&events_bytes(&rig)), "{}", events_bytes(&rig));
+
+    rig.one(run([sql("INSERT INTO large VALUES (zeroblob(60000))")])).unwrap();
+    assert!((30_000..=limit - rig.reader.data_bytes()).contains(&events_bytes(&rig)), "{}", events_bytes(&rig));
+    rig.one(run([sql("INSERT INTO large VALUES (zeroblob(39900))"), emit("last", "")])).unwrap();
+    assert!(events_bytes(&rig) <= Window::MIN.bytes);
+    let oldest = rig.reader.live().unwrap().1.removed;
+    assert_eq!(topics(&[rig.all_events(oldest)]).last().unwrap(), "last", "a full machine keeps the smallest window");
+}
+
+#[test]
 fn alarms_count_as_data() {
     let mut rig = beacon(false);
     let empty = rig.reader.data_bytes();

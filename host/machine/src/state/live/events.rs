@@ -9,7 +9,7 @@ use telegraft_ports::{FaultKind, MachineFault};
 use telegraft_proto::internal::{StoredEvent, StoredEvents};
 use telegraft_raft::Index;
 
-use super::Live;
+use super::{Live, Window};
 use crate::state::schema::sql;
 
 /// Bytes that a row counts in addition to its events.
@@ -72,15 +72,14 @@ impl Live {
     }
 
     /// Whether events are to be removed at this time.
-    pub(crate) fn exceeds_window(&self, now_us: u64) -> bool {
-        let age_max_us = self.window.age_us + self.window.age_us / SLACK_DIVISOR;
-        self.oldest_us
-            .is_some_and(|time| self.bytes_used > self.window.bytes || now_us.saturating_sub(time) > age_max_us)
+    pub(crate) fn exceeds(&self, window: Window, now_us: u64) -> bool {
+        let age_max_us = window.age_us + window.age_us / SLACK_DIVISOR;
+        self.oldest_us.is_some_and(|time| self.bytes_used > window.bytes || now_us.saturating_sub(time) > age_max_us)
     }
 
     /// Removes the oldest events, until the others fit into the window.
-    pub(crate) fn trim(&mut self, conn: &Connection, now_us: u64) -> Result<(), MachineFault> {
-        let bytes_max = self.window.bytes - (self.window.bytes / SLACK_DIVISOR).min(SLACK_BYTES_MAX);
+    pub(crate) fn trim(&mut self, conn: &Connection, window: Window, now_us: u64) -> Result<(), MachineFault> {
+        let bytes_max = window.bytes - (window.bytes / SLACK_DIVISOR).min(SLACK_BYTES_MAX);
         sql("events", || {
             let mut oldest =
                 conn.prepare_cached("SELECT at, time_us, length(body) FROM _telegraft_events ORDER BY at")?;
@@ -89,7 +88,7 @@ impl Live {
                 let row = rows.next()?;
                 self.oldest_us = row.map(|row| row.get::<_, i64>(1)).transpose()?.map(|time| time as u64);
                 let (Some(row), Some(time_us)) = (row, self.oldest_us) else { break };
-                let fits = self.bytes_used <= bytes_max && now_us.saturating_sub(time_us) <= self.window.age_us;
+                let fits = self.bytes_used <= bytes_max && now_us.saturating_sub(time_us) <= window.age_us;
                 if fits || count == REMOVED_MAX {
                     break;
                 }

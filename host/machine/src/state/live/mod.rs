@@ -36,6 +36,13 @@ impl Window {
         let (min, max) = (Self::MIN, Self::MAX);
         Self { bytes: self.bytes.clamp(min.bytes, max.bytes), age_us: self.age_us.clamp(min.age_us, max.age_us) }
     }
+
+    /// The part of this window that fits into `free_bytes`, which the machine's data leaves of its limit. So events are
+    /// charged to the machine, but old ones never make it refuse a write.
+    #[must_use]
+    pub fn within(self, free_bytes: u64) -> Self {
+        Self { bytes: self.bytes.min(free_bytes.max(Self::MIN.bytes)), ..self }
+    }
 }
 
 impl Default for Window {
