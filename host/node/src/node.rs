@@ -104,8 +104,8 @@ pub struct NodeConfig {
     /// The core's `election_ticks`: if there are leases, a voter refuses its vote for this long after it heard from a
     /// leader.
     pub election_ticks: u32,
-    /// Ticks without any request after which the group becomes quiescent; `None`: never. Must be longer than the
-    /// interval of heartbeats, by which followers learn what is committed.
+    /// Ticks without any request after which the group becomes quiescent; `None`: never. The last heartbeat tells
+    /// the followers what is committed, so any number will do.
     pub quiesce_after_ticks: Option<u32>,
     /// Distinguishes this run of the node from all earlier ones: random, or never used before.
     pub incarnation: u64,
@@ -183,6 +183,11 @@ impl<S: Storage, R: Responder> Node<S, R> {
     /// Whether the node ignores ticks until another input arrives.
     pub fn is_quiescent(&self) -> bool {
         self.quiescence.holds()
+    }
+
+    /// Changes [`NodeConfig::quiesce_after_ticks`], unless that is `None`.
+    pub fn quiesce_after(&mut self, ticks: u32) {
+        self.quiescence.set_after(ticks);
     }
 
     /// Number of writes that wait for their results.

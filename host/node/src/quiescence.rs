@@ -31,6 +31,11 @@ impl Quiescence {
         Quiescence { after_ticks, idle_ticks: 0, quiescent: false, has_lost_peer: false }
     }
 
+    /// Changes the number of idle ticks, unless the node is never to become quiescent.
+    pub(crate) fn set_after(&mut self, ticks: u32) {
+        self.after_ticks = self.after_ticks.map(|_| ticks);
+    }
+
     pub(crate) fn holds(&self) -> bool {
         self.quiescent
     }

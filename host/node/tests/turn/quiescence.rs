@@ -20,6 +20,20 @@ fn an_idle_group_is_quiescent_until_a_write() {
 }
 
 #[test]
+fn a_group_may_be_quiescent_before_the_first_heartbeat_after_a_write() {
+    let mut world = World::new(100);
+    let leader = world.elect(&[1, 2, 3]);
+    world.tick(20);
+    world.nodes.values_mut().for_each(|(node, ..)| node.quiesce_after(1));
+    world.write(leader, 7);
+    world.settle();
+    world.tick(1);
+    assert_eq!(world.quiescent(), [1, 2, 3]);
+    let last = world.nodes[&leader].0.raft().last_index();
+    assert!(world.nodes.values().all(|(node, ..)| node.raft().applied_index() == last));
+}
+
+#[test]
 fn a_node_that_is_awake_among_quiescent_ones_joins_them_without_an_election() {
     let mut world = World::new(100);
     let leader = world.elect(&[1, 2, 3]);

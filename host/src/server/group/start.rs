@@ -27,10 +27,6 @@ pub const DIRECTORY_FOLDER: &str = "directory";
 /// Folder of the machines, in the data folder. Each machine has a folder in it, named after its group's number.
 pub const MACHINES_FOLDER: &str = "machines";
 
-/// Number of heartbeats without any request after which a group becomes quiescent. The first two tell followers the
-/// commit index.
-const QUIESCE_AFTER_HEARTBEATS: u32 = 3;
-
 /// Removes the data that an earlier run with an in-memory log has left: no state may outlive the log it came from.
 ///
 /// # Errors
@@ -215,7 +211,7 @@ pub fn node_config(settings: &Settings) -> NodeConfig {
         read_again_ticks: settings.raft.election_ticks(),
         lease: settings.raft.lease(),
         election_ticks: settings.raft.election_ticks(),
-        quiesce_after_ticks: Some(QUIESCE_AFTER_HEARTBEATS * settings.raft.heartbeat_ticks()),
+        quiesce_after_ticks: Some(super::ticks::quiesce_after_ticks(&settings.raft)),
         incarnation: rand::random(),
     }
 }

@@ -252,6 +252,7 @@ impl<S: LogReader> Turn<S> {
             if *next > now {
                 break;
             }
+            self.node.quiesce_after(self.clock.quiesce_after_ticks(&self.host.settings.raft));
             self.inbox.push(Input::Tick);
             *next += tick;
             if number == TICKS_CAUGHT_UP_MAX {

@@ -33,6 +33,9 @@ pub const PROPOSALS_MAX: usize = 64;
 /// Number of entries after which a checkpoint is due regardless of time. Replaying that many to find a difference takes
 /// seconds.
 const ENTRIES_BETWEEN_MAX: u64 = 65_536;
+/// Maximum number of checkpoints that a host proposes in one interval because their time has come. A checkpoint with its
+/// answers costs as much as four writes that share no batch, so thousands of machines take turns.
+const PER_INTERVAL_MAX: u32 = 100;
 /// Maximum and minimum time between two checks whether a checkpoint is due.
 const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 const LOOK_INTERVAL_MIN: Duration = Duration::from_millis(10);
@@ -69,8 +72,12 @@ pub async fn propose_checkpoints(host: Arc<HostState>, group: Arc<GroupState>, w
         {
             continue;
         }
+        let voters = || u32::try_from(group.members().voters.len()).unwrap_or(u32::MAX);
+        if voters() > 1 && !unsettled {
+            Box::pin(wait_for_turn(&host, &group)).await;
+        }
         since = Instant::now();
-        let voters = u32::try_from(group.members().voters.len()).unwrap_or(u32::MAX);
+        let voters = voters();
         // A single replica has nothing to compare with.
         if voters < 2 {
             continue;
@@ -80,6 +87,21 @@ pub async fn propose_checkpoints(host: Arc<HostState>, group: Arc<GroupState>, w
         if let Some(Err(refusal)) = Box::pin(writes.submit_here(command, writes.deadline(None))).await {
             tracing::debug!(refusal = %chain(&refusal), "a checkpoint was not proposed");
         }
+    }
+}
+
+/// Waits until the machines before this one have proposed their checkpoints, or until it has applied so many entries that
+/// it cannot wait.
+async fn wait_for_turn(host: &HostState, group: &GroupState) {
+    let turn = async {
+        let _turn = host.checkpoint_turn.lock().await;
+        tokio::time::sleep(host.settings.machine.digest_interval / PER_INTERVAL_MAX).await;
+    };
+    let last = group.positions.checkpoint.load(Relaxed).saturating_add(ENTRIES_BETWEEN_MAX);
+    let mut applied = group.applied.subscribe();
+    tokio::select! {
+        () = turn => {}
+        _ = applied.wait_for(|index| *index >= last) => {}
     }
 }
 

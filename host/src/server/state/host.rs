@@ -160,6 +160,8 @@ pub struct HostState {
     pub archives: Backups,
     /// Machines whose data is damaged on this host.
     pub damage: Damage,
+    /// Held by the machine whose checkpoint is next. The others wait in the order of their arrival.
+    pub checkpoint_turn: tokio::sync::Mutex<()>,
     /// Whether this host was told to stop. Then it must not get leadership again.
     pub stopping: AtomicBool,
     /// Whether other hosts should lead instead of this one.
@@ -190,6 +192,7 @@ impl HostState {
             backups: Backups::new("backup"),
             archives: Backups::new("log archive"),
             damage: Damage::default(),
+            checkpoint_turn: tokio::sync::Mutex::default(),
             stopping: AtomicBool::new(false),
             unfit: watch::Sender::default(),
         })
