@@ -88,6 +88,8 @@ async fn a_wrong_request_is_told_what_is_wrong() -> Result<()> {
         (valid.clone().with("connect-protocol-version", "2"), 400, invalid, "must be 1"),
         (Call::post(PUT, "application/x-www-form-urlencoded", "{}"), 415, invalid, "must be application/json"),
         (Call::post(PUT, "application/grpc-web+json", ""), 415, invalid, "only binary"),
+        (Call::post(PUT, "application/grpc+json", ""), 415, invalid, "only binary"),
+        (Call::new(Method::DELETE, PUT).with("content-type", "application/grpc"), 405, invalid, "use POST"),
         (Call::post(PUT, STREAM, ""), 415, invalid, "does not stream"),
         (Call::json("/grpc.health.v1.Health/Watch", &json!({})), 415, invalid, "streams"),
         (Call::new(Method::GET, GET), 415, invalid, "encoding=json"),

@@ -108,6 +108,8 @@ fn form_of(content_type: &str) -> Result<Form, Failure> {
     form.ok_or_else(|| {
         let message = if name.starts_with("application/grpc-web") {
             "gRPC-Web takes only binary messages here: use application/grpc-web+proto, or Connect for JSON".to_owned()
+        } else if name.starts_with("application/grpc+") && name != "application/grpc+proto" {
+            "gRPC takes only binary messages here: use application/grpc, or Connect for JSON".to_owned()
         } else if name.starts_with("application/grpc") {
             "gRPC needs HTTP/2. Over HTTP/1.1, use Connect or gRPC-Web".to_owned()
         } else {

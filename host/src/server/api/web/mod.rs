@@ -32,7 +32,7 @@ use futures::{
     FutureExt as _,
     future::{BoxFuture, Either},
 };
-use http::{HeaderValue, Request, Response, StatusCode, Version, header};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use tokio::time::Instant;
 use tonic::{body::Body, metadata::MetadataMap, service::Routes};
 use tonic_web::GrpcWebLayer;
@@ -149,7 +149,9 @@ impl Service<Request<Body>> for Web {
 fn is_grpc(request: &Request<Body>) -> bool {
     let content_type = request.headers().get(header::CONTENT_TYPE);
     let rest = content_type.and_then(|given| given.as_bytes().strip_prefix(b"application/grpc"));
-    request.version() == Version::HTTP_2 && matches!(rest, Some([] | [b'+' | b';', ..]))
+    // Messages in another format would be misread as protobuf.
+    let rest = rest.map(|rest| rest.strip_prefix(b"+proto").unwrap_or(rest));
+    request.version() == Version::HTTP_2 && request.method() == Method::POST && matches!(rest, Some([] | [b';', ..]))
 }
 
 fn check_headers(request: &Request<Body>, max: u64) -> Result<(), Failure> {
