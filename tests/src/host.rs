@@ -210,7 +210,7 @@ impl HostProcess {
         Ok(())
     }
 
-    /// Limits how many files and connections the process may have open, from its next start on.
+    /// Limits how many files and connections the process may have open, from its next start on. Its soft limit is a quarter of that.
     pub fn limit_open_files(&mut self, max: u32) {
         self.open_files = Some(max);
     }
@@ -305,7 +305,10 @@ impl HostProcess {
         let mut command = match self.open_files {
             Some(max) => {
                 let mut shell = Command::new("sh");
-                shell.arg("-c").arg(format!("ulimit -n {max} && exec \"$0\" \"$@\"")).arg(binary()?);
+                shell
+                    .arg("-c")
+                    .arg(format!("ulimit -n {max} && ulimit -S -n {} && exec \"$0\" \"$@\"", max / 4))
+                    .arg(binary()?);
                 shell
             }
             None => Command::new(binary()?),

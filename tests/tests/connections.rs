@@ -59,6 +59,8 @@ async fn idle_connections_to_any_port_leave_a_host_the_files_for_its_work() -> R
     cluster.install(telegraft_modules::CHAT).await?;
     let alice = chat::user_in_chat(cluster.clients(), "alice").await?;
     let Addresses { client, peer, http } = cluster.host(1)?.addresses();
+    let page = http::get(http, "/metrics").await?.body;
+    ensure!(page.contains(&format!("\nprocess_max_fds {OPEN_FILES}\n")), "the soft limit was not raised: {page}");
     let mut idle = Vec::new();
     for address in [client, peer, http] {
         for _ in 0..OPEN_FILES {

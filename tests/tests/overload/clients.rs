@@ -27,7 +27,7 @@ use tokio::{
     time::timeout,
 };
 use tokio_stream::StreamExt as _;
-use tonic::{Code, Request, Status, codec::CompressionEncoding};
+use tonic::{Code, Request, Status, codec::CompressionEncoding, transport::Endpoint};
 
 use crate::{cluster_with, is_overload, metric, until_metric, until_refused};
 
@@ -291,6 +291,13 @@ async fn streams_metadata_and_uploads_have_the_bounds_of_the_settings() -> Resul
     let status = with_metadata(50_000).await?.err().context("the metadata was accepted")?;
     ensure!(status.code() == Code::InvalidArgument && status.message().contains("metadata_bytes_max"), "{status:?}");
     until_refused(&cluster, 1, "metadata", 1).await?;
+
+    // The refusal quotes the value, whose characters must all be escaped. Many clients accept 8 KiB of headers.
+    let modest = Endpoint::from_shared(format!("http://{}", host.address()))?.http2_max_header_list_size(8 << 10);
+    let mut request = Request::new(GetRequest::default());
+    request.metadata_mut().insert("telegraft-consistency", "%".repeat(20_000).parse()?);
+    let status = KvClient::new(modest.connect().await?).get(request).await.err().context("the read was answered")?;
+    ensure!(status.code() == Code::InvalidArgument && status.message().ends_with("%…"), "{status:?}");
 
     let mut endless = JoinSet::new();
     for _ in 0..2 {

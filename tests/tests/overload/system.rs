@@ -1,8 +1,6 @@
 //! A system that fails under single calls: a disk that does not answer, and a lack of disk space or memory. The host's own
 //! calls of the C library fail (`tests/disk`).
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
 use telegraft_disk::Slot;
 use telegraft_proto::v1::{Consistency, GetHistory, GetLimits, ListModules};
@@ -92,7 +90,8 @@ async fn history_limits_and_lists_wait_for_a_slow_disk_outside_the_io_threads() 
     // A write passes the node's turn and the log, and is committed. Applying it may need the disk.
     let committed = async || metric(&cluster, 1, "raft_commit_index{machine=\"main\"}").await;
     let before = committed().await?;
-    let _ = timeout(Duration::from_millis(200), probe::write(host, RUN, INSERT)).await;
+    let writer = host.clone();
+    calls.spawn(async move { probe::write(&writer, RUN, INSERT).await.map(drop) });
     until("a commit", PATIENCE, async || {
         ensure!(committed().await? > before);
         Ok(())
