@@ -53,12 +53,15 @@ async fn metrics_count_the_work_and_have_all_that_the_dashboard_and_the_alerts_u
     let mut backup = host.machines().backup(BackupMachine::default()).await?.into_inner();
     while backup.message().await?.is_some() {}
     at(&host, &["--json", "machine", "snapshot"]).await?.json()?;
+    // Only a webhook has metrics of webhooks. The module emits no events, so nothing is sent.
+    at(&host, &["--json", "webhook", "create", "idle", "http://127.0.0.1:1"]).await?.json()?;
     cluster.wait_until_applied().await?;
 
     let page = until("a round trip, and the snapshot to age", PATIENCE, async || {
         let page = get(&cluster, 1, "/metrics").await?.body;
         ensure!(value(&page, "telegraft_peer_round_trip_seconds_count{peer=\"2\"}")? > 0.0);
         ensure!(value(&page, "telegraft_snapshot_age_seconds")? > 0.0);
+        ensure!(value(&page, "telegraft_webhook_stopped{webhook=\"idle\"}")? == 0.0);
         Ok(page)
     })
     .await?;
