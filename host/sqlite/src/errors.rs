@@ -64,7 +64,7 @@ fn advice(error: &SqlError) -> (FaultKind, Option<Cow<'static, str>>) {
     const NO_MEMORY: &str = "This host is out of memory: give it more, or let it run fewer reads at a time";
     let (kind, advice) = match error.sqlite_error_code() {
         Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
-            let page = checksums::take_damaged().map(|page| format!(" (page {page} does not fit its checksum)"));
+            let page = checksums::take_damaged().map(|page| format!(" ({page})"));
             let advice = format!("The database is damaged{}: {REBUILD}", page.unwrap_or_default());
             return (FaultKind::Damaged, Some(advice.into()));
         }

@@ -31,7 +31,7 @@ use std::{
     sync::OnceLock,
 };
 
-use rusqlite::{Connection, Row, params};
+use rusqlite::{Connection, OpenFlags, Row, params};
 use telegraft_ports::{Advised, Digest, FaultKind, MachineFault};
 use telegraft_raft::Index;
 use telegraft_sqlite::{
@@ -271,12 +271,18 @@ pub(crate) fn open(path: &Path) -> Result<Database, MachineFault> {
         return Database::open_writer(path);
     }
     let bytes = fs::metadata(path).map_or(0, |m| m.len());
+    let in_file = applied_without_wal(path);
     let database = Database::open_writer(path)?;
     let conn = database.host();
     let prepare = || -> rusqlite::Result<Result<(), Unsound>> {
         let (application, format) = kind(conn)?;
         if application == 0 && format == 0 && is_empty(conn)? {
             create_tables(conn)?;
+        }
+        if in_file.zip(applied(conn)).is_some_and(|(in_file, with_wal)| in_file > with_wal) {
+            return Ok(Err(Unsound::Damaged(
+                "its write-ahead log ends before changes that were copied from it".to_owned(),
+            )));
         }
         check_if(&database, bytes <= if format == FORMAT { START_CHECK_BYTES_MAX } else { QUICK_CHECK_BYTES_MAX })
     };
@@ -293,6 +299,21 @@ pub(crate) fn open(path: &Path) -> Result<Database, MachineFault> {
         }
         Err(error) => Err(fault(&format!("cannot open {}", path.display()), error)),
     }
+}
+
+/// The applied index in the database file alone, if there is a WAL too. SQLite takes damage to a WAL for its end. If pages after that
+/// were copied to the file already, the older ones before it would be mixed with them.
+fn applied_without_wal(path: &Path) -> Option<i64> {
+    fs::metadata(with_suffix(path, "-wal")).ok().filter(|wal| wal.len() > 0)?;
+    checksums::register();
+    let escaped: String = path.as_os_str().as_encoded_bytes().iter().map(|byte| format!("%{byte:02x}")).collect();
+    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    // After a crash, the file alone may be unreadable.
+    applied(&Connection::open_with_flags(format!("file:{escaped}?immutable=1"), flags).ok()?)
+}
+
+fn applied(conn: &Connection) -> Option<i64> {
+    conn.query_row("SELECT applied FROM _telegraft_meta", [], |row| row.get(0)).ok()
 }
 
 /// Why a file is not a usable database of a machine.

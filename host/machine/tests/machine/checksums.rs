@@ -1,10 +1,10 @@
 //! Checksums of pages: a changed byte in a machine's file is a fault, and never a wrong row.
 
-use std::{fs, path::Path};
+use std::{fs, os::unix::fs::FileExt as _, path::Path};
 
 use rusqlite::Connection;
 use telegraft_machine::{SnapshotFolder, open};
-use telegraft_ports::{FaultKind, Machine as _, chain};
+use telegraft_ports::{FaultKind, Machine as _, Queries as _, chain};
 use telegraft_sqlite::checksums;
 
 use crate::probe::{PROBE, Probe, Rig, call, command, compiler, entry};
@@ -47,6 +47,49 @@ fn a_changed_byte_in_a_value_is_damage_for_writes_and_snapshots() {
         let (index, copy) = (rig.next(), call("exec", "INSERT INTO t(v) SELECT v FROM t WHERE k <= 2"));
         let fault = rig.machine.apply(&[entry(index, command(index, copy))]).unwrap_err();
         assert!(fault.kind == FaultKind::Damaged && chain(&fault).contains("checksum"), "{}", chain(&fault));
+    }
+}
+
+/// An open machine whose newest two rows are in its WAL.
+fn with_wal() -> Rig {
+    let mut rig = Rig::empty();
+    rig.install(&module(), false);
+    for value in ["an older value", "a newer value"] {
+        rig.one(call("exec", format!("INSERT INTO t(v) VALUES ('{value}')"))).unwrap();
+    }
+    rig
+}
+
+/// Flips a bit in the newest copy of a text in a file, in place.
+fn flip_last(file: &Path, part: &str) {
+    let bytes = fs::read(file).unwrap();
+    let at = bytes.windows(part.len()).rposition(|window| window == part.as_bytes()).unwrap();
+    fs::OpenOptions::new().write(true).open(file).unwrap().write_all_at(&[bytes[at] ^ 1], at as u64).unwrap();
+}
+
+#[test]
+fn a_changed_byte_in_the_wal_is_damage_for_reads() {
+    let rig = with_wal();
+    flip_last(&rig.dir.join("machine.db-wal"), "a newer value");
+    let fault = rig.reader.query("q", b"SELECT v FROM t WHERE k = 2").map(drop).unwrap_err();
+    assert!(fault.kind == FaultKind::Damaged && chain(&fault).contains("write-ahead log"), "{}", chain(&fault));
+}
+
+#[test]
+fn a_wal_that_ends_before_what_was_copied_from_it_is_damage() {
+    for is_copied in [false, true] {
+        let (mut rig, crashed) = (with_wal(), tempfile::tempdir().unwrap());
+        if is_copied {
+            rig.machine.make_durable().unwrap();
+        }
+        for name in ["machine.db", "machine.db-wal"] {
+            fs::copy(rig.dir.join(name), crashed.path().join(name)).unwrap();
+        }
+        flip_last(&crashed.path().join("machine.db-wal"), "a newer value");
+        // Otherwise it is like a torn end, and the log has the entry.
+        let opened = open(compiler(), crashed.path()).map(|(machine, _)| machine.applied_index());
+        let expected = if is_copied { Err(FaultKind::Damaged) } else { Ok(rig.machine.applied_index() - 1) };
+        assert_eq!(opened.map_err(|fault| fault.kind), expected);
     }
 }
 

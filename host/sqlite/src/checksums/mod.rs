@@ -8,19 +8,21 @@
 //! | 4,092 to 4,096 | CRC-32C of the page's number (8 bytes, little-endian, from 1) and the bytes before; little-endian |
 //!
 //! A file has checksums if its header says that pages have 4,096 bytes, 4 of them reserved. Other files pass unchanged. The layer
-//! is the default of the process, so that no connection can write a page without its checksum. The write-ahead log has SQLite's
-//! own checksums, which are only checked when it is recovered. Neither results nor charges depend on the layout of pages.
+//! is the default of the process, so that no connection can write a page without its checksum. Pages in the write-ahead log
+//! are checked by `wal`. Neither results nor charges depend on the layout of pages.
 
 #![allow(
     unsafe_code,
     reason = "SQLite's interface to file systems is one of C functions; rusqlite has no safe form of it"
 )]
 
+mod layer;
+mod wal;
+
 use std::{
-    cell::Cell,
     ffi::{c_int, c_void},
     ptr, slice,
-    sync::OnceLock,
+    sync::{Arc, OnceLock},
 };
 
 use rusqlite::{
@@ -28,13 +30,11 @@ use rusqlite::{
     ffi::{self, sqlite3_file, sqlite3_filename, sqlite3_int64, sqlite3_io_methods, sqlite3_vfs},
 };
 
-const PAGE_BYTES: usize = 4_096;
+pub(crate) use self::layer::take_damaged;
+use self::layer::{Damaged, PAGE_BYTES, SYSTEM, System};
+
 const SUM_BYTES: usize = 4;
 
-type Open = unsafe extern "C" fn(*mut sqlite3_vfs, sqlite3_filename, *mut sqlite3_file, c_int, *mut c_int) -> c_int;
-
-/// The system's own function for opening files.
-static OPEN: OnceLock<Open> = OnceLock::new();
 static METHODS: OnceLock<Methods> = OnceLock::new();
 
 /// The I/O methods of database files. A file's pointer to its methods is also all that this layer knows about it.
@@ -44,16 +44,6 @@ struct Methods {
     plain: sqlite3_io_methods,
     /// The same functions, for a file with checksums.
     checked: sqlite3_io_methods,
-}
-
-thread_local! {
-    /// The last page that this thread found damaged.
-    static DAMAGED: Cell<Option<u64>> = const { Cell::new(None) };
-}
-
-/// The number of the page whose checksum has caused this thread's last error, if that was the cause.
-pub(crate) fn take_damaged() -> Option<u64> {
-    DAMAGED.take()
 }
 
 fn sum(number: u64, content: &[u8]) -> [u8; SUM_BYTES] {
@@ -119,14 +109,16 @@ pub fn register() -> c_int {
         else {
             return ffi::SQLITE_NOTFOUND;
         };
-        OPEN.get_or_init(|| opens);
+        let file_bytes = (system.szOsFile.unsigned_abs() as usize).next_multiple_of(align_of::<Arc<wal::Sums>>());
+        SYSTEM.get_or_init(|| System { open: opens, file_bytes });
+        let room = (file_bytes + size_of::<Arc<wal::Sums>>()) as c_int;
         let name = c"telegraft-checksums".as_ptr();
-        let ours = sqlite3_vfs { zName: name, pNext: ptr::null_mut(), xOpen: Some(open), ..*system };
+        let ours = sqlite3_vfs { szOsFile: room, zName: name, pNext: ptr::null_mut(), xOpen: Some(open), ..*system };
         ffi::sqlite3_vfs_register(Box::leak(Box::new(ours)), 1)
     })
 }
 
-/// Opens a file as the system does. Database files get our methods.
+/// Opens a file as the system does. Database files and their write-ahead logs get our methods.
 unsafe extern "C" fn open(
     vfs: *mut sqlite3_vfs,
     name: sqlite3_filename,
@@ -134,11 +126,14 @@ unsafe extern "C" fn open(
     flags: c_int,
     opened: *mut c_int,
 ) -> c_int {
-    let Some(opens) = OPEN.get() else { return ffi::SQLITE_CANTOPEN };
+    let Some(System { open: opens, .. }) = SYSTEM.get() else { return ffi::SQLITE_CANTOPEN };
     // SAFETY: the arguments are SQLite's, passed on unchanged. An open file has its methods, which live forever. What the system
     // keeps about the file follows the pointer to them, and is not touched.
     unsafe {
         let code = opens(vfs, name, file, flags, opened);
+        if code == ffi::SQLITE_OK && flags & ffi::SQLITE_OPEN_WAL != 0 {
+            return wal::watch(name, file);
+        }
         if code != ffi::SQLITE_OK || flags & ffi::SQLITE_OPEN_MAIN_DB == 0 {
             return code;
         }
@@ -193,10 +188,7 @@ unsafe extern "C" fn read(file: *mut sqlite3_file, to: *mut c_void, amount: c_in
         (code, bytes, page_of(file, methods, bytes, offset))
     };
     match number.zip(bytes.split_last_chunk()) {
-        Some((number, (content, stored))) if sum(number, content) != *stored => {
-            let _ = DAMAGED.try_with(|damaged| damaged.set(Some(number)));
-            ffi::SQLITE_CORRUPT
-        }
+        Some((number, (content, stored))) if sum(number, content) != *stored => Damaged::Page(number).report(),
         _ => code,
     }
 }

@@ -1,0 +1,151 @@
+//! Checksums of the pages in a write-ahead log (WAL). SQLite checks its own only when it recovers the file, and a changed page
+//! would not fit them. So these are kept in memory, as long as the process has the file open: 4 bytes for each frame.
+//! (<https://www.sqlite.org/fileformat2.html#wal_file_format>)
+
+use std::{
+    collections::BTreeMap,
+    ffi::{CStr, OsStr, c_int, c_void},
+    fs,
+    num::NonZeroU32,
+    os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
+    ptr, slice,
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+};
+
+use rusqlite::ffi::{self, sqlite3_file, sqlite3_filename, sqlite3_int64, sqlite3_io_methods};
+
+use super::layer::{Damaged, PAGE_BYTES, SYSTEM};
+
+/// Bytes before the first frame, and before the page in each frame.
+const HEAD_BYTES: usize = 32;
+const FRAME_HEAD_BYTES: usize = 24;
+const FRAME_BYTES: usize = FRAME_HEAD_BYTES + PAGE_BYTES;
+
+/// What all connections know of one file.
+pub(super) struct Sums {
+    /// Device and inode.
+    id: (u64, u64),
+    of_frames: Mutex<Vec<Option<NonZeroU32>>>,
+}
+
+/// The files that are open.
+static OPEN: Mutex<BTreeMap<(u64, u64), Arc<Sums>>> = Mutex::new(BTreeMap::new());
+/// The system's methods for these files, and ours.
+static METHODS: OnceLock<(&sqlite3_io_methods, sqlite3_io_methods)> = OnceLock::new();
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn sum(page: &[u8]) -> NonZeroU32 {
+    NonZeroU32::new(crc32c::crc32c(page)).unwrap_or(NonZeroU32::MAX)
+}
+
+/// The number of the frame, from 0, and its page, if these bytes of the file are a page or a whole frame.
+fn page_in(bytes: &[u8], offset: i64) -> Option<(usize, &[u8])> {
+    let head = [0, FRAME_HEAD_BYTES].into_iter().find(|head| bytes.len() == head + PAGE_BYTES)?;
+    let start = (usize::try_from(offset).ok()? + head).checked_sub(HEAD_BYTES + FRAME_HEAD_BYTES)?;
+    start.is_multiple_of(FRAME_BYTES).then_some((start / FRAME_BYTES, bytes.get(head..)?))
+}
+
+impl Sums {
+    fn record(&self, frame: usize, page: &[u8]) {
+        let (sum, mut all) = (sum(page), lock(&self.of_frames));
+        if all.len() <= frame {
+            all.resize(frame + 1, None);
+        }
+        all[frame] = Some(sum);
+    }
+
+    fn contradict(&self, frame: usize, page: &[u8]) -> bool {
+        let known = lock(&self.of_frames).get(frame).copied().flatten();
+        known.is_some_and(|known| known != sum(page))
+    }
+}
+
+/// The place of a file's sums, after what the system keeps about it.
+///
+/// # Safety
+///
+/// SQLite must have allocated the file for this layer, which has asked for that room.
+unsafe fn place(file: *mut sqlite3_file) -> *mut Arc<Sums> {
+    // SAFETY: see above.
+    unsafe { file.byte_add(SYSTEM.get().map_or(0, |system| system.file_bytes)).cast() }
+}
+
+/// Gives a WAL that the system has just opened our methods. Returns SQLite's code; after an error, SQLite closes the file.
+///
+/// # Safety
+///
+/// The arguments must be those with which the file was opened.
+pub(super) unsafe fn watch(name: sqlite3_filename, file: *mut sqlite3_file) -> c_int {
+    // SAFETY: a WAL has a name, and an open file has methods, which live forever. `close` drops what is written here.
+    unsafe {
+        let found = fs::metadata(OsStr::from_bytes(CStr::from_ptr(name).to_bytes()));
+        let (Ok(found), Some(system)) = (found, (*file).pMethods.as_ref()) else { return ffi::SQLITE_CANTOPEN };
+        let ours = sqlite3_io_methods { xRead: Some(read), xWrite: Some(write), xClose: Some(close), ..*system };
+        let (known, ours) = METHODS.get_or_init(|| (system, ours));
+        if !ptr::eq(*known, system) {
+            return ffi::SQLITE_CANTOPEN;
+        }
+        let id = (found.dev(), found.ino());
+        let new = || Arc::new(Sums { id, of_frames: Mutex::default() });
+        place(file).write(Arc::clone(lock(&OPEN).entry(id).or_insert_with(new)));
+        (*file).pMethods = ours;
+    }
+    ffi::SQLITE_OK
+}
+
+unsafe extern "C" fn close(file: *mut sqlite3_file) -> c_int {
+    // SAFETY: `watch` has written the value, and SQLite closes a file once.
+    let sums = unsafe { place(file).read() };
+    let mut open = lock(&OPEN);
+    if Arc::strong_count(&sums) == 2 {
+        open.remove(&sums.id);
+    }
+    // In this order, so that the count is right for the next one.
+    drop(sums);
+    drop(open);
+    // SAFETY: the argument is SQLite's, passed on unchanged.
+    METHODS
+        .get()
+        .and_then(|(system, _)| system.xClose)
+        .map_or(ffi::SQLITE_IOERR_CLOSE, |closes| unsafe { closes(file) })
+}
+
+/// Reads as the system does, and checks a page. SQLite reads whole frames when it recovers the file, and checks these itself.
+unsafe extern "C" fn read(file: *mut sqlite3_file, to: *mut c_void, amount: c_int, offset: sqlite3_int64) -> c_int {
+    let Some(reads) = METHODS.get().and_then(|(system, _)| system.xRead) else { return ffi::SQLITE_IOERR_READ };
+    // SAFETY: the arguments are SQLite's, passed on unchanged. The system fills the whole buffer, after a short read with zeros.
+    let (code, bytes, sums) = unsafe {
+        let code = reads(file, to, amount, offset);
+        if code != ffi::SQLITE_OK && code != ffi::SQLITE_IOERR_SHORT_READ {
+            return code;
+        }
+        (code, slice::from_raw_parts(to.cast::<u8>(), usize::try_from(amount).unwrap_or(0)), &*place(file))
+    };
+    match page_in(bytes, offset) {
+        Some((frame, page)) if bytes.len() == FRAME_BYTES => sums.record(frame, page),
+        Some((frame, page)) if sums.contradict(frame, page) => return Damaged::Frame(frame + 1).report(),
+        _ => {}
+    }
+    code
+}
+
+/// Writes as the system does, and remembers the checksum of a page.
+unsafe extern "C" fn write(
+    file: *mut sqlite3_file,
+    from: *const c_void,
+    amount: c_int,
+    offset: sqlite3_int64,
+) -> c_int {
+    let Some(writes) = METHODS.get().and_then(|(system, _)| system.xWrite) else { return ffi::SQLITE_IOERR_WRITE };
+    // SAFETY: SQLite passes an open file and a buffer of this length.
+    unsafe {
+        let bytes = slice::from_raw_parts(from.cast::<u8>(), usize::try_from(amount).unwrap_or(0));
+        if let Some((frame, page)) = page_in(bytes, offset) {
+            (*place(file)).record(frame, page);
+        }
+        writes(file, from, amount, offset)
+    }
+}
