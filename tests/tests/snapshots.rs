@@ -380,3 +380,32 @@ async fn a_slow_transfer_is_resumed_and_the_restored_host_sends_its_state_as_a_l
     cluster.wait_for_agreement().await?;
     cluster.passed()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_that_is_damaged_on_its_sender_is_replaced() -> Result<()> {
+    // No snapshot becomes due by itself.
+    let mut cluster = Cluster::start_with(Plan::default()).await?;
+    cluster.install(telegraft_modules::KV).await?;
+    let seen = cluster.wait_until_applied().await?;
+    cluster.kill(3)?;
+    for id in [1, 2] {
+        until("a compaction", PATIENCE, async || {
+            insist(&cluster, id, &["call", "Kv/Put", r#"{"key": "a"}"#]).await?;
+            insist(&cluster, id, &["machine", "snapshot"]).await?;
+            ensure!(first_index(&cluster, id).await? > seen + 1);
+            Ok(())
+        })
+        .await?;
+        for snapshot in std::fs::read_dir(cluster.host(id)?.data_dir().join("machines/1/snapshots"))? {
+            let file = snapshot?.path().join("machine.db");
+            let mut bytes = std::fs::read(&file)?;
+            bytes[5_000] ^= 1;
+            std::fs::write(&file, bytes)?;
+        }
+    }
+    cluster.start_host(3).await?;
+    has_snapshot(&cluster, 3, seen).await?;
+    cluster.wait_for_agreement().await?;
+    ensure!(cluster.host(3)?.output()?.contains("machine.db arrived damaged"));
+    cluster.passed()
+}

@@ -5,10 +5,13 @@
 
 use prost::Message as _;
 use telegraft_machine::AlarmSummary;
-use telegraft_proto::internal::{Command, FireAlarm, command::Body};
+use telegraft_proto::internal::{Activate, Command, FireAlarm, Rollback, command::Body};
 use telegraft_raft::{Index, NodeId, Role};
 
-use crate::{settings::Micros, world::World};
+use crate::{
+    settings::{Focus, Micros},
+    world::World,
+};
 
 /// Maximum number of entries that a leader proposes at once.
 const ROUND_ENTRIES_MAX: u64 = 4;
@@ -22,9 +25,8 @@ impl World {
     /// Proposes entries if a node leads, and one of its machine's alarms is due.
     pub(crate) fn fire_alarms(&mut self, node: NodeId) {
         let Some(running) = self.processes.get(&node).and_then(|process| process.running.as_ref()) else { return };
-        let Some(reader) = running.machine.reader().filter(|_| running.node.raft().role() == Role::Leader) else {
-            return;
-        };
+        let leads = running.node.raft().role() == Role::Leader;
+        let Some(reader) = running.machine.reader().filter(|_| leads && !running.is_halted()) else { return };
         let AlarmSummary { next_us: Some(due_us), count, .. } = reader.alarm_summary() else { return };
         let is_due = due_us <= self.clock_of(node).max(reader.time_us());
         let proposes = match self.external {
@@ -69,8 +71,15 @@ impl World {
         self.epoch() + self.now * self.settings.node(node).clock_ppm / 1_000_000
     }
 
-    /// Gives a command the time of a node, and entropy.
+    /// Gives a command the time of a node, and entropy. Where there are two engines, activations and rollbacks name that of
+    /// the node.
     pub(crate) fn stamp(&mut self, node: NodeId, command: &mut Command) {
+        if let Some(Body::Activate(Activate { engine, .. }) | Body::Rollback(Rollback { engine, .. })) =
+            &mut command.body
+            && let Some(process) = self.processes.get(&node).filter(|_| self.focus == Some(Focus::Upgrade))
+        {
+            engine.clone_from(&process.engine);
+        }
         command.time_us = self.clock_of(node);
         command.entropy_high = self.rng.u64(..);
         command.entropy_low = self.rng.u64(..);

@@ -57,6 +57,11 @@ pub const FOUND_HERE: &[Class] = &[
         "a stale leader is not told the term by a node without pre-vote and check-quorum",
         Defect::CheckQuorumSilence,
     ),
+    wasm(class(
+        105,
+        "a snapshot that arrives removes the files of one whose restoration is waiting",
+        Defect::ArrivedSnapshotRemoved,
+    )),
 ];
 
 /// Finds the class whose defect has this name.

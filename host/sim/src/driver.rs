@@ -111,7 +111,7 @@ impl World {
             notices: Vec::new(),
             reads: Vec::new(),
         };
-        let modules = Modules { store: &[], other: &[] };
+        let modules = Modules { store: &[], other: &[], foreign: &[] };
         let mut world = World::idle(settings, Vec::new(), modules, Vec::new(), machine, keep_lines)?;
         world.external = Some(external);
         for id in 1..=world.settings.voters {
@@ -169,7 +169,7 @@ impl World {
     /// Fails if this violates a rule.
     pub fn inject(&mut self, fault: Fault) -> Result<usize, Violation> {
         let number = self.plan.len();
-        self.plan.push(Some(Planned { at: self.now, fault: fault.clone() }));
+        self.plan.push(Some(Planned { at: self.now, is_second: false, fault: fault.clone() }));
         self.faults += 1;
         self.trace.event(&[1, self.now, number as u64]);
         self.trace.line(self.now, || format!("FAULT {number}: {fault:?}"));
@@ -311,6 +311,7 @@ impl Settings {
             permanent_cut: false,
             loss: false,
             rates: crate::settings::Rates::default(),
+            second: None,
         }
     }
 }

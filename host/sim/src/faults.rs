@@ -12,7 +12,9 @@ use crate::{
     network::Conditions,
     plan::{Change, Cut, Fault, Leave, Point, Target},
     process::{DISK_DELAY, MACHINE_DELAY, MachineJob, Process},
+    second::Isolation,
     settings::{MachineKind, Micros},
+    upgrade::Upgrade,
     world::{Event, World},
 };
 
@@ -70,6 +72,34 @@ impl World {
             Fault::Snapshot { target, compact_behind } => self.job(target, MachineJob::Snapshot { compact_behind }),
             Fault::MakeDurable { target } => self.job(target, MachineJob::MakeDurable),
             Fault::SwapModule => self.swap_module(),
+            _ => return self.inject_second(number, fault),
+        }
+        Ok(())
+    }
+
+    /// Injects one of the faults that only second periods have.
+    fn inject_second(&mut self, number: usize, fault: Fault) -> Result<(), Violation> {
+        match fault {
+            Fault::IsolateLeaders { elections, lasting } => {
+                self.isolation = Some(Isolation { number, elections, lasting, until: 0 });
+            }
+            Fault::DamageData { target, harm, while_running, snapshots_too } => {
+                let node = self.resolve(target);
+                self.damage_data(node, harm, (while_running, snapshots_too))?;
+            }
+            Fault::DamageSnapshots { target } => {
+                let node = self.resolve(target);
+                self.damage_snapshots(node)?;
+            }
+            Fault::BackUp { target } => {
+                let node = self.resolve(target);
+                self.back_up(node)?;
+            }
+            Fault::RollBack { to_kept_state, after } => self.roll_back(to_kept_state, after),
+            Fault::SnapshotWhenRestored => self.snapshots_when_restored = true,
+            Fault::WatchTables => self.watch_tables(),
+            Fault::Upgrade { is_hasty } => self.upgrade = Some(Upgrade::new(is_hasty)),
+            _ => {}
         }
         Ok(())
     }
@@ -115,6 +145,11 @@ impl World {
     pub(crate) fn end_fault(&mut self, number: usize, fault: &Fault) {
         match fault {
             Fault::Cut { .. } | Fault::BadNetwork { .. } => self.network.restore(number),
+            Fault::IsolateLeaders { .. } => {
+                if self.isolation.as_ref().is_none_or(|it| it.number != number || it.until <= self.now) {
+                    self.network.restore(number);
+                }
+            }
             Fault::SlowDisk { .. } | Fault::SlowMachine { .. } => {
                 for process in self.processes.values_mut().filter(|process| process.slow_until <= self.now) {
                     process.disk_delay_max = DISK_DELAY;
@@ -154,7 +189,7 @@ impl World {
         true
     }
 
-    fn take_down(&mut self, node: NodeId, down_for: Micros, power: bool) {
+    pub(crate) fn take_down(&mut self, node: NodeId, down_for: Micros, power: bool) {
         let until = self.now + down_for;
         let mut rng = self.random().fork();
         let Some(process) = self.processes.get_mut(&node).filter(|process| process.incarnation > 0) else { return };
@@ -169,7 +204,7 @@ impl World {
         self.at(until, Event::Restart(node));
     }
 
-    fn links(&mut self, cut: &Cut) -> BTreeSet<(NodeId, NodeId)> {
+    pub(crate) fn links(&mut self, cut: &Cut) -> BTreeSet<(NodeId, NodeId)> {
         let ids: Vec<NodeId> = self.processes.keys().copied().collect();
         let pairs = |keep: &dyn Fn(NodeId, NodeId) -> bool| {
             let all = ids.iter().flat_map(|from| ids.iter().map(move |to| (*from, *to)));
@@ -272,13 +307,8 @@ impl World {
         self.swapped = true;
         let mut there = upload(self.modules.other, 64 << 10);
         there.push(activate(self.modules.other));
-        let busy = self.operator().is_busy();
-        self.operator().operate(0, there);
-        let back = activate(self.modules.store);
-        self.operator().operate(300_000, vec![back]);
-        if !busy {
-            self.wake_operator();
-        }
+        self.operate(0, there);
+        self.operate(300_000, vec![activate(self.modules.store)]);
     }
 
     fn change_members(&mut self, change: Change) -> Result<(), Violation> {

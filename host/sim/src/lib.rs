@@ -26,6 +26,9 @@
 //! | `run.rs`, `shrink.rs` | one seed from beginning to end; fewer faults with the same outcome |
 //! | `world.rs`, `phases.rs` | the event queue and time; healing and convergence |
 //! | `faults.rs` | the effects of faults and of operators' actions |
+//! | `second.rs`, `counts.rs` | the second period of faults, with one subject; how often the rarer things happen |
+//! | `fetches.rs`, `backups.rs` | snapshots as files, and their streams; backups, and the machines restored from them |
+//! | `repair.rs`, `upgrade.rs` | damaged data, quarantine and repair; two engines, and machines that wait for another host's state |
 //! | `process.rs`, `stages.rs` | one node: its disks, node loop, log and machine stage; what each stage does when it is due |
 //! | `disk/`, `machine/` | the log's model disk; the machines and what power losses leave of their files |
 //! | `network.rs` | links, delays and losses |
@@ -39,12 +42,15 @@
 #![warn(missing_docs)]
 
 mod alarms;
+mod backups;
 pub mod clients;
+pub mod counts;
 #[cfg(feature = "defects")]
 pub mod defects;
 pub mod disk;
 pub mod driver;
 mod faults;
+mod fetches;
 pub mod judge;
 pub mod linearizability;
 mod live;
@@ -54,14 +60,17 @@ pub mod panics;
 mod phases;
 pub mod plan;
 pub mod process;
+mod repair;
 mod requests;
 #[cfg(feature = "campaigns")]
 pub mod run;
 mod scripts;
+pub mod second;
 pub mod settings;
 #[cfg(feature = "campaigns")]
 pub mod shrink;
 mod stages;
 pub mod subscribers;
 pub mod trace;
+mod upgrade;
 pub mod world;

@@ -2,15 +2,16 @@
 
 use prost::Message as _;
 use telegraft_machine::Position;
-use telegraft_ports::chain;
+use telegraft_ports::{Code, Digest, chain};
 use telegraft_proto::beacon::{FiredReply, FiredRequest};
 use telegraft_raft::{Index, NodeId};
 
 use crate::{
     clients::Reply,
     judge::{Violation, live::Observed, violation},
+    process::Process,
     scripts,
-    subscribers::{Subscribed, Subscriber, Wanted},
+    subscribers::{Refused, Subscribed, Subscriber, Wanted},
     world::{Event, World},
 };
 
@@ -42,10 +43,14 @@ impl World {
         let Some(subscriber) = self.subscribers.get_mut(number) else { return Ok(()) };
         let before = subscriber.seen.position;
         let all = self.processes.values_mut();
-        let running = all.filter(|process| process.running.is_some() && process.paused_until <= self.now).collect();
+        let serves = |process: &&mut Process| process.running.as_ref().is_some_and(|running| !running.is_halted());
+        let running = all.filter(serves).filter(|process| process.paused_until <= self.now).collect();
         if let Err(fault) = subscriber.turn(running) {
             return violation('P', format!("subscriber {number}: {}", chain(&fault)));
         }
+        // The subscriber tries again until the operator has rolled the foreign module back.
+        let is_foreign = |it: &mut Refused| matches!(it, Refused::Rejected(why) if why.code() == Code::Unimplemented);
+        subscriber.seen.refused.take_if(|refused| self.focus.is_some() && is_foreign(refused));
         let (position, events, streams) =
             (subscriber.seen.position, subscriber.seen.received.len(), subscriber.seen.streams);
         let pause = subscriber.pause();
@@ -96,6 +101,10 @@ impl World {
             _ => None,
         };
         let Some(FiredReply { firings }) = reply else { return violation('A', "no node lists its alarms") };
-        Ok(Observed { subscribers: self.subscribers().cloned().collect(), firings })
+        Ok(Observed {
+            subscribers: self.subscribers().cloned().collect(),
+            firings,
+            foreign: Digest::of(self.modules.foreign),
+        })
     }
 }

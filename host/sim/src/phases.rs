@@ -7,6 +7,7 @@ use telegraft_ports::chain;
 use telegraft_raft::NodeId;
 
 use crate::{
+    counts::Counted,
     judge::{Violation, violation},
     process::StartError,
     settings::{Micros, TICK},
@@ -38,6 +39,9 @@ impl World {
         }
         self.judge.started(process)?;
         let incarnation = process.incarnation;
+        if process.running.as_ref().is_some_and(|running| running.is_rebuilt && !running.is_halted()) {
+            self.note(node, Counted::RebuiltHere);
+        }
         self.trace.event(&[14, self.now, node, incarnation]);
         self.trace.line(self.now, || format!("n{node} STARTS"));
         let phase = self.rng.u64(..TICK);
@@ -143,6 +147,6 @@ impl World {
                 return Some(format!("node {id} has the voters {voters:?} instead of {:?}", members.voters));
             }
         }
-        self.missing_of_live()
+        self.missing_of_hosts().or_else(|| self.missing_of_live())
     }
 }

@@ -83,6 +83,17 @@ pub enum Point {
     Restored,
 }
 
+/// What happens to a machine's database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Harm {
+    /// The file is missing.
+    Missing,
+    /// The file has lost its end.
+    Truncated,
+    /// A bit of the file is flipped.
+    Flipped,
+}
+
 /// A fault, or an action of an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the names are self-explanatory")]
@@ -104,6 +115,14 @@ pub enum Fault {
     Snapshot { target: Target, compact_behind: u64 },
     MakeDurable { target: Target },
     SwapModule,
+    IsolateLeaders { elections: u32, lasting: Micros },
+    DamageData { target: Target, harm: Harm, while_running: bool, snapshots_too: bool },
+    DamageSnapshots { target: Target },
+    BackUp { target: Target },
+    Upgrade { is_hasty: bool },
+    RollBack { to_kept_state: bool, after: Micros },
+    WatchTables,
+    SnapshotWhenRestored,
 }
 
 /// A fault and its time.
@@ -111,13 +130,16 @@ pub enum Fault {
 pub struct Planned {
     /// When the fault is injected.
     pub at: Micros,
+    /// Whether the fault belongs to the second period. Then its time counts from the beginning of that period.
+    pub is_second: bool,
     /// The fault.
     pub fault: Fault,
 }
 
 impl fmt::Display for Planned {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:>10.6} s  {:?}", self.at as f64 / 1e6, self.fault)
+        let period = if self.is_second { " into the second period" } else { "" };
+        write!(f, "{:>10.6} s{period}  {:?}", self.at as f64 / 1e6, self.fault)
     }
 }
 
@@ -129,7 +151,7 @@ fn combine(settings: &Settings, plan: &mut Vec<Planned>) {
     for _ in 0..count {
         let at = rng.u64(300_000..settings.faults_for);
         let lasting = rng.u64(400_000..3_000_000);
-        let mut add = |after: Micros, fault| plan.push(Planned { at: at + after, fault });
+        let mut add = |after: Micros, fault| plan.push(Planned { at: at + after, is_second: false, fault });
         let isolated = Fault::Cut { cut: Cut::Isolate(Target::Leader), lasting };
         match rng.u8(..3) {
             0 => {
@@ -150,7 +172,7 @@ fn combine(settings: &Settings, plan: &mut Vec<Planned>) {
     }
 }
 
-/// Draws the faults of a world, in the order of their times.
+/// Draws the faults of a world's first period, in the order of their times.
 pub fn draw(settings: &Settings) -> Vec<Planned> {
     let mut drawing = Drawing { settings, plan: Vec::new() };
     drawing.process_faults();
@@ -179,7 +201,7 @@ impl Drawing<'_> {
         let count = if rate == 0 { 0 } else { rng.u64(..=2 * mean.max(1)) };
         for _ in 0..count {
             let at = rng.u64(200_000..self.settings.faults_for);
-            self.plan.push(Planned { at, fault: make(&mut rng) });
+            self.plan.push(Planned { at, is_second: false, fault: make(&mut rng) });
         }
     }
 

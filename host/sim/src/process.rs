@@ -9,8 +9,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use telegraft_node::{AppliedEntry, Input, Node, NodeConfig, ReadOutcome, Responder, WriteOutcome};
-use telegraft_ports::{LogFault, LogWrite, MachineFault, Ports, chain};
+use telegraft_machine::engine_name;
+use telegraft_node::{AppliedEntry, Backlog, Input, Node, NodeConfig, ReadOutcome, Responder, WriteOutcome};
+use telegraft_ports::{LogFault, LogWrite, MachineFault, Ports, WaitsFor, chain};
 use telegraft_raft::{
     Config, Entry, HardState, Index, Message, NodeId, Raft, ReadOnly, Snapshot, Storage, StorageError,
     defects::{self, Defect},
@@ -19,6 +20,7 @@ use telegraft_raft::{
 
 use crate::{
     disk::{LogDisk, OpenError},
+    fetches::Fetch,
     machine::{MachineDisk, RunningMachine},
     settings::{ELECTION_TICKS, LEASE_DRIFT_PPM, Micros, Settings, TICK},
 };
@@ -136,6 +138,14 @@ pub struct Running {
     pub seen: invariants::Observation,
     /// The index of the configuration that was in effect then.
     pub conf_seen: Index,
+    /// Entries that the machine cannot apply yet, and the state that takes their place.
+    pub backlog: Backlog,
+    /// The snapshot that is being fetched.
+    pub(crate) fetch: Option<Fetch>,
+    /// Whether the machine's data was found to be damaged. It is not used again; the node keeps voting and storing the log.
+    pub is_quarantined: bool,
+    /// Whether the machine's data was rebuilt when this process started.
+    pub is_rebuilt: bool,
 }
 
 /// A node of the world: everything that outlives its processes.
@@ -170,6 +180,10 @@ pub struct Process {
     pub down_until: Micros,
     /// The newest index that the machine reported as durable.
     pub machine_durable: Index,
+    /// Whether the world has damaged the machine's data. In other worlds it is a violation if data is lost.
+    pub may_rebuild: bool,
+    /// The engine of the node's version.
+    pub engine: String,
     /// Ticks since the host of each other node was last heard from; see [`Process::hear`].
     silences: BTreeMap<NodeId, u32>,
 }
@@ -221,6 +235,8 @@ impl Process {
             damaged: false,
             down_until: 0,
             machine_durable: 0,
+            may_rebuild: false,
+            engine: engine_name().to_owned(),
             silences: BTreeMap::new(),
         }
     }
@@ -241,9 +257,14 @@ impl Process {
     /// Returns why the process cannot start.
     pub fn start(&mut self, settings: &Settings) -> Result<(), StartError> {
         self.disk.open()?;
-        let machine = self.machine_disk.open()?;
+        let (machine, is_rebuilt) = match self.may_rebuild {
+            true => self.machine_disk.open_or_rebuild(self.disk.first_index())?,
+            false => (self.machine_disk.open()?, false),
+        };
         self.repair_log(&*machine)?;
-        let applied = machine.applied_index();
+        // A machine without data does not get the entries that the log no longer has.
+        let awaits_data = machine.waits_for() == Some(WaitsFor::Data);
+        let applied = if awaits_data { self.disk.first_index() - 1 } else { machine.applied_index() };
         if applied > self.disk.last_index() {
             return Err(StartError::Behind { applied, last: self.disk.last_index() });
         }
@@ -289,6 +310,10 @@ impl Process {
             idle_ticks: 0,
             seen,
             conf_seen: self.disk.conf_index(),
+            backlog: Backlog::default(),
+            fetch: None,
+            is_quarantined: false,
+            is_rebuilt,
         });
         Ok(())
     }
@@ -322,6 +347,11 @@ impl Process {
         self.running = None;
         self.answers.borrow_mut().clear();
         self.disk.process_died();
+    }
+
+    /// Gives up the callers that wait, as a host does when its machine halts: they do not learn their outcomes.
+    pub fn abandon_callers(&mut self) {
+        self.answers = Answers::default();
     }
 
     /// Ends all faults of this node.
@@ -359,6 +389,18 @@ const COMMIT_INTERVAL: u64 = 4;
 const COMMIT_TICKS: u32 = 25;
 
 impl Running {
+    /// Whether the machine must not be read, and proposes nothing.
+    pub fn is_halted(&self) -> bool {
+        self.is_quarantined || self.backlog.is_replacing() || self.machine.waits_for().is_some()
+    }
+
+    /// Lets the machine make a snapshot for another node, unless it is about to.
+    pub fn want_snapshot(&mut self) {
+        if !self.jobs.iter().any(|job| matches!(job, MachineJob::Snapshot { .. })) {
+            self.jobs.push_back(MachineJob::Snapshot { compact_behind: u64::MAX });
+        }
+    }
+
     /// Takes one turn. Returns the work that it requested.
     ///
     /// # Errors
@@ -381,7 +423,7 @@ impl Running {
     /// Returns the machine's fault.
     pub fn tick_machine(&mut self) -> Result<(), MachineFault> {
         self.idle_ticks = self.idle_ticks.saturating_add(1);
-        if self.idle_ticks == COMMIT_TICKS { self.machine.make_visible() } else { Ok(()) }
+        if self.idle_ticks == COMMIT_TICKS && !self.is_quarantined { self.machine.make_visible() } else { Ok(()) }
     }
 
     /// Takes the next job of the machine stage. Consecutive entries are merged.
@@ -399,24 +441,27 @@ impl Running {
     }
 
     /// Applies entries. Returns the results for the node. As on a host, the transaction often stays open, so that a crash
-    /// undoes entries that were answered.
+    /// undoes entries that were answered. Entries for which the machine must wait go to the backlog.
     ///
     /// # Errors
     /// Returns the machine's fault.
-    pub fn apply(&mut self, entries: &[Entry]) -> Result<Vec<AppliedEntry>, MachineFault> {
-        let outcomes = self.machine.apply_ahead(entries)?;
+    pub fn apply(&mut self, entries: Vec<Entry>) -> Result<Vec<AppliedEntry>, MachineFault> {
+        let outcomes = self.machine.apply_ahead(&entries)?;
         self.idle_ticks = 0;
         if entries.iter().any(|entry| entry.index.is_multiple_of(COMMIT_INTERVAL)) {
             self.machine.make_visible()?;
         }
-        if let Some(why) = self.machine.halted() {
+        let waits = self.machine.waits_for().is_some();
+        if let Some(why) = self.machine.halted().filter(|_| !waits) {
             return Err(MachineFault::new(format!("it halted: {why}")));
         }
-        if outcomes.len() != entries.len() {
+        if outcomes.len() != entries.len() && !waits {
             return Err(MachineFault::new(format!("{} outcomes for {} entries", outcomes.len(), entries.len())));
         }
         let applied = |(entry, outcome): (&Entry, _)| AppliedEntry { index: entry.index, term: entry.term, outcome };
-        Ok(entries.iter().zip(outcomes).map(applied).collect())
+        let applied: Vec<_> = entries.iter().zip(outcomes).map(applied).collect();
+        self.backlog.hold(entries, applied.len());
+        Ok(applied)
     }
 }
 

@@ -14,7 +14,7 @@ use crate::{
     clients::{Consistency, Reading, Reply, Request, Step, get_call},
     driver::ExternalClients,
     judge::{Violation, violation},
-    process::{Response, Ticket, data_hash},
+    process::{Response, Running, Ticket, data_hash},
     settings::MachineKind,
     world::{Event, OPERATIONS_AFTER, World},
 };
@@ -78,7 +78,7 @@ impl World {
         caller: Option<&Caller>,
     ) -> Result<Option<Reply>, Violation> {
         let running = self.processes.get_mut(&node).and_then(|process| process.running.as_mut());
-        let Some(running) = running else { return Ok(None) };
+        let Some(running) = running.filter(|running| !running.is_halted()) else { return Ok(None) };
         match running.machine.query(method, payload, caller) {
             Ok((index, outcome)) => Ok(Some(Reply::Read { index, outcome })),
             Err(fault) => violation('P', format!("node {node}: {}", chain(&fault))),
@@ -102,8 +102,8 @@ impl World {
         request: Request,
     ) -> Result<(), Violation> {
         let Some(process) = self.processes.get(&node) else { return Ok(()) };
-        if process.running.is_none() {
-            // The connection is refused.
+        if process.running.as_ref().is_none_or(Running::is_halted) {
+            // The connection is refused, or the call.
             self.send_reply(client, attempt, Reply::Elsewhere(0));
             return Ok(());
         }
@@ -224,7 +224,8 @@ pub(crate) fn describe_request(request: &Request) -> String {
                 Some(telegraft_proto::internal::command::Body::ModuleChunk(chunk)) => {
                     format!("module bytes from {}", chunk.offset)
                 }
-                Some(telegraft_proto::internal::command::Body::SetEvents(_)) => "set the window".to_owned(),
+                Some(telegraft_proto::internal::command::Body::SetEvents(_)) => "set the events".to_owned(),
+                Some(telegraft_proto::internal::command::Body::Rollback(_)) => "roll back".to_owned(),
                 _ => "activate".to_owned(),
             }
         }

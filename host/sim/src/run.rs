@@ -7,6 +7,7 @@ use crate::{
     machine::{MachineDisk, plain::PlainDisk, wasm::WasmDisk},
     panics::caught,
     plan::{self, Planned},
+    second,
     settings::{MachineKind, Settings},
     trace::Digest,
     world::{Modules, Tally, World},
@@ -44,7 +45,8 @@ impl Run {
     /// The faults of the plan. Those that are left out are `None`.
     pub fn plan(&self) -> Vec<Option<Planned>> {
         let kept = |number: &usize| self.keep.as_ref().is_none_or(|keep| keep.contains(number));
-        let all = plan::draw(&self.settings()).into_iter().enumerate();
+        let settings = self.settings();
+        let all = plan::draw(&settings).into_iter().chain(second::draw(&settings)).enumerate();
         all.map(|(number, planned)| kept(&number).then_some(planned)).collect()
     }
 
@@ -96,9 +98,9 @@ impl Run {
         };
         let settings = self.settings();
         let modules = if settings.live {
-            Modules { store: telegraft_modules::BEACON, other: &OTHER_BEACON }
+            Modules { store: telegraft_modules::BEACON, other: &OTHER_BEACON, foreign: telegraft_modules::KV }
         } else {
-            Modules { store: telegraft_modules::KV, other: telegraft_modules::CHAT }
+            Modules { store: telegraft_modules::KV, other: telegraft_modules::CHAT, foreign: telegraft_modules::CHAT }
         };
         World::new(settings, self.plan(), modules, &machine, self.trace)
     }

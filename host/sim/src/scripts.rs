@@ -15,6 +15,9 @@ pub(crate) const RUN: &str = "beacon.v1.Beacon/Run";
 pub(crate) const LISTEN: &str = "beacon.v1.Beacon/Listen";
 pub(crate) const FIRED: &str = "beacon.v1.Beacon/Fired";
 
+/// The tables of the module, in the order of their names.
+pub(crate) const TABLES: [&str; 2] = ["fired", "links"];
+
 /// The keys that subscribers listen to, and those that they follow. Only the former follow others, as the contract demands.
 const USERS: [&str; 2] = ["ada", "bob"];
 const ROOMS: [&str; 3] = ["red", "green", "blue"];

@@ -28,6 +28,29 @@ pub enum MachineKind {
     Plain,
 }
 
+/// The subject of a second period of faults.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(feature = "campaigns", derive(clap::ValueEnum))]
+pub enum Focus {
+    /// Leaders that are isolated or crash as soon as they are elected.
+    Elections,
+    /// Changes of members in quick succession.
+    Changes,
+    /// Snapshots in files, backups, and damaged data. Needs the Wasm machine.
+    Repair,
+    /// Snapshots in files, and a rolling upgrade to another engine. Needs the Wasm machine.
+    Upgrade,
+}
+
+/// A second period of faults, after the world has recovered from the first.
+#[derive(Clone, Copy, Debug)]
+pub struct Second {
+    /// Its subject.
+    pub focus: Focus,
+    /// How long faults are injected.
+    pub lasting: Micros,
+}
+
 /// The settings of one node.
 #[derive(Clone, Debug)]
 pub struct NodeSettings {
@@ -83,6 +106,8 @@ pub struct Settings {
     pub loss: bool,
     /// Rates of each kind of fault, in events per ten seconds; 0: never.
     pub rates: Rates,
+    /// The second period of faults, if the world has one.
+    pub second: Option<Second>,
 }
 
 /// Rates of faults, in events per ten seconds.
@@ -184,16 +209,34 @@ impl Settings {
             // If a membership change is in progress when the node is lost, there might be no majority.
             loss: rates.flips == 0 && rates.membership == 0 && rng.u8(..4) == 0,
             rates,
+            second: None,
         }
-        .consistent()
+        .completed()
     }
 
-    /// Makes limits that depend on each other consistent.
-    fn consistent(mut self) -> Self {
+    /// Draws the second period from a stream of its own. A world that may lose a node has none.
+    fn with_second(mut self) -> Self {
+        let mut rng = Rng::with_seed(self.seed ^ 0x5ec0_4d00_0000_0000);
+        // The first period's snapshots are bytes, which lack the state that a swap keeps for a rollback.
+        let has_files = self.machine == MachineKind::Wasm && self.rates.swaps == 0;
+        let focus = match rng.u8(..8) {
+            0 | 1 if has_files => Focus::Repair,
+            2 | 3 if has_files => Focus::Upgrade,
+            0 | 4 => Focus::Elections,
+            2 | 5 => Focus::Changes,
+            _ => return self,
+        };
+        let lasting = rng.u64(3_000_000..6_000_000);
+        self.second = (self.rates.flips == 0 && !self.loss).then_some(Second { focus, lasting });
+        self
+    }
+
+    /// Makes limits that depend on each other consistent, and adds the second period.
+    fn completed(mut self) -> Self {
         if self.inflight_bytes_max != 0 {
             self.message_bytes_max = self.message_bytes_max.min(self.inflight_bytes_max);
         }
-        self
+        self.with_second()
     }
 
     /// The settings of node `id`.

@@ -4,18 +4,21 @@
 use std::{error::Error, time::Duration};
 
 use bytes::Bytes;
-use telegraft_node::{Input, Write};
-use telegraft_ports::chain;
+use telegraft_machine::files_of;
+use telegraft_node::{Due, Input, Write};
+use telegraft_ports::{WaitsFor, chain};
 use telegraft_raft::{
-    Entry, Message, MessageKind, NodeId, Role, Snapshot,
+    Entry, Message, MessageKind, NodeId, Role, Snapshot, Storage as _,
     defects::{self, Defect},
 };
 
 use crate::{
     clients::outcome_hash,
+    counts::Counted,
+    fetches,
     judge::{Violation, violation},
     plan::Point,
-    process::MachineJob,
+    process::{MachineJob, Running},
     world::{Event, World},
 };
 
@@ -32,8 +35,12 @@ impl World {
         for write in &asked.writes {
             self.judge.written(process, &write.entries)?;
         }
-        let disks = &self.disks;
+        let (disks, committed) = (&self.disks, self.judge.commit_index());
         self.judge.after_turn(process, |id, index, term| disks.get(&id).is_some_and(|disk| disk.holds(index, term)))?;
+        if self.judge.commit_index() > committed {
+            self.judge.cannot_be_lost(disks)?;
+        }
+        self.judge.quorums_overlap(process, asked.writes.iter().flat_map(|write| &write.entries))?;
         let Some(running) = &mut process.running else { return Ok(()) };
         let now = running.seen;
         if now != before {
@@ -48,14 +55,17 @@ impl World {
         running.writes.extend(asked.writes);
         running.jobs.extend(asked.jobs);
         // The core needs a snapshot for a follower: let the machine make one.
-        if process.disk.take_wanted() && !running.jobs.iter().any(|job| matches!(job, MachineJob::Snapshot { .. })) {
-            running.jobs.push_back(MachineJob::Snapshot { compact_behind: u64::MAX });
+        if process.disk.take_wanted() {
+            running.want_snapshot();
         }
         for message in asked.messages {
             self.judge.sent(&message)?;
             self.send(message);
         }
         let just_leads = now.role == Role::Leader && (before.role, before.term) != (now.role, now.term);
+        if just_leads {
+            self.isolate_elected(node);
+        }
         if just_leads && self.passes(node, Point::Leads) || self.passes(node, Point::Sent) {
             return Ok(());
         }
@@ -109,19 +119,24 @@ impl World {
         }
     }
 
-    pub(crate) fn deliver(&mut self, message: Message) {
+    pub(crate) fn deliver(&mut self, message: Message) -> Result<(), Violation> {
         let (from, to) = (message.from, message.to);
         // If the link was cut meanwhile, the message is lost.
         if !self.network.carries(from, to) {
-            return;
+            return Ok(());
         }
         self.trace.event(&[4, self.now, from, to, u64::from(message.kind.to_wire()), message.term, message.index]);
         let runs = self.processes.get(&to).is_some_and(|process| process.running.is_some());
+        if let Some(info) = message.snapshot.as_ref().filter(|_| runs).and_then(|snapshot| files_of(&snapshot.data)) {
+            // The node gets the message when the files have arrived.
+            return self.begin_fetch((to, from), info, Some(message));
+        }
         if runs {
             self.input(to, Input::Peer(message));
         } else if self.rng.u8(..10) == 0 {
             self.input(from, Input::Unreachable(to));
         }
+        Ok(())
     }
 
     /// Starts the log stage on the waiting writes, if it is idle.
@@ -182,7 +197,7 @@ impl World {
     pub(crate) fn start_machine(&mut self, node: NodeId) {
         let Some(process) = self.processes.get_mut(&node) else { return };
         let Some(running) = &mut process.running else { return };
-        if running.machine_busy {
+        if running.machine_busy || running.is_quarantined {
             return;
         }
         let Some(job) = running.next_job() else { return };
@@ -202,12 +217,13 @@ impl World {
     }
 
     pub(crate) fn machine_done(&mut self, node: NodeId, job: MachineJob) -> Result<(), Violation> {
-        let Some(running) = self.processes.get_mut(&node).and_then(|process| process.running.as_mut()) else {
-            return Ok(());
-        };
+        let Some(running) = self.running(node).filter(|running| !running.is_quarantined) else { return Ok(()) };
         running.machine_busy = false;
         let crashed = match job {
-            MachineJob::Apply(entries) => self.machine_applied(node, &entries)?,
+            MachineJob::Apply(entries) => match self.after_replacement(node, entries)? {
+                entries if entries.is_empty() => false,
+                entries => self.machine_applied(node, entries)?,
+            },
             MachineJob::Restore(snapshot) => self.machine_restored(node, &snapshot)?,
             MachineJob::Snapshot { compact_behind } => {
                 self.machine_snapshot(node, compact_behind)?;
@@ -224,17 +240,41 @@ impl World {
         Ok(())
     }
 
+    /// Returns the entries that are next. If another host's state has arrived, continues from it first.
+    fn after_replacement(&mut self, node: NodeId, entries: Vec<Entry>) -> Result<Vec<Entry>, Violation> {
+        let Some(process) = self.processes.get_mut(&node) else { return Ok(Vec::new()) };
+        let Some(running) = &mut process.running else { return Ok(Vec::new()) };
+        let Due { state, skipped, entries } =
+            running.backlog.due(entries, process.disk.first_index(), running.machine.applied_index());
+        if let Some(state) = state {
+            let is_engine = running.machine.waits_for().map_or(self.upgrade.is_some(), |wait| wait.is_engine());
+            self.restore(node, &state)?;
+            self.note(node, if is_engine { Counted::StateOfOtherEngine } else { Counted::RebuiltFromPeer });
+        }
+        if !skipped.is_empty() {
+            self.input(node, Input::Applied(skipped));
+        }
+        Ok(entries)
+    }
+
     /// Reports applied entries to the node. Returns whether the process crashed before that.
-    fn machine_applied(&mut self, node: NodeId, entries: &[Entry]) -> Result<bool, Violation> {
-        let Some(running) = self.processes.get_mut(&node).and_then(|process| process.running.as_mut()) else {
-            return Ok(false);
-        };
+    fn machine_applied(&mut self, node: NodeId, entries: Vec<Entry>) -> Result<bool, Violation> {
+        let Some(process) = self.processes.get_mut(&node) else { return Ok(false) };
+        let Some(running) = &mut process.running else { return Ok(false) };
         let applied_before = running.machine.applied_index();
         let applied = running.apply(entries).map_err(|fault| own_fault(node, &fault))?;
         let proposals = running.machine.take_proposals();
         let effects = running.machine.effect_digest();
         let is_idle = running.machine.applied_index() == running.node.raft().last_index();
         self.judge.applied(node, &applied, applied_before)?;
+        for entry in applied.iter().filter(|entry| self.upgrade.is_some() && entry.index > applied_before) {
+            self.judge.computed(node, entry.index, &process.engine)?;
+        }
+        if running.machine.halted().is_some() {
+            let (wait, at) = (running.machine.waits_for(), running.machine.applied_index());
+            self.trace.line(self.now, || format!("n{node} waits at {at} for {wait:?}"));
+            process.abandon_callers();
+        }
         if let Some((index, digest)) = effects {
             self.judge.effects(node, index, digest)?;
         }
@@ -255,25 +295,46 @@ impl World {
 
     /// Reports a restoration to the node. Returns whether the process crashed before that.
     fn machine_restored(&mut self, node: NodeId, snapshot: &Snapshot) -> Result<bool, Violation> {
-        let Some(process) = self.processes.get_mut(&node) else { return Ok(false) };
-        let Some(running) = &mut process.running else { return Ok(false) };
-        running.machine.restore(snapshot).map_err(|fault| own_fault(node, &fault))?;
-        process.machine_durable = process.machine_durable.max(snapshot.meta.index);
-        self.trace.event(&[8, self.now, node, snapshot.meta.index]);
-        self.trace.line(self.now, || format!("n{node} restored at {}", snapshot.meta.index));
-        self.compare_digest(node)?;
+        self.running(node).into_iter().for_each(|running| running.backlog.restored(snapshot.meta.index));
+        self.restore(node, snapshot)?;
         if self.passes(node, Point::Restored) {
             return Ok(true);
         }
         self.input(node, Input::Restored);
+        if self.snapshots_when_restored {
+            self.running(node).into_iter().for_each(Running::want_snapshot);
+        }
         Ok(false)
+    }
+
+    fn restore(&mut self, node: NodeId, snapshot: &Snapshot) -> Result<(), Violation> {
+        let Some(process) = self.processes.get_mut(&node) else { return Ok(()) };
+        let Some(running) = &mut process.running else { return Ok(()) };
+        running.machine.restore(snapshot).map_err(|fault| own_fault(node, &fault))?;
+        process.machine_durable = process.machine_durable.max(snapshot.meta.index);
+        self.trace.event(&[8, self.now, node, snapshot.meta.index]);
+        self.trace.line(self.now, || format!("n{node} restored at {}", snapshot.meta.index));
+        self.compare_digest(node)
     }
 
     /// Makes a snapshot, offers it to followers, and compacts the log up to `compact_behind` entries before it.
     fn machine_snapshot(&mut self, node: NodeId, compact_behind: u64) -> Result<(), Violation> {
+        let keeps_files = self.keeps_files();
         let Some(process) = self.processes.get_mut(&node) else { return Ok(()) };
+        let folder = fetches::snapshots_of(process).filter(|_| keeps_files);
         let Some(running) = &mut process.running else { return Ok(()) };
-        let data = running.machine.snapshot().map_err(|fault| own_fault(node, &fault))?;
+        // Hosts of the next engine continue from the last state of this one.
+        if running.is_halted() && !matches!(running.machine.waits_for(), Some(WaitsFor::Named(_))) {
+            return Ok(());
+        }
+        let taken = match &folder {
+            Some(folder) => fetches::take(folder, running),
+            None => running.machine.snapshot().map(Some),
+        };
+        let Some(data) = taken.map_err(|fault| own_fault(node, &fault))? else { return Ok(()) };
+        if folder.is_some() {
+            self.counts.raise(Counted::SnapshotWritten);
+        }
         let index = running.machine.applied_index();
         let durable = if defects::active(Defect::NewestSnapshotRemoved) {
             // Class 25: the state that replaces the beginning of the log is not made durable.
@@ -287,6 +348,9 @@ impl World {
             let through = index.min(durable).min(running.node.raft().applied_index()).saturating_sub(compact_behind);
             // Never compact while a write is in progress, because this rewrites the file.
             if !process.disk.is_busy() && running.writing == 0 {
+                if through >= process.disk.first_index() {
+                    self.counts.raise(Counted::Compaction);
+                }
                 process.disk.compact(through).map_err(|fault| own_fault(node, &fault))?;
             }
             self.trace.event(&[9, self.now, node, index, through]);
@@ -299,7 +363,7 @@ impl World {
         self.compare_digest(node)
     }
 
-    fn machine_durable(&mut self, node: NodeId) -> Result<(), Violation> {
+    pub(crate) fn machine_durable(&mut self, node: NodeId) -> Result<(), Violation> {
         let Some(process) = self.processes.get_mut(&node) else { return Ok(()) };
         let Some(running) = &mut process.running else { return Ok(()) };
         let durable = running.machine.make_durable().map_err(|fault| own_fault(node, &fault))?;
@@ -329,7 +393,7 @@ impl World {
 }
 
 /// Converts a fault to a violation, since nothing in the world causes one.
-fn own_fault(node: NodeId, fault: &(dyn Error + 'static)) -> Violation {
+pub(crate) fn own_fault(node: NodeId, fault: &(dyn Error + 'static)) -> Violation {
     Violation { checker: 'P', what: format!("node {node}: {}", chain(fault)) }
 }
 

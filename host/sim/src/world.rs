@@ -4,23 +4,26 @@
 use std::{collections::BTreeMap, rc::Rc};
 
 use fastrand::Rng;
-use telegraft_machine::Window;
+use telegraft_machine::{CHANGES_PREFIX, Window};
 use telegraft_node::Input;
 use telegraft_proto::internal::{SetEvents, command::Body};
-use telegraft_raft::{Message, NodeId, Role};
+use telegraft_raft::{Index, Message, NodeId, Role};
 
 use crate::{
     clients::{Client, Reply, Request, Seen, activate, upload},
+    counts::{Counted, Counts},
     disk::LogDisk,
     driver::ExternalClients,
     judge::{Judge, Violation, violation},
     machine::MachineDisk,
     network::Network,
     plan::{Planned, Point},
-    process::{MachineJob, Process},
-    settings::{MachineKind, Micros, Settings, TICK},
+    process::{MachineJob, Process, Running},
+    second::Isolation,
+    settings::{Focus, MachineKind, Micros, Settings, TICK},
     subscribers::Subscriber,
     trace::Trace,
+    upgrade::Upgrade,
 };
 
 /// Maximum number of events in a run. No correct world comes near it.
@@ -51,6 +54,9 @@ pub(crate) enum Event {
     /// A timer of an external driver: its owner and its number.
     Timer(u64, u64),
     SubscriberTurn(usize),
+    Fetch(NodeId, u64),
+    Repair(NodeId, u64),
+    Upkeep,
 }
 
 /// Counters of a run.
@@ -70,6 +76,8 @@ pub struct Tally {
     pub checks: u64,
     /// Number of injected faults.
     pub faults: u64,
+    /// How often the rarer things have happened.
+    pub counts: Counts,
 }
 
 impl Tally {
@@ -82,6 +90,7 @@ impl Tally {
         self.committed += other.committed;
         self.checks += other.checks;
         self.faults += other.faults;
+        self.counts.add(&other.counts);
     }
 }
 
@@ -92,6 +101,8 @@ pub struct Modules {
     pub store: &'static [u8],
     /// Another module, which the operator activates for some time.
     pub other: &'static [u8],
+    /// A module with another name, which emits no events.
+    pub foreign: &'static [u8],
 }
 
 /// A running world.
@@ -128,6 +139,15 @@ pub struct World {
     pub(crate) modules: Modules,
     /// The external clients of a driven world, which has no clients of its own.
     pub(crate) external: Option<ExternalClients>,
+    /// The subject of the second period, once that has begun.
+    pub(crate) focus: Option<Focus>,
+    pub(crate) isolation: Option<Isolation>,
+    /// Whether a machine that was restored takes a snapshot at once, before its log has heard of the restoration.
+    pub(crate) snapshots_when_restored: bool,
+    pub(crate) upgrade: Option<Upgrade>,
+    /// The backups so far, with their indexes.
+    pub(crate) backups: Vec<(Index, Vec<u8>)>,
+    pub(crate) counts: Counts,
 }
 
 impl World {
@@ -201,6 +221,12 @@ impl World {
             finished: false,
             modules,
             external: None,
+            focus: None,
+            isolation: None,
+            snapshots_when_restored: false,
+            upgrade: None,
+            backups: Vec::new(),
+            counts: Counts::default(),
             settings,
         })
     }
@@ -214,7 +240,7 @@ impl World {
             self.at(100_000, Event::ClientWakes(number, 0));
         }
         for number in 0..self.plan.len() {
-            if let Some(planned) = &self.plan[number] {
+            if let Some(planned) = self.plan[number].as_ref().filter(|planned| !planned.is_second) {
                 self.at(planned.at, Event::Inject(number));
             }
         }
@@ -226,17 +252,31 @@ impl World {
     /// # Errors
     /// Returns the first violation of a rule.
     pub fn run(&mut self) -> Result<(), Violation> {
-        while !self.finished {
-            self.step()?;
+        self.run_period()?;
+        if let Some(second) = self.settings.second {
+            self.begin_second(second)?;
+            self.run_period()?;
+            self.restore_backups()?;
         }
-        for id in self.judge.newest_members().all() {
-            self.compare_digest(id)?;
+        if self.upgrade.is_some() {
+            self.counts.raise(Counted::EngineChanged);
         }
         if self.settings.live {
             let observed = self.observed()?;
+            let received = observed.subscribers.iter().flat_map(|seen| &seen.received);
+            let rows = received.filter(|event| event.topic.starts_with(CHANGES_PREFIX));
+            rows.for_each(|_| self.counts.raise(Counted::RowChangeReceived));
             self.judge.checks += crate::judge::live::judge(&self.judge.committed, &observed)?;
         }
         crate::judge::after::judge(&mut self.judge, &self.seen, self.swapped)
+    }
+
+    /// Runs the world until it has recovered from its faults, and compares the replicas.
+    fn run_period(&mut self) -> Result<(), Violation> {
+        while !self.finished {
+            self.step()?;
+        }
+        self.judge.newest_members().all().into_iter().try_for_each(|id| self.compare_digest(id))
     }
 
     /// Processes the next event.
@@ -264,6 +304,7 @@ impl World {
             committed: self.judge.commit_index(),
             checks: self.judge.checks,
             faults: self.faults,
+            counts: self.counts.clone(),
         }
     }
 
@@ -276,6 +317,11 @@ impl World {
         self.at(self.now + delay, event);
     }
 
+    /// The process of a node, if one is running.
+    pub(crate) fn running(&mut self, node: NodeId) -> Option<&mut Running> {
+        self.processes.get_mut(&node)?.running.as_mut()
+    }
+
     /// Whether an event for this process of a node can be processed now. `Some(false)` if the process is paused, and
     /// `None` if it no longer runs.
     fn runs(&self, node: NodeId, incarnation: u64) -> Option<bool> {
@@ -285,38 +331,35 @@ impl World {
     }
 
     fn process_event(&mut self, event: Event) -> Result<(), Violation> {
-        match event {
-            Event::Tick(node, incarnation) => match self.runs(node, incarnation) {
-                None => Ok(()),
-                Some(false) => self.postpone(node, Event::Tick(node, incarnation)),
-                Some(true) => {
-                    self.listen(node);
-                    self.input(node, Input::Tick);
-                    let period = TICK * 1_000_000 / self.settings.node(node).clock_ppm;
-                    self.after(period, Event::Tick(node, incarnation));
-                    self.fire_alarms(node);
-                    self.tick_machine(node)
-                }
-            },
-            Event::Turn(node, incarnation) => match self.runs(node, incarnation) {
-                None => Ok(()),
-                Some(false) => self.postpone(node, Event::Turn(node, incarnation)),
-                Some(true) => self.turn(node),
-            },
-            Event::LogDone(node, incarnation) => match self.runs(node, incarnation) {
-                None => Ok(()),
-                Some(false) => self.postpone(node, Event::LogDone(node, incarnation)),
-                Some(true) => self.log_done(node),
-            },
-            Event::MachineDone(node, incarnation, job) => match self.runs(node, incarnation) {
-                None => Ok(()),
-                Some(false) => self.postpone(node, Event::MachineDone(node, incarnation, job)),
-                Some(true) => self.machine_done(node, *job),
-            },
-            Event::Deliver(message) => {
-                self.deliver(*message);
-                Ok(())
+        if let Event::Tick(node, incarnation)
+        | Event::Turn(node, incarnation)
+        | Event::LogDone(node, incarnation)
+        | Event::MachineDone(node, incarnation, _)
+        | Event::Fetch(node, incarnation)
+        | Event::Repair(node, incarnation) = event
+        {
+            match self.runs(node, incarnation) {
+                None => return Ok(()),
+                Some(false) => return self.postpone(node, event),
+                Some(true) => {}
             }
+        }
+        match event {
+            Event::Tick(node, incarnation) => {
+                self.listen(node);
+                self.input(node, Input::Tick);
+                let period = TICK * 1_000_000 / self.settings.node(node).clock_ppm;
+                self.after(period, Event::Tick(node, incarnation));
+                self.fire_alarms(node);
+                self.tick_machine(node)
+            }
+            Event::Turn(node, _) => self.turn(node),
+            Event::LogDone(node, _) => self.log_done(node),
+            Event::MachineDone(node, _, job) => self.machine_done(node, *job),
+            Event::Fetch(node, _) => self.continue_fetch(node),
+            Event::Repair(node, _) => self.repair(node),
+            Event::Upkeep => self.upkeep(),
+            Event::Deliver(message) => self.deliver(*message),
             Event::SnapshotSent { node, incarnation, to, arrived } => {
                 if self.runs(node, incarnation).is_some() {
                     self.input(node, Input::SnapshotSent { to, arrived });
@@ -408,13 +451,13 @@ impl World {
         self.processes.values().filter(leads).max_by_key(term).map(|process| process.id)
     }
 
-    pub(crate) fn operator(&mut self) -> &mut Client {
-        &mut self.clients[0]
-    }
-
-    pub(crate) fn wake_operator(&mut self) {
-        let attempt = self.clients[0].attempt;
-        self.after(1, Event::ClientWakes(0, attempt));
+    /// Gives the operator further steps, the first of them `after` this time since the previous one.
+    pub(crate) fn operate(&mut self, after: Micros, bodies: Vec<Body>) {
+        if !self.clients[0].is_busy() {
+            let attempt = self.clients[0].attempt;
+            self.after(1, Event::ClientWakes(0, attempt));
+        }
+        self.clients[0].operate(after, bodies);
     }
 
     pub(crate) fn random(&mut self) -> &mut Rng {

@@ -1,10 +1,13 @@
 //! Whole worlds: the same seed gives the same events, a small set of seeds passes, and every seed that once showed a
 //! bug passes too.
 
+use std::io::Write as _;
+
 use telegraft_sim::{
+    counts::{Counted, Counts},
     judge::live::{self, Observed},
     run::{Report, Run, keep_panics_quiet},
-    settings::MachineKind,
+    settings::{Focus, MachineKind},
     shrink::shrink,
 };
 
@@ -39,13 +42,18 @@ fn run(run: &Run) -> Report {
     run.report().expect("the simulator has what it needs")
 }
 
-fn assert_passes(of: &Run) {
+/// Not `panic!`, whose message the quiet hook would drop, nor `eprintln!`, whose captured output ends with the process.
+fn fail(why: &str) -> ! {
+    writeln!(std::io::stderr(), "{why}").ok();
+    std::process::exit(1);
+}
+
+fn assert_passes(of: &Run) -> Report {
     let report = run(of);
-    if let Some(violation) = report.violation {
-        // Not `assert!`: the quiet panic hook would drop the message.
-        eprintln!("seed {}: {violation}\n  {}", of.seed, of.replay_command());
-        std::process::exit(1);
+    if let Some(violation) = &report.violation {
+        fail(&format!("seed {}: {violation}\n  {}", of.seed, of.replay_command()));
     }
+    report
 }
 
 #[test]
@@ -97,6 +105,30 @@ fn a_small_set_of_seeds_passes() {
     }
 }
 
+/// The Wasm worlds whose second period has this subject.
+fn worlds_about(focus: Focus) -> impl Iterator<Item = Run> {
+    let all = (1..).map(|seed| Run::of(seed, MachineKind::Wasm));
+    all.filter(move |run| run.settings().second.is_some_and(|second| second.focus == focus))
+}
+
+#[test]
+fn snapshots_are_streamed_and_machines_are_repaired_restored_and_upgraded() {
+    let (mut counts, first) = (Counts::default(), worlds_about(Focus::Elections).next());
+    let both = worlds_about(Focus::Repair).zip(worlds_about(Focus::Upgrade)).flat_map(<[Run; 2]>::from);
+    let mut worlds = first.into_iter().chain(both).take(200);
+    while let Some((_, missing)) = Counted::ALL.iter().find(|(what, _)| counts.of(*what) == 0) {
+        let Some(world) = worlds.next() else { fail(&format!("there are no {missing} in 200 worlds:\n{counts}")) };
+        counts.add(&assert_passes(&world).tally.counts);
+    }
+}
+
+#[test]
+fn worlds_with_files_and_two_engines_give_the_same_events_twice() {
+    for world in [Focus::Repair, Focus::Upgrade].into_iter().flat_map(|focus| worlds_about(focus).take(2)) {
+        assert_eq!(run(&world).digest, run(&world).digest, "seed {}", world.seed);
+    }
+}
+
 /// A world with events and alarms passes, and fails with each of the mistakes that its checkers are to find.
 #[test]
 fn lost_and_repeated_events_and_early_repeated_and_lost_alarms_are_found() {
@@ -127,9 +159,9 @@ fn lost_and_repeated_events_and_early_repeated_and_lost_alarms_are_found() {
         assert_eq!(live::judge(committed, &wrong).map_err(|found| found.checker), Err(checker), "mistake {number}");
     }
     // A log that ends before the last alarm, as if no leader had proposed its entry.
-    let mut firings = observed.firings;
+    let Observed { mut firings, foreign, .. } = observed;
     let before = usize::try_from(firings.pop().unwrap().index).unwrap() - 1;
-    let found = live::judge(&committed[..before], &Observed { subscribers: Vec::new(), firings }).unwrap_err();
+    let found = live::judge(&committed[..before], &Observed { subscribers: Vec::new(), firings, foreign }).unwrap_err();
     assert!(found.what.contains("has never fired"), "{found}");
 }
 

@@ -14,7 +14,7 @@ use anyhow::{Result, bail};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use telegraft_sim::{
     run::{Report, Run},
-    settings::MachineKind,
+    settings::{Focus, MachineKind},
     shrink::shrink,
     world::Tally,
 };
@@ -44,6 +44,9 @@ pub struct Arguments {
     /// Number of voters in every world; 0: the seed decides
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(0..=9))]
     voters: u64,
+    /// Of these seeds, run only those whose second period of faults has this subject
+    #[arg(long, value_enum, value_delimiter = ',')]
+    focus: Vec<Focus>,
     /// Number of concurrent worlds; 0: one per core
     #[arg(long, default_value_t = 0)]
     jobs: usize,
@@ -63,10 +66,10 @@ pub fn run(arguments: &Arguments) -> Result<bool> {
         println!("seeds {first} to {last}, {}", describe(machine));
     }
     let begun = Instant::now();
-    let (tally, failed) = all(arguments, first, machine)?;
+    let (tally, ran, failed) = all(arguments, first, machine)?;
     let seconds = begun.elapsed().as_secs_f64();
     let simulated = tally.simulated as f64 / 1e6;
-    let passed = arguments.seeds - failed.len() as u64;
+    let passed = ran - failed.len() as u64;
     let clean = failed.is_empty();
     let mut seeds = Vec::new();
     for (number, report) in failed.into_iter().enumerate() {
@@ -78,8 +81,8 @@ pub fn run(arguments: &Arguments) -> Result<bool> {
     if arguments.json {
         println!(
             "{{\"first\":{first},\"seeds\":{},\"passed\":{passed},\"failed\":[{}],\"simulated_s\":{simulated:.1},\"wall_s\":{seconds:.1},\
-             \"events\":{},\"operations\":{},\"unknown\":{},\"entries\":{},\"checks\":{},\"faults\":{}}}",
-            arguments.seeds,
+             \"events\":{},\"operations\":{},\"unknown\":{},\"entries\":{},\"checks\":{},\"faults\":{},\"counts\":{}}}",
+            ran,
             seeds.join(","),
             tally.events,
             tally.operations,
@@ -87,6 +90,7 @@ pub fn run(arguments: &Arguments) -> Result<bool> {
             tally.committed,
             tally.checks,
             tally.faults,
+            tally.counts.json(),
         );
     } else {
         println!(
@@ -100,7 +104,8 @@ pub fn run(arguments: &Arguments) -> Result<bool> {
             tally.committed,
             tally.checks,
         );
-        println!("{passed} passed, {} failed", arguments.seeds - passed);
+        print!("{}", tally.counts);
+        println!("{passed} passed, {} failed", ran - passed);
     }
     Ok(clean)
 }
@@ -112,12 +117,12 @@ fn describe(machine: MachineKind) -> &'static str {
     }
 }
 
-/// Runs all seeds. Returns the sum of their counters, and the reports of failed ones in order.
-fn all(arguments: &Arguments, first: u64, machine: MachineKind) -> Result<(Tally, Vec<Report>)> {
+/// Runs all seeds. Returns the sum of their counters, the number of worlds, and the reports of failed ones in order.
+fn all(arguments: &Arguments, first: u64, machine: MachineKind) -> Result<(Tally, u64, Vec<Report>)> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let jobs = if arguments.jobs == 0 { cores } else { arguments.jobs };
     let bar = bar(arguments.seeds, "seeds");
-    let next = AtomicU64::new(0);
+    let (next, ran) = (AtomicU64::new(0), AtomicU64::new(0));
     let collected = Mutex::new((Tally::default(), Vec::new()));
     let worker = || -> Result<()> {
         loop {
@@ -129,14 +134,19 @@ fn all(arguments: &Arguments, first: u64, machine: MachineKind) -> Result<(Tally
                 voters: arguments.voters,
                 ..Run::of(first.wrapping_add(number.wrapping_mul(arguments.step)), machine)
             };
+            bar.inc(1);
+            let focus = run.settings().second.map(|second| second.focus);
+            if !arguments.focus.is_empty() && !focus.is_some_and(|focus| arguments.focus.contains(&focus)) {
+                continue;
+            }
             let report = run.report()?;
+            ran.fetch_add(1, Relaxed);
             let mut collected = collected.lock().unwrap_or_else(PoisonError::into_inner);
             collected.0.add(&report.tally);
             if report.violation.is_some() {
                 collected.1.push(report);
                 bar.set_message(format!("{} failed", collected.1.len()));
             }
-            bar.inc(1);
         }
     };
     std::thread::scope(|scope| {
@@ -151,7 +161,7 @@ fn all(arguments: &Arguments, first: u64, machine: MachineKind) -> Result<(Tally
     bar.finish_and_clear();
     let (tally, mut failed) = collected.into_inner().unwrap_or_else(PoisonError::into_inner);
     failed.sort_by_key(|report| report.run.seed);
-    Ok((tally, failed))
+    Ok((tally, ran.into_inner(), failed))
 }
 
 /// Creates a progress bar, which is hidden without a terminal.

@@ -239,9 +239,14 @@ impl LogDisk {
         self.0.borrow().wanted.take()
     }
 
-    /// The metadata of the newest stored snapshot.
-    pub fn offered(&self) -> Option<SnapshotMeta> {
-        self.0.borrow().offered.as_ref().map(|snapshot| snapshot.meta.clone())
+    /// The newest stored snapshot.
+    pub fn offered(&self) -> Option<Snapshot> {
+        self.0.borrow().offered.clone()
+    }
+
+    /// Stops offering the snapshot at this index. Returns whether it was offered.
+    pub fn withdraw(&self, index: Index) -> bool {
+        self.0.borrow_mut().offered.take_if(|snapshot| snapshot.meta.index == index).is_some()
     }
 
     /// Drops entries up to and including `through` by rewriting the file durably. Must not be called while writes are

@@ -6,15 +6,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use prost::Message as _;
 use telegraft_machine::Position;
+use telegraft_ports::Digest;
 use telegraft_proto::{
     beacon::{Firing, Link, ListenRequest, Script, Signal, step::Action},
     internal::{Command, command::Body},
+    v1::{RowChange, SqlValue, row_change::Kind, sql_value::Value},
 };
 use telegraft_raft::{EntryKind, Index};
 
 use crate::{
     judge::{Committed, Violation, violation},
-    scripts::{FAILING_ATTEMPTS, LISTEN},
+    scripts::{FAILING_ATTEMPTS, LISTEN, TABLES},
     subscribers::{Received, Subscribed, Wanted},
 };
 
@@ -28,6 +30,8 @@ pub struct Observed {
     pub subscribers: Vec<Subscribed>,
     /// The alarms that have fired, as the module has recorded them.
     pub firings: Vec<Firing>,
+    /// A module that rejects all calls and alarms of the module `beacon`, and is rolled back to the state before it.
+    pub foreign: Digest,
 }
 
 /// Checks a world that has come to its end. Returns the number of comparisons.
@@ -38,7 +42,7 @@ pub fn judge(committed: &[Committed], observed: &Observed) -> Result<u64, Violat
     let mut model = Model::default();
     for Committed { entry, .. } in committed.iter().filter(|committed| committed.entry.kind == EntryKind::Normal) {
         if let Ok(command) = Command::decode(entry.data.clone()) {
-            model.apply(entry.index, command);
+            model.apply(entry.index, command, &observed.foreign);
         }
     }
     model.judge_alarms(&observed.firings)?;
@@ -73,6 +77,14 @@ struct Model {
     events: Vec<(Received, Vec<String>)>,
     /// Whether the window is so small that events can leave it.
     has_small_window: bool,
+    /// Whether the changes of the tables are published.
+    is_watched: bool,
+    /// The current entry's changes of rows. Their events follow the module's own.
+    rows: Vec<RowChange>,
+    /// Whether the foreign module is active.
+    is_foreign: bool,
+    /// The entry that has put the kept state back, which empties the window.
+    emptied_at: Option<Index>,
 }
 
 fn actions(script: &Script) -> impl Iterator<Item = &Action> {
@@ -80,12 +92,22 @@ fn actions(script: &Script) -> impl Iterator<Item = &Action> {
 }
 
 impl Model {
-    fn apply(&mut self, index: Index, command: Command) {
+    fn apply(&mut self, index: Index, command: Command, foreign: &Digest) {
         (self.index, self.number, self.time_us) = (index, 0, self.time_us.max(command.time_us));
         if !command.client_id.is_empty() && !self.requests.insert((command.client_id, command.request_id)) {
             return;
         }
         match command.body {
+            Some(Body::Activate(activate)) if activate.digest == foreign.0[..] => {
+                self.is_foreign = true;
+                self.reset_tables();
+            }
+            Some(Body::Rollback(_)) if self.is_foreign => {
+                (self.is_foreign, self.emptied_at) = (false, Some(index));
+                self.reset_tables();
+            }
+            // The rollback undoes the failures of alarms.
+            _ if self.is_foreign => {}
             Some(Body::Call(call)) => {
                 let script = Script::decode(call.payload).unwrap_or_default();
                 if !actions(&script).any(|action| matches!(action, Action::Fail(_))) {
@@ -93,8 +115,39 @@ impl Model {
                 }
             }
             Some(Body::FireAlarm(_)) => self.fire(),
-            Some(Body::SetEvents(_)) => self.has_small_window = true,
+            Some(Body::SetEvents(set)) if set.add_tables.is_empty() => self.has_small_window = true,
+            Some(Body::SetEvents(_)) => self.is_watched = true,
             _ => {}
+        }
+        for change in std::mem::take(&mut self.rows) {
+            if self.is_watched {
+                self.emit(format!("changes/{}", change.table), change.encode_to_vec().into(), Vec::new());
+            }
+        }
+    }
+
+    /// Tells subscribers to read the tables again.
+    fn reset_tables(&mut self) {
+        let reset =
+            |table: &str| RowChange { table: table.to_owned(), kind: Kind::Reset.into(), ..RowChange::default() };
+        self.rows.extend(TABLES.map(reset));
+    }
+
+    /// Records that a row is inserted or deleted.
+    fn change_row<const N: usize>(&mut self, table: &str, kind: Kind, row: [(&str, Value); N]) {
+        let (columns, values) =
+            row.into_iter().map(|(name, it)| (name.to_owned(), SqlValue { value: Some(it) })).unzip();
+        let (old, new) = if kind == Kind::Insert { (Vec::new(), values) } else { (values, Vec::new()) };
+        self.rows.push(RowChange { table: table.to_owned(), kind: kind.into(), columns, old, new });
+    }
+
+    /// Adds or removes a link. That change of a selection has a position too.
+    fn change_link(&mut self, kind: Kind, Link { key, other }: Link) {
+        let link = (key.clone(), other.clone());
+        let has_changed = if kind == Kind::Insert { self.links.insert(link) } else { self.links.remove(&link) };
+        if has_changed {
+            self.number += 1;
+            self.change_row("links", kind, [("key", Value::Text(key)), ("other", Value::Text(other))]);
         }
     }
 
@@ -109,6 +162,15 @@ impl Model {
             return;
         }
         self.emit("fired".to_owned(), name.clone().into(), Vec::new());
+        let number = |it: u64| Value::Integer(it.cast_signed());
+        let row = [
+            ("entry", number(self.index)),
+            ("time_us", number(self.time_us)),
+            ("name", Value::Text(name.clone())),
+            ("at_us", number(at_us)),
+            ("failures", number(failures.into())),
+        ];
+        self.change_row("fired", Kind::Insert, row);
         self.firings.push(Firing { name, at_us, failures, index: self.index, time_us: self.time_us });
         self.run(&alarm.then);
     }
@@ -124,9 +186,8 @@ impl Model {
                     let signal = Signal { position: String::new(), key: send.key, text: send.text };
                     self.emit(topic, signal.encode_to_vec().into(), listeners);
                 }
-                // A change of a selection has a position too.
-                Action::Follow(Link { key, other }) => self.number += u32::from(self.links.insert((key, other))),
-                Action::Unfollow(Link { key, other }) => self.number += u32::from(self.links.remove(&(key, other))),
+                Action::Follow(link) => self.change_link(Kind::Insert, link),
+                Action::Unfollow(link) => self.change_link(Kind::Delete, link),
                 Action::SetAlarm(set) => {
                     let (at_us, then) = (self.time_us + set.in_us, set.then.unwrap_or_default());
                     self.pending.insert(set.name, Pending { at_us, due_us: at_us, failures: 0, then });
@@ -160,7 +221,8 @@ impl Model {
     }
 
     fn judge_subscriber(&self, seen: &Subscribed) -> Result<(), String> {
-        if let Some((from, to)) = seen.skipped.iter().find(|(from, to)| to <= from || !self.has_small_window) {
+        let may_end_at = |to: &Position| self.has_small_window || self.emptied_at.map(Position::end_of) == Some(*to);
+        if let Some((from, to)) = seen.skipped.iter().find(|(from, to)| to <= from || !may_end_at(to)) {
             return Err(format!("was told that the events from {from} to {to} have left the window"));
         }
         let is_wanted = |event: &Received, listeners: &[String]| match &seen.wanted {

@@ -3,13 +3,13 @@
 //!
 //! | letter | what must hold | here |
 //! |---|---|---|
-//! | **E** | one leader per term, one vote per node and term | [`Judge::after_turn`], [`Judge::sent`] |
+//! | **E** | one leader per term, one vote per node and term, which it repeats when asked again | [`Judge::after_turn`], [`Judge::sent`] |
 //! | **L** | equal index and term, equal entry and equal term before it (log matching) | [`Judge::written`] |
-//! | **C** | a leader holds everything that earlier terms committed; committed entries never differ (leader completeness) | [`Judge::after_turn`] |
-//! | **S** | equal outcomes, and equal state digests, at equal index on all replicas | [`Judge::applied`], [`Judge::digest`], `after.rs` |
+//! | **C** | a leader holds everything that earlier terms committed; committed entries never differ (leader completeness); no node without a committed entry can be elected | [`Judge::after_turn`], [`Judge::cannot_be_lost`] |
+//! | **S** | equal outcomes, and equal state digests, at equal index on all replicas and restored backups; one engine for each write | [`Judge::applied`], [`Judge::digest`], [`Judge::computed`], `after.rs` |
 //! | **D** | an acknowledged write is the committed entry at its index, and stays | `after.rs` |
 //! | **M** | term, commit and applied never decrease, a vote never changes, and a machine never loses what it reported as durable | [`Judge::after_turn`], [`Judge::started`] |
-//! | **Q** | committed only when the logs of an actual quorum of the configuration in effect hold it, as reported durable to their processes | [`Judge::after_turn`] |
+//! | **Q** | committed only when the logs of an actual quorum of the configuration in effect hold it, as reported durable to their processes; the quorums of configurations in use overlap | [`Judge::after_turn`], [`Judge::quorums_overlap`] |
 //! | **X** | the clients' history is linearizable; other reads are of the state at their index | `after.rs` |
 //! | **N** | each subscriber receives each of its events once, in order, however often it resumes | `live.rs` |
 //! | **A** | each alarm fires once, in its turn, and not early | `live.rs` |
@@ -17,6 +17,7 @@
 //! | **P** | no panic; no node stops without a cause in the simulated world | the world |
 
 pub mod after;
+mod hazards;
 pub mod live;
 pub mod membership;
 #[cfg(test)]
@@ -92,6 +93,10 @@ pub struct Judge {
     pub outcomes: Vec<Option<u64>>,
     digests: BTreeMap<Index, (NodeId, String)>,
     effects: BTreeMap<Index, (NodeId, [u8; 32])>,
+    /// The terms in which a leader has sent entries or a snapshot.
+    replicated: BTreeSet<Term>,
+    /// The node that has first applied an entry, and its engine.
+    engines: BTreeMap<Index, (NodeId, String)>,
     /// Number of comparisons so far.
     pub checks: u64,
 }
@@ -110,6 +115,8 @@ impl Judge {
             outcomes: Vec::new(),
             digests: BTreeMap::new(),
             effects: BTreeMap::new(),
+            replicated: BTreeSet::new(),
+            engines: BTreeMap::new(),
             checks: 0,
         }
     }
@@ -195,8 +202,9 @@ impl Judge {
     /// Checks a message that a node sends.
     ///
     /// # Errors
-    /// Violation of **E**, if the node votes twice in a term.
+    /// Violation of **E**, if the node votes twice in a term, or refuses the candidate that has its vote.
     pub fn sent(&mut self, message: &Message) -> Result<(), Violation> {
+        self.keeps_its_vote(message)?;
         let promises = match message.kind {
             MessageKind::Vote => Some(message.from),
             MessageKind::VoteResponse if !message.reject => Some(message.to),

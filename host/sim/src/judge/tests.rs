@@ -2,8 +2,10 @@
 //! `defects.rs` do the same for whole worlds.)
 
 use bytes::Bytes;
+use prost::Message as _;
 use telegraft_node::AppliedEntry;
 use telegraft_ports::{Code, Rejection};
+use telegraft_proto::internal::{Call, Command, command::Body};
 use telegraft_raft::{ConfState, Entry, EntryKind, Index, Message, MessageKind, NodeId, Term};
 
 use super::{Judge, Violation, after};
@@ -48,6 +50,31 @@ fn a_second_vote_in_a_term_is_detected() {
     let mut judge = Judge::new(1..=3);
     judge.sent(&Message { term: 4, ..Message::new(MessageKind::Vote, 2, 1) }).unwrap();
     assert_eq!(checker(judge.sent(&vote(1))), 'E', "a candidate votes for itself");
+}
+
+#[test]
+fn a_voter_that_refuses_its_candidate_is_detected() {
+    let mut judge = Judge::new(1..=3);
+    let vote = Message { term: 4, ..Message::new(MessageKind::VoteResponse, 2, 1) };
+    let refusal = Message { reject: true, ..vote.clone() };
+    judge.sent(&vote).unwrap();
+    assert_eq!(checker(judge.sent(&refusal)), 'E');
+    // The voter may have entries of the new leader now, which a late copy of the request does not name.
+    judge.sent(&Message { term: 4, ..Message::new(MessageKind::Append, 1, 2) }).unwrap();
+    judge.sent(&refusal).unwrap();
+}
+
+#[test]
+fn a_write_that_two_engines_compute_is_detected() {
+    let mut judge = Judge::new(1..=3);
+    let call = Command { client_id: "c".to_owned(), body: Some(Body::Call(Call::default())), ..Command::default() };
+    for index in [1, 2] {
+        commit(&mut judge, &Entry { data: call.encode_to_vec().into(), ..entry(index, 1, b"") }).unwrap();
+        judge.computed(1, index, "old").unwrap();
+        judge.computed(2, index, "old").unwrap();
+    }
+    assert_eq!(checker(judge.computed(3, 1, "new")), 'S');
+    assert_eq!(judge.computed(3, 2, "new"), Ok(()), "a retry is answered from its session");
 }
 
 #[test]

@@ -2,6 +2,8 @@
 //! machine of a real host, on real files; [`plain`] has the same commands in plain memory, for worlds that need many
 //! simulated seconds.
 
+use std::path::Path;
+
 use telegraft_machine::{EventRange, MachineReader};
 use telegraft_ports::{Machine, MachineFault, Outcome};
 use telegraft_proto::internal::Caller;
@@ -59,6 +61,23 @@ pub trait MachineDisk {
     ///
     /// Fails if no machine can start from this content.
     fn open(&mut self) -> Result<Box<dyn RunningMachine>, MachineFault>;
+
+    /// Like [`MachineDisk::open`], but rebuilds damaged data for a log that begins at `first_index`. Also returns whether it did.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no machine can start all the same.
+    fn open_or_rebuild(&mut self, _first_index: Index) -> Result<(Box<dyn RunningMachine>, bool), MachineFault> {
+        Ok((self.open()?, false))
+    }
+
+    /// The folder with the machine's files; `None` if it has none.
+    fn folder(&self) -> Option<&Path> {
+        None
+    }
+
+    /// Sets the name of the engine for the next processes.
+    fn set_engine(&mut self, _engine: &str) {}
 
     /// Simulates a power loss, after the machine's process has ended and its box was dropped. Of the commits that were
     /// not made durable, some of the newest are lost; `rng` decides how many. The first lost one may be partly on the

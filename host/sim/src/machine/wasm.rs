@@ -17,7 +17,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use telegraft_machine::{EventRange, MachineReader, SqliteMachine};
+use telegraft_machine::{EventRange, MachineOptions, MachineReader, SqliteMachine};
 use telegraft_ports::{Advised, Machine, MachineFault, Outcome, Queries, WaitsFor};
 use telegraft_proto::internal::Caller;
 use telegraft_raft::{Entry, Index, Snapshot, SnapshotMeta};
@@ -43,6 +43,7 @@ const BLOCK_BYTES: u64 = 512;
 pub struct WasmDisk {
     compiler: Compiler,
     folder: TempDir,
+    options: MachineOptions,
     synced: Synced,
     /// Whether power was lost since a process last opened the files.
     lost_power: bool,
@@ -74,7 +75,8 @@ impl WasmDisk {
     /// Fails if there is no space for temporary files, or if the Wasm engine does not start.
     pub fn new() -> Result<WasmDisk, MachineFault> {
         let folder = folder().map_err(disk_fault)?;
-        Ok(WasmDisk { compiler: shared_compiler()?, folder, synced: Synced::default(), lost_power: false })
+        let options = MachineOptions::default();
+        Ok(WasmDisk { compiler: shared_compiler()?, folder, options, synced: Synced::default(), lost_power: false })
     }
 
     /// Reads the log's index, and records the part of it that is lost when a process opens the log again.
@@ -127,7 +129,8 @@ pub fn shared_compiler() -> Result<Compiler, MachineFault> {
     Ok(shared.insert(compiler).clone())
 }
 
-fn folder() -> io::Result<TempDir> {
+/// Creates a temporary folder, in memory if possible.
+pub(crate) fn folder() -> io::Result<TempDir> {
     let mut builder = tempfile::Builder::new();
     builder.prefix("telegraft-sim-");
     builder.tempdir_in(MEMORY_FOLDER).or_else(|_| builder.tempdir())
@@ -142,10 +145,9 @@ fn disk_fault(error: io::Error) -> MachineFault {
     MachineFault::new("the simulated disk has no files").caused_by(Advised::new(error, advice))
 }
 
-impl MachineDisk for WasmDisk {
-    fn open(&mut self) -> Result<Box<dyn RunningMachine>, MachineFault> {
-        let _ = self.look();
-        let (machine, reader) = telegraft_machine::open(self.compiler.clone(), self.folder.path())?;
+impl WasmDisk {
+    /// Makes a process of a machine that was just opened.
+    fn run(&mut self, machine: SqliteMachine, reader: MachineReader) -> Result<Box<dyn RunningMachine>, MachineFault> {
         let (tell, heard) = mpsc::channel();
         reader.listen(Some(Box::new(move |range: &EventRange| drop(tell.send(range.clone())))));
         let machine = WasmMachine { machine, reader, heard };
@@ -156,6 +158,31 @@ impl MachineDisk for WasmDisk {
             self.synced.frames = index.newest;
         }
         Ok(Box::new(machine))
+    }
+}
+
+impl MachineDisk for WasmDisk {
+    fn open(&mut self) -> Result<Box<dyn RunningMachine>, MachineFault> {
+        let _ = self.look();
+        let (machine, reader) =
+            telegraft_machine::open_with(self.compiler.clone(), self.folder.path(), self.options.clone())?;
+        self.run(machine, reader)
+    }
+
+    fn open_or_rebuild(&mut self, first_index: Index) -> Result<(Box<dyn RunningMachine>, bool), MachineFault> {
+        let _ = self.look();
+        let is_missing = !self.path("machine.db").exists();
+        let (machine, reader, was_damaged) =
+            telegraft_machine::open_or_rebuild(&self.compiler, self.folder.path(), first_index, &self.options)?;
+        Ok((self.run(machine, reader)?, was_damaged || is_missing))
+    }
+
+    fn folder(&self) -> Option<&Path> {
+        Some(self.folder.path())
+    }
+
+    fn set_engine(&mut self, engine: &str) {
+        engine.clone_into(&mut self.options.engine);
     }
 
     fn lose_power(&mut self, rng: &mut fastrand::Rng) {
@@ -235,6 +262,10 @@ impl Machine for WasmMachine {
 
     fn waits_for(&self) -> Option<WaitsFor> {
         self.machine.waits_for()
+    }
+
+    fn close(&mut self) -> Result<(), MachineFault> {
+        self.machine.close()
     }
 
     fn take_proposals(&mut self) -> Vec<Bytes> {

@@ -1,0 +1,103 @@
+//! Backups that are taken during faults, and restored when the world has ended. A restored machine must have the state of the
+//! history at the backup's index, and must give the group's outcomes for all later entries.
+
+use std::error::Error;
+
+use telegraft_machine::{back_up, found, read_backup};
+use telegraft_node::AppliedEntry;
+use telegraft_ports::{MachineFault, chain};
+use telegraft_raft::{Entry, Index, NodeId};
+
+use crate::{
+    clients::{Consistency, PlainRead, get_call, seen_in},
+    counts::Counted,
+    fetches::file_fault,
+    judge::{Violation, violation},
+    machine::{
+        MachineDisk, RunningMachine,
+        wasm::{self, WasmDisk},
+    },
+    stages::own_fault,
+    world::World,
+};
+
+/// One in so many backups is damaged before it is restored.
+const DAMAGED_ONE_IN: u8 = 3;
+/// The id by which the checkers know a restored machine.
+const RESTORED: NodeId = 0;
+
+/// Restores a backup on an empty disk, as the first host of a new group does.
+fn restore(backup: &[u8], disk: &mut WasmDisk) -> Result<Box<dyn RunningMachine>, Box<dyn Error>> {
+    let folder = disk.folder().ok_or("the disk has no folder")?;
+    found(folder, &read_backup(backup, Some((folder, 0)))?, 1)?;
+    Ok(disk.open()?)
+}
+
+impl World {
+    /// Takes a backup from a node whose machine runs.
+    pub(crate) fn back_up(&mut self, node: NodeId) -> Result<(), Violation> {
+        if self.running(node).is_none_or(|running| running.is_halted() || running.machine.applied_index() == 0) {
+            return Ok(());
+        }
+        self.compare_digest(node)?;
+        let Some(reader) = self.running(node).and_then(|running| running.machine.reader()) else { return Ok(()) };
+        let mut bytes = Vec::new();
+        let folder = wasm::folder().map_err(file_fault);
+        let taken =
+            folder.and_then(|folder| back_up(reader, (folder.path(), 0), ("sim", "main"), &mut bytes, &|| false));
+        let index = taken.map_err(|fault| own_fault(node, &fault))?.index;
+        self.trace.line(self.now, || format!("n{node} has taken a backup at {index}"));
+        self.backups.push((index, bytes));
+        Ok(())
+    }
+
+    /// Restores all backups. One that is damaged must be refused, unless the damage has missed its content.
+    pub(crate) fn restore_backups(&mut self) -> Result<(), Violation> {
+        for (index, mut bytes) in std::mem::take(&mut self.backups) {
+            let is_damaged = self.rng.u8(..DAMAGED_ONE_IN) == 0;
+            if is_damaged {
+                let at = self.rng.usize(..bytes.len());
+                if self.rng.bool() { bytes[at] ^= 1 << self.rng.u8(..8) } else { bytes.truncate(at) }
+            }
+            let mut disk = WasmDisk::new().map_err(|fault| own_fault(RESTORED, &fault))?;
+            match restore(&bytes, &mut disk) {
+                Ok(mut machine) => {
+                    self.judge_restored(index, &mut *machine).map_err(|Violation { checker, what }| Violation {
+                        checker,
+                        what: format!("node {RESTORED} is restored from the backup at index {index}: {what}"),
+                    })?;
+                    self.note(RESTORED, Counted::BackupRestored);
+                }
+                Err(_) if is_damaged => self.note(RESTORED, Counted::BackupRefused),
+                Err(error) => {
+                    return violation('D', format!("the backup at index {index} is refused: {}", chain(&*error)));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn judge_restored(&mut self, index: Index, machine: &mut dyn RunningMachine) -> Result<(), Violation> {
+        let failed = |fault: MachineFault| own_fault(RESTORED, &fault);
+        let (at, digest) = machine.state_digest().map_err(failed)?;
+        if at != index {
+            return violation('D', format!("it begins at index {at}"));
+        }
+        self.judge.digest(RESTORED, at, digest)?;
+        // The model of the store checks these with the clients' reads.
+        for key in (0..self.settings.keys).filter(|_| !self.settings.live) {
+            let (method, payload) = get_call(key);
+            let seen = seen_in(&machine.query(method, &payload, None).map_err(failed)?.1);
+            self.seen.plain_reads.extend(seen.map(|seen| PlainRead { index, key, seen, asked: Consistency::Local }));
+        }
+        let later: Vec<Entry> = self.judge.committed.iter().skip(index as usize).map(|it| it.entry.clone()).collect();
+        let outcomes = machine.apply(&later).map_err(failed)?;
+        if outcomes.len() != later.len() {
+            return violation('S', format!("it halts: {:?}", machine.halted()));
+        }
+        let applied = |(entry, outcome): (&Entry, _)| AppliedEntry { index: entry.index, term: entry.term, outcome };
+        self.judge.applied(RESTORED, &later.iter().zip(outcomes).map(applied).collect::<Vec<_>>(), index)?;
+        let (at, digest) = machine.state_digest().map_err(failed)?;
+        self.judge.digest(RESTORED, at, digest)
+    }
+}

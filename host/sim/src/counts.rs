@@ -1,0 +1,102 @@
+//! Counts how often the rarer things happen in worlds. A campaign in which one of them never happens proves nothing about it.
+
+use std::{collections::BTreeMap, fmt};
+
+use telegraft_raft::NodeId;
+
+use crate::world::World;
+
+/// Something that is counted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[allow(missing_docs, reason = "`Counted::ALL` describes them")]
+pub enum Counted {
+    Compaction,
+    SnapshotWritten,
+    SnapshotStreamed,
+    ChunkLost,
+    FetchResumed,
+    FileRefused,
+    SnapshotWithdrawn,
+    Quarantine,
+    RebuiltHere,
+    RebuiltFromPeer,
+    BackupRestored,
+    BackupRefused,
+    HostUpgraded,
+    HostDowngraded,
+    EngineChanged,
+    StateOfOtherEngine,
+    LeaderIsolated,
+    RolledBack,
+    KeptStatePutBack,
+    RowChangeReceived,
+}
+
+impl Counted {
+    /// Everything that is counted, with its name in reports.
+    pub const ALL: [(Counted, &str); 20] = [
+        (Self::Compaction, "compactions"),
+        (Self::SnapshotWritten, "snapshots written as files"),
+        (Self::SnapshotStreamed, "snapshots streamed"),
+        (Self::ChunkLost, "chunks lost"),
+        (Self::FetchResumed, "fetches resumed"),
+        (Self::FileRefused, "damaged files refused"),
+        (Self::SnapshotWithdrawn, "snapshots withdrawn"),
+        (Self::Quarantine, "machines quarantined"),
+        (Self::RebuiltHere, "machines rebuilt locally"),
+        (Self::RebuiltFromPeer, "machines rebuilt from a peer"),
+        (Self::BackupRestored, "backups restored"),
+        (Self::BackupRefused, "damaged backups refused"),
+        (Self::HostUpgraded, "hosts upgraded"),
+        (Self::HostDowngraded, "hosts downgraded"),
+        (Self::EngineChanged, "upgrades completed"),
+        (Self::StateOfOtherEngine, "states fetched for an engine"),
+        (Self::LeaderIsolated, "new leaders isolated"),
+        (Self::RolledBack, "modules rolled back"),
+        (Self::KeptStatePutBack, "kept states put back"),
+        (Self::RowChangeReceived, "row changes received"),
+    ];
+}
+
+/// How often each thing has happened.
+#[derive(Clone, Debug, Default)]
+pub struct Counts(BTreeMap<Counted, u64>);
+
+impl Counts {
+    /// How often one thing has happened.
+    pub fn of(&self, what: Counted) -> u64 {
+        self.0.get(&what).copied().unwrap_or(0)
+    }
+
+    /// Adds the counts of another run.
+    pub fn add(&mut self, other: &Counts) {
+        other.0.iter().for_each(|(what, count)| *self.0.entry(*what).or_default() += count);
+    }
+
+    pub(crate) fn raise(&mut self, what: Counted) {
+        *self.0.entry(what).or_default() += 1;
+    }
+
+    /// The counts as a JSON object.
+    pub fn json(&self) -> String {
+        let fields = Counted::ALL.map(|(what, name)| format!("\"{}\":{}", name.replace(' ', "_"), self.of(what)));
+        format!("{{{}}}", fields.join(","))
+    }
+}
+
+/// One line for each thing that has happened.
+impl fmt::Display for Counts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut happened = Counted::ALL.iter().filter(|(what, _)| self.of(*what) > 0);
+        happened.try_for_each(|(what, name)| writeln!(f, "{:>9} {name}", self.of(*what)))
+    }
+}
+
+impl World {
+    /// Counts something that has happened on a node, and traces it.
+    pub(crate) fn note(&mut self, node: NodeId, what: Counted) {
+        self.counts.raise(what);
+        self.trace.event(&[18, self.now, node, what as u64]);
+        self.trace.line(self.now, || format!("n{node} {what:?}"));
+    }
+}

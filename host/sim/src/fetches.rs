@@ -1,0 +1,256 @@
+//! Snapshots as files, and how they travel. The machine's own code writes, checks, accepts and restores them. The stream between
+//! two hosts is a model: its chunks are lost or damaged, and it continues where the receiver's file ends, also after a restart.
+
+use std::{
+    fs::{self, OpenOptions},
+    io::Write as _,
+    path::{Path, PathBuf},
+};
+
+use bytes::Bytes;
+use telegraft_machine::{SnapshotFolder, file_digest, files_of, in_files};
+use telegraft_node::Input;
+use telegraft_ports::{MachineFault, conf_state};
+use telegraft_proto::internal::{SnapshotFile, SnapshotInfo};
+use telegraft_raft::{Index, Message, NodeId, Snapshot, SnapshotMeta};
+
+use crate::{
+    counts::Counted,
+    judge::Violation,
+    process::{MachineJob, Process, Running},
+    settings::Micros,
+    stages::own_fault,
+    world::{Event, World},
+};
+
+/// Number of snapshots that a node keeps.
+const KEPT: usize = 2;
+/// Minimum and maximum size of a chunk, in bytes.
+const CHUNK_BYTES: (usize, usize) = (8 << 10, 96 << 10);
+/// While there are faults, one in so many chunks is lost, even on a good network. That breaks the stream.
+const LOST_ONE_IN: u8 = 16;
+/// While there are faults, one in so many chunks has a flipped bit.
+const DAMAGED_ONE_IN: u8 = 48;
+/// Number of broken streams after which a fetch is given up, and the pause after each.
+const ATTEMPTS_MAX: u32 = 10;
+const ATTEMPT_PAUSE: Micros = 50_000;
+/// How long a fetch waits until the node has taken note of its snapshot, and the interval at which it looks.
+const PASS_TIMEOUT: Micros = 500_000;
+const PASS_INTERVAL: Micros = 10_000;
+
+/// A snapshot that a process fetches. It fetches one at a time.
+pub struct Fetch {
+    from: NodeId,
+    info: SnapshotInfo,
+    /// The leader's message that has announced it; `None` if the machine has asked for this state.
+    message: Option<Message>,
+    /// Where its files are collected.
+    partials: Vec<PathBuf>,
+    /// Number of files that are complete and checked.
+    checked: usize,
+    attempts: u32,
+    /// Whether the current stream has brought a chunk.
+    is_connected: bool,
+    /// When the complete snapshot was passed on.
+    passed_at: Option<Micros>,
+}
+
+pub(crate) fn file_fault(error: std::io::Error) -> MachineFault {
+    MachineFault::new("a file of the simulated disk cannot be used").caused_by(error)
+}
+
+/// The snapshots of a node; `None` if its machine has no files.
+pub(crate) fn snapshots_of(process: &Process) -> Option<SnapshotFolder> {
+    process.machine_disk.folder().map(SnapshotFolder::of)
+}
+
+/// Writes a snapshot's files, and removes the older ones. Returns the data that describes it to followers; `None` if it cannot
+/// be taken at this moment.
+pub(crate) fn take(folder: &SnapshotFolder, running: &mut Running) -> Result<Option<Bytes>, MachineFault> {
+    running.machine.make_visible()?;
+    let meta = running.node.snapshot_meta(running.machine.applied_index());
+    let (Some(reader), Some(meta)) = (running.machine.reader(), meta) else { return Ok(None) };
+    let Some(info) = folder.take(reader, 0)? else { return Ok(None) };
+    let info = SnapshotInfo { term: meta.term, conf_state: Some(conf_state::to_proto(meta.conf_state)), ..info };
+    folder.complete(&info)?;
+    // A machine that is being rebuilt is behind its newest snapshots.
+    let mut kept: Vec<Index> = folder.list()?.iter().rev().take(KEPT).map(|info| info.index).collect();
+    kept.push(info.index);
+    folder.keep_only(&kept)?;
+    Ok(Some(in_files(&info)))
+}
+
+impl World {
+    /// Begins to fetch the files of a snapshot, unless the process is fetching one.
+    pub(crate) fn begin_fetch(
+        &mut self,
+        (node, from): (NodeId, NodeId),
+        info: SnapshotInfo,
+        message: Option<Message>,
+    ) -> Result<(), Violation> {
+        let Some(process) = self.processes.get_mut(&node) else { return Ok(()) };
+        let (Some(folder), Some(running)) = (snapshots_of(process), &mut process.running) else { return Ok(()) };
+        if running.fetch.is_some() {
+            return Ok(());
+        }
+        // A part that arrived earlier is used again if it is of the same file.
+        let partial = |file: &SnapshotFile| {
+            let digits: String = file.sha256.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
+            Some(folder.incoming(&file.name)?.with_extension(digits))
+        };
+        let partials: Vec<PathBuf> = info.files.iter().filter_map(partial).collect();
+        let wanted: Vec<&Path> = partials.iter().map(PathBuf::as_path).collect();
+        folder.clear_incoming(&wanted).map_err(|fault| own_fault(node, &fault))?;
+        let index = info.index;
+        running.fetch = Some(Fetch {
+            from,
+            info,
+            message,
+            partials,
+            checked: 0,
+            attempts: 0,
+            is_connected: false,
+            passed_at: None,
+        });
+        let incarnation = process.incarnation;
+        self.trace.line(self.now, || format!("n{node} fetches the snapshot at {index} from n{from}"));
+        self.after(1, Event::Fetch(node, incarnation));
+        Ok(())
+    }
+
+    /// Takes the next step of a node's fetch.
+    pub(crate) fn continue_fetch(&mut self, node: NodeId) -> Result<(), Violation> {
+        let Some(running) = self.running(node) else { return Ok(()) };
+        let Some(mut fetch) = running.fetch.take().filter(|_| !running.is_quarantined) else { return Ok(()) };
+        // The node only confirms a snapshot that it does not need.
+        let has_it = match fetch.message {
+            Some(_) => running.node.raft().commit_index() >= fetch.info.index,
+            None => running.machine.applied_index() >= fetch.info.index,
+        };
+        let next = match fetch.passed_at {
+            Some(at) => {
+                Ok((!has_it && (fetch.message.is_none() || self.now < at + PASS_TIMEOUT)).then_some(PASS_INTERVAL))
+            }
+            None if has_it || fetch.checked == fetch.partials.len() => self.pass_fetched(node, &mut fetch, has_it),
+            None => self.fetch_file(node, &mut fetch),
+        };
+        if let Some(delay) = next.map_err(|fault| own_fault(node, &fault))?
+            && let Some(process) = self.processes.get_mut(&node)
+            && let Some(running) = &mut process.running
+        {
+            running.fetch = Some(fetch);
+            let incarnation = process.incarnation;
+            self.after(delay, Event::Fetch(node, incarnation));
+        }
+        Ok(())
+    }
+
+    /// Appends a chunk to the next file, or checks that file. Returns the time until the next step; `None` if the fetch fails.
+    fn fetch_file(&mut self, node: NodeId, fetch: &mut Fetch) -> Result<Option<Micros>, MachineFault> {
+        let (file, partial) = (&fetch.info.files[fetch.checked], &fetch.partials[fetch.checked]);
+        let offset = fs::metadata(partial).map_or(0, |file| file.len());
+        if offset >= file.bytes {
+            if file_digest(partial)? == *file.sha256 {
+                (fetch.checked, fetch.is_connected) = (fetch.checked + 1, false);
+                return Ok(Some(1));
+            }
+            fs::remove_file(partial).map_err(file_fault)?;
+            self.note(node, Counted::FileRefused);
+            self.withdraw_if_damaged(fetch.from);
+            return Ok(None);
+        }
+        let Some((chunk, delay)) = self.send_chunk((fetch.from, node), (fetch.info.index, file), offset) else {
+            (fetch.attempts, fetch.is_connected) = (fetch.attempts + 1, false);
+            return Ok((fetch.attempts < ATTEMPTS_MAX).then_some(ATTEMPT_PAUSE));
+        };
+        if !std::mem::replace(&mut fetch.is_connected, true) && offset > 0 {
+            self.note(node, Counted::FetchResumed);
+        }
+        let append = || {
+            partial.parent().map_or(Ok(()), fs::create_dir_all)?;
+            OpenOptions::new().create(true).append(true).open(partial)?.write_all(&chunk)
+        };
+        append().map_err(file_fault)?;
+        self.trace.event(&[19, self.now, node, offset, chunk.len() as u64]);
+        Ok(Some(delay))
+    }
+
+    /// The chunk at `offset` of a snapshot's file as it arrives, and the time that it takes. `None` if the stream breaks.
+    fn send_chunk(
+        &mut self,
+        (from, to): (NodeId, NodeId),
+        (index, file): (Index, &SnapshotFile),
+        offset: u64,
+    ) -> Option<(Vec<u8>, Micros)> {
+        let sender = self.processes.get(&from).filter(|_| self.answers(from, to))?;
+        let Ok(content) = fs::read(snapshots_of(sender)?.file(index, &file.name)?) else {
+            if sender.disk.withdraw(index) {
+                self.note(from, Counted::SnapshotWithdrawn);
+            }
+            return None;
+        };
+        let start = usize::try_from(offset).ok()?;
+        let end = usize::try_from(file.bytes).ok()?.min(start + self.rng.usize(CHUNK_BYTES.0..=CHUNK_BYTES.1));
+        let mut chunk = content.get(start..end)?.to_vec();
+        let delay = self.network.send(from, to).first().copied();
+        let Some(delay) = delay.filter(|_| self.healed || self.rng.u8(..LOST_ONE_IN) > 0) else {
+            self.note(to, Counted::ChunkLost);
+            return None;
+        };
+        if !self.healed && self.rng.u8(..DAMAGED_ONE_IN) == 0 {
+            let at = self.rng.usize(..chunk.len());
+            chunk[at] ^= 1 << self.rng.u8(..8);
+        }
+        Some((chunk, delay))
+    }
+
+    /// Lets a node that has sent a file check the snapshot that it offers.
+    fn withdraw_if_damaged(&mut self, node: NodeId) {
+        let Some(process) = self.processes.get(&node) else { return };
+        if let (Some(folder), Some(info)) = (snapshots_of(process), offered_files(process))
+            && !folder.is_undamaged(&info)
+            && process.disk.withdraw(info.index)
+        {
+            self.note(node, Counted::SnapshotWithdrawn);
+        }
+    }
+
+    /// Moves the complete files to the machine, and tells the node or the machine's stage.
+    fn pass_fetched(&mut self, node: NodeId, fetch: &mut Fetch, has_it: bool) -> Result<Option<Micros>, MachineFault> {
+        let Some(process) = self.processes.get_mut(&node) else { return Ok(None) };
+        let (Some(folder), Some(running)) = (snapshots_of(process), &mut process.running) else { return Ok(None) };
+        if let Some(reader) = running.machine.reader().filter(|_| !has_it) {
+            folder.accept(reader, &fetch.info, &fetch.partials)?;
+            self.counts.raise(Counted::SnapshotStreamed);
+        }
+        fetch.passed_at = Some(self.now);
+        if let Some(mut message) = fetch.message.clone() {
+            // It is committed, so it is valid whoever leads now.
+            let (leader, term) = (running.node.raft().leader(), running.node.raft().term());
+            if leader != 0 && leader != node && term >= message.term {
+                (message.from, message.term) = (leader, term);
+            }
+            self.input(node, Input::Peer(message));
+        } else if !has_it {
+            let conf_state = conf_state::from_proto(fetch.info.conf_state.clone().unwrap_or_default());
+            let meta = SnapshotMeta { conf_state, index: fetch.info.index, term: fetch.info.term };
+            running.backlog.replace_by(Snapshot { meta, data: in_files(&fetch.info) });
+            running.jobs.push_front(MachineJob::Apply(Vec::new()));
+            self.start_machine(node);
+        }
+        Ok(Some(PASS_INTERVAL))
+    }
+
+    /// Whether a node would answer a call of another one now.
+    pub(crate) fn answers(&self, node: NodeId, caller: NodeId) -> bool {
+        let runs = |process: &Process| process.running.is_some() && process.paused_until <= self.now;
+        self.processes.get(&node).is_some_and(runs)
+            && self.network.carries(node, caller)
+            && self.network.carries(caller, node)
+    }
+}
+
+/// The snapshot that a node offers, if it is in files.
+pub(crate) fn offered_files(process: &Process) -> Option<SnapshotInfo> {
+    files_of(&process.disk.offered()?.data)
+}

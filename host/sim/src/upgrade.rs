@@ -1,0 +1,225 @@
+//! Two engines: an operator who upgrades one host after the other, and what hosts do from time to time for a machine that waits.
+//! The decisions are the hosts' own (`telegraft_node::engines`). The operator follows `docs/versions.md`.
+
+use std::cmp::Reverse;
+
+use prost::Message as _;
+use telegraft_machine::engine_name;
+use telegraft_node::{
+    Input,
+    engines::{self, Standing},
+};
+use telegraft_ports::WaitsFor;
+use telegraft_proto::internal::{Command, SetEngine, command::Body};
+use telegraft_raft::{NodeId, Role, Storage as _};
+
+use crate::{
+    counts::Counted,
+    fetches::offered_files,
+    judge::Violation,
+    process::{Process, Running},
+    settings::Micros,
+    world::{Event, World},
+};
+
+/// Interval at which hosts look at their machines, and the operator at the hosts.
+const INTERVAL: Micros = 100_000;
+/// A leader proposes an engine, or passes leadership on, at one in so many of these times.
+const ACTS_ONE_IN: u8 = 4;
+/// Time without progress after which the operator starts a host with its old version again.
+const STALLED_AFTER: Micros = 3_000_000;
+/// Minimum time for which such a host keeps its old version.
+const RETURNED_FOR: Micros = 2_000_000;
+
+/// The operator's upgrade.
+pub(crate) struct Upgrade {
+    /// The hosts with the new version, in the order in which they got it.
+    done: Vec<NodeId>,
+    /// When the operator has last restarted a host.
+    stepped_at: Micros,
+    /// The time before which no host is upgraded.
+    pause_until: Micros,
+    /// Whether the operator is about to stop all hosts at once, while a write is under way.
+    is_hasty: bool,
+}
+
+impl Upgrade {
+    pub(crate) fn new(is_hasty: bool) -> Self {
+        Upgrade { done: Vec::new(), stepped_at: 0, pause_until: 0, is_hasty }
+    }
+}
+
+/// The engine of the next version, which has the next settings number.
+fn next_engine() -> String {
+    let name = engine_name().trim_end_matches(|c: char| c.is_ascii_digit());
+    let settings: u32 = engine_name()[name.len()..].parse().unwrap_or(0);
+    format!("{name}{}", settings + 1)
+}
+
+/// Makes a decision that depends on the standing of a node's replica. `None` if no process runs.
+fn decide<T>(process: &Process, by: impl FnOnce(&Standing<'_>) -> T) -> Option<T> {
+    let running = process.running.as_ref()?;
+    let active = running.machine.reader()?.active();
+    Some(by(&Standing {
+        active: active.as_ref().map(|active| (&*active.record.engine, active.record.activated_index)),
+        is_halted: running.is_halted(),
+        waits_for: running.machine.waits_for().filter(|_| !running.is_quarantined),
+        applied: running.machine.applied_index(),
+        first: process.disk.first_index(),
+        commit: running.node.raft().commit_index(),
+        last: running.node.raft().last_index(),
+    }))
+}
+
+impl World {
+    /// Lets each host look at its machine, and the operator take the next step.
+    pub(crate) fn upkeep(&mut self) -> Result<(), Violation> {
+        for node in self.judge.newest_members().all() {
+            let process = &self.processes[&node];
+            let Some(running) = process.running.as_ref().filter(|_| process.paused_until <= self.now) else { continue };
+            let leads = running.node.raft().role() == Role::Leader;
+            if running.fetch.is_none() && decide(process, |replica| replica.seeks_state()) == Some(true) {
+                self.seek_state(node)?;
+            }
+            if leads && self.rng.u8(..ACTS_ONE_IN) == 0 && !self.set_engine(node) {
+                self.pass_on_if_halted(node);
+            }
+        }
+        self.after(INTERVAL, Event::Upkeep);
+        self.continue_upgrade()
+    }
+
+    /// Asks the other hosts for a state with which a node's machine can continue, and fetches the first one.
+    fn seek_state(&mut self, node: NodeId) -> Result<(), Violation> {
+        for other in self.judge.newest_members().all() {
+            let (own, process) = (&self.processes[&node], &self.processes[&other]);
+            let oldest = decide(process, |replica| replica.oldest_state_for(&own.engine)).flatten();
+            let Some(oldest) = oldest.filter(|_| other != node && self.answers(other, node)) else { continue };
+            match offered_files(process).filter(|info| info.index >= oldest && info.index + 1 >= own.disk.first_index())
+            {
+                Some(info) if decide(own, |replica| replica.can_use(info.index)) == Some(true) => {
+                    return self.begin_fetch((node, other), info, None);
+                }
+                Some(_) => {}
+                None => {
+                    self.running(other).into_iter().for_each(Running::want_snapshot);
+                    self.start_machine(other);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The engines of the voters, as a node knows them.
+    fn engines_seen_by(&self, node: NodeId) -> Vec<Option<&str>> {
+        let engine =
+            |voter: &NodeId| (*voter == node || self.answers(*voter, node)).then(|| &*self.processes[voter].engine);
+        self.judge.newest_members().voters.iter().map(engine).collect()
+    }
+
+    /// Lets a leader propose the engine of most voters, if it is time. Returns whether it does. Unlike a host, it does not hold
+    /// writes back meanwhile: the next leader would not either.
+    fn set_engine(&mut self, node: NodeId) -> bool {
+        let Some(engine) = engines::of_most(&self.engines_seen_by(node)).map(|most| (*most).to_owned()) else {
+            return false;
+        };
+        if decide(&self.processes[&node], |replica| replica.proposes(&engine)) != Some(true) {
+            return false;
+        }
+        self.trace.line(self.now, || format!("n{node} proposes the engine [{engine}]"));
+        let mut command = Command { body: Some(Body::SetEngine(SetEngine { engine })), ..Command::default() };
+        self.stamp(node, &mut command);
+        self.propose(node, vec![command.encode_to_vec().into()]);
+        true
+    }
+
+    /// Lets a leader whose machine is halted pass leadership to a voter whose machine runs, or to one that can propose its engine.
+    fn pass_on_if_halted(&mut self, node: NodeId) {
+        let running =
+            |id: NodeId| self.processes[&id].running.as_ref().filter(|_| id == node || self.answers(id, node));
+        let awaits_entry = |it: &Running| !it.is_quarantined && it.machine.waits_for() == Some(WaitsFor::Entry);
+        let Some(own) = running(node).filter(|own| own.is_halted()) else { return };
+        let voters = self.judge.newest_members().voters.iter().filter_map(|id| Some((*id, running(*id)?)));
+        let fit = voters.filter(|(_, it)| !it.is_halted() || (awaits_entry(it) && !awaits_entry(own)));
+        let mut fit: Vec<_> = fit.map(|(id, it)| (it.is_halted(), Reverse(it.machine.applied_index()), id)).collect();
+        fit.sort_unstable();
+        // A host tries the next one if a transfer does not succeed.
+        let at = if self.rng.u8(..3) == 0 { self.rng.usize(..fit.len().max(1)) } else { 0 };
+        if let Some((_, _, to)) = fit.get(at) {
+            self.input(node, Input::TransferLeader(*to));
+        }
+    }
+
+    /// Upgrades the next host when the one before it is ready. If the machine is stuck, returns a voter to its old version.
+    fn continue_upgrade(&mut self) -> Result<(), Violation> {
+        let Some(upgrade) = &self.upgrade else { return Ok(()) };
+        let members = self.judge.newest_members().all();
+        let running =
+            |id: &NodeId| self.processes[id].running.as_ref().filter(|_| self.processes[id].paused_until <= self.now);
+        let is_stalled = self.now > upgrade.stepped_at.max(self.settings.faults_for) + STALLED_AFTER
+            && members.iter().filter_map(running).any(Running::is_halted);
+        if upgrade.is_hasty {
+            let applied = members.iter().filter_map(running).map(|it| it.machine.applied_index()).max();
+            if !self.healed && members.iter().all(|id| Some(self.processes[id].disk.last_index()) <= applied) {
+                return Ok(());
+            }
+            let all: Vec<NodeId> = members.iter().copied().filter(|id| running(id).is_some()).collect();
+            return all.into_iter().try_for_each(|id| self.restart_with(id, true));
+        }
+        if is_stalled {
+            // It must be able to lead, and to apply the log without a snapshot from a halted leader.
+            let mut voters: Vec<NodeId> = self.judge.newest_members().voters.iter().copied().collect();
+            self.rng.shuffle(&mut voters);
+            voters.retain(|id| upgrade.done.contains(id));
+            if let Some(voter) = voters.into_iter().max_by_key(|id| self.processes[id].disk.last_index()) {
+                return self.restart_with(voter, false);
+            }
+        }
+        let is_ready = |id: &NodeId| {
+            let moves_here = || engines::is_due(&self.engines_seen_by(*id), &self.processes[id].engine);
+            running(id).is_some_and(|it| !it.is_halted() || !moves_here())
+        };
+        // A planned stop waits for the writes that are under way.
+        let can_stop = |it: &Running| it.is_halted() || it.machine.applied_index() == it.node.raft().last_index();
+        if self.now < upgrade.pause_until || !upgrade.done.last().is_none_or(is_ready) {
+            return Ok(());
+        }
+        let rest: Vec<NodeId> = members.iter().copied().filter(|id| !upgrade.done.contains(id)).collect();
+        let next = rest.get((self.settings.seed as usize / 4) % rest.len().max(1));
+        match next.filter(|id| running(id).is_some_and(can_stop)) {
+            Some(next) => self.restart_with(*next, true),
+            None => Ok(()),
+        }
+    }
+
+    /// Stops a host as planned, and starts it with the new version or the old one.
+    fn restart_with(&mut self, node: NodeId, is_new: bool) -> Result<(), Violation> {
+        self.machine_durable(node)?;
+        let down_for = self.rng.u64(10_000..400_000);
+        self.take_down(node, down_for, false);
+        let (Some(process), Some(upgrade)) = (self.processes.get_mut(&node), &mut self.upgrade) else { return Ok(()) };
+        process.engine = if is_new { next_engine() } else { engine_name().to_owned() };
+        process.machine_disk.set_engine(&process.engine);
+        upgrade.done.retain(|id| *id != node);
+        upgrade.done.extend(is_new.then_some(node));
+        upgrade.stepped_at = self.now;
+        upgrade.is_hasty = false;
+        upgrade.pause_until = self.now + down_for + if is_new { self.rng.u64(..600_000) } else { RETURNED_FOR };
+        self.note(node, if is_new { Counted::HostUpgraded } else { Counted::HostDowngraded });
+        Ok(())
+    }
+
+    /// Describes which member does not serve the machine yet, or lacks the new version; `None` if there is none.
+    pub(crate) fn missing_of_hosts(&self) -> Option<String> {
+        self.judge.newest_members().all().into_iter().find_map(|id| {
+            let running = self.processes[&id].running.as_ref()?;
+            if running.is_halted() {
+                return Some(format!(
+                    "the machine of node {id} is halted, and waits for {:?}",
+                    running.machine.waits_for()
+                ));
+            }
+            self.upgrade.as_ref().filter(|it| !it.done.contains(&id)).map(|_| format!("node {id} cannot be upgraded"))
+        })
+    }
+}
