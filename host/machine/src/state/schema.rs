@@ -31,7 +31,7 @@ use std::{
     sync::OnceLock,
 };
 
-use rusqlite::{Connection, OpenFlags, Row, params};
+use rusqlite::{Connection, OpenFlags, Row, config::DbConfig, params};
 use telegraft_ports::{Advised, Digest, FaultKind, MachineFault};
 use telegraft_raft::Index;
 use telegraft_sqlite::{
@@ -274,7 +274,10 @@ pub(crate) fn open(path: &Path) -> Result<Database, MachineFault> {
     let in_file = applied_without_wal(path);
     let database = Database::open_writer(path)?;
     let conn = database.host();
+    // A file that is refused must stay as it is. Closing would copy a damaged WAL into it, and the next check would pass.
+    let keep_wal = |keep| conn.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, keep);
     let prepare = || -> rusqlite::Result<Result<(), Unsound>> {
+        keep_wal(true)?;
         let (application, format) = kind(conn)?;
         if application == 0 && format == 0 && is_empty(conn)? {
             create_tables(conn)?;
@@ -284,7 +287,10 @@ pub(crate) fn open(path: &Path) -> Result<Database, MachineFault> {
                 "its write-ahead log ends before changes that were copied from it".to_owned(),
             )));
         }
-        check_if(&database, bytes <= if format == FORMAT { START_CHECK_BYTES_MAX } else { QUICK_CHECK_BYTES_MAX })
+        let checked_max = if format == FORMAT { START_CHECK_BYTES_MAX } else { QUICK_CHECK_BYTES_MAX };
+        let checked = check_if(&database, bytes <= checked_max)?;
+        keep_wal(checked.is_err())?;
+        Ok(checked)
     };
     match prepare() {
         Ok(Ok(())) => Ok(database),

@@ -87,9 +87,11 @@ fn a_wal_that_ends_before_what_was_copied_from_it_is_damage() {
         }
         flip_last(&crashed.path().join("machine.db-wal"), "a newer value");
         // Otherwise it is like a torn end, and the log has the entry.
-        let opened = open(compiler(), crashed.path()).map(|(machine, _)| machine.applied_index());
         let expected = if is_copied { Err(FaultKind::Damaged) } else { Ok(rig.machine.applied_index() - 1) };
-        assert_eq!(opened.map_err(|fault| fault.kind), expected);
+        for attempt in 1..=2 {
+            let opened = open(compiler(), crashed.path()).map(|(machine, _)| machine.applied_index());
+            assert_eq!(opened.map_err(|fault| fault.kind), expected, "attempt {attempt}");
+        }
     }
 }
 
