@@ -143,12 +143,8 @@ async fn damaged_and_lost_data_is_rebuilt() -> Result<()> {
     cluster.passed()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_damaged_entry_quarantines_one_replica_until_the_host_is_repaired() -> Result<()> {
-    let mut cluster = Cluster::start().await?;
-    cluster.install(telegraft_modules::KV).await?;
-    let created = at(cluster.client(1)?, &["machine", "create", "other", "--from", "main"]).await?;
-    ensure!(created.code == 0, "{created:?}");
+/// Writes five values to `main`, stops a host, and flips a bit of the third value in its log.
+async fn write_and_damage_an_entry(cluster: &mut Cluster, host: u64) -> Result<()> {
     // Each value fills a block of the log's table, and cannot be compressed.
     let values: Vec<Vec<u8>> = (0..5).map(|_| (0..40_000).map(|_| fastrand::u8(..)).collect()).collect();
     for value in &values {
@@ -158,18 +154,59 @@ async fn a_damaged_entry_quarantines_one_replica_until_the_host_is_repaired() ->
     }
     cluster.wait_until_applied().await?;
     // A start moves the entries into a table.
-    cluster.host_mut(3)?.terminate(PATIENCE)?;
-    cluster.start_host(3).await?;
-    cluster.host_mut(3)?.terminate(PATIENCE)?;
+    cluster.host_mut(host)?.terminate(PATIENCE)?;
+    cluster.start_host(host).await?;
+    cluster.host_mut(host)?.terminate(PATIENCE)?;
     let mut is_flipped = false;
-    for file in fs::read_dir(cluster.host(3)?.data_dir().join("log"))? {
+    for file in fs::read_dir(cluster.host(host)?.data_dir().join("log"))? {
         is_flipped |= flip_in(&file?.path(), &values[2][1_000..1_016])?;
     }
     ensure!(is_flipped, "the log does not have the value");
+    Ok(())
+}
 
-    cluster.start_host(3).await?;
+async fn until_quarantined(cluster: &Cluster, host: u64) -> Result<()> {
     until("the quarantine", PATIENCE, async || {
-        ensure!(cluster.machine(3).await?.halted.contains("log is damaged"));
+        ensure!(cluster.machine(host).await?.halted.contains("log is damaged"));
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn the_only_replica_can_be_backed_up_although_its_log_is_damaged() -> Result<()> {
+    let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    cluster.install(telegraft_modules::KV).await?;
+    write_and_damage_an_entry(&mut cluster, 1).await?;
+    cluster.start_host(1).await?;
+    until_quarantined(&cluster, 1).await?;
+    let folder = tempfile::tempdir()?;
+    let file = folder.path().join("main.tar").to_string_lossy().into_owned();
+    let select = ["sql", "SELECT length(value) FROM pairs", "--machine", "saved"];
+    let mut printed = String::new();
+    for command in [&["backup", &file][..], &["restore", &file, "--into", "saved", "--replicas", "1"], &select] {
+        let done = at(cluster.client(1)?, command).await?;
+        ensure!(done.code == 0, "{done:?}");
+        printed = done.stdout;
+    }
+    ensure!(printed.contains("40000"), "{printed}");
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_entry_quarantines_one_replica_until_the_host_is_repaired() -> Result<()> {
+    let mut cluster = Cluster::start().await?;
+    cluster.install(telegraft_modules::KV).await?;
+    let created = at(cluster.client(1)?, &["machine", "create", "other", "--from", "main"]).await?;
+    ensure!(created.code == 0, "{created:?}");
+    write_and_damage_an_entry(&mut cluster, 3).await?;
+    cluster.start_host(3).await?;
+    // The damage is found seconds later. By then this host leads, unless it was too slow, and the group is quiescent.
+    at(cluster.client(1)?, &["cluster", "transfer-leader", "--to", "3"]).await?;
+    until_quarantined(&cluster, 3).await?;
+    until("a write without the quarantined replica", PATIENCE, async || {
+        let put = at(cluster.client(1)?, &["call", "Kv/Put", r#"{"key": "a"}"#]).await?;
+        ensure!(put.code == 0, "{put:?}");
         Ok(())
     })
     .await?;

@@ -325,13 +325,16 @@ impl MachinesApi for MachinesService {
         self.permit(&request, Permission::Backup, &request.get_ref().machine)?;
         let timeout = timeout(request.metadata());
         let machine = self.machines.named(&request.get_ref().machine).await?;
-        Calls(machine.clone()).check_not_halted()?;
-        if let Some(why) = machine.group.unsettled() {
-            return Err(Refusal::new(Cause::Unsettled, why).into());
-        }
-        // So that it has every write that was acknowledged before.
-        if let Some(replica) = self.machines.replica(machine.group.id) {
-            replica.until_current(&machine.host, self.directory.deadline(timeout)).await?;
+        // If the log of the only voter is damaged, its database is all that can be saved.
+        if !(machine.group.has_forked() && machine.group.members().voters == [machine.host.id()]) {
+            Calls(machine.clone()).check_not_halted()?;
+            if let Some(why) = machine.group.unsettled() {
+                return Err(Refusal::new(Cause::Unsettled, why).into());
+            }
+            // So that it has every write that was acknowledged before.
+            if let Some(replica) = self.machines.replica(machine.group.id) {
+                replica.until_current(&machine.host, self.directory.deadline(timeout)).await?;
+            }
         }
         let slot = self.machines.trial_room().enter().await?;
         let name = machine.host.machine_name(machine.group.id);

@@ -183,7 +183,7 @@ impl<S: LogReader> Turn<S> {
             self.collect_ticks(now, &mut next_tick);
             self.collect_of_clients(now);
             if self.group.has_forked() {
-                self.ports.silent = true;
+                self.leave_consensus();
                 self.inbox.retain(|input| !matches!(input, Input::Peer(_)));
             }
             if self.host.space.level() == Level::Reserve && self.group.id != DIRECTORY_GROUP {
@@ -229,6 +229,7 @@ impl<S: LogReader> Turn<S> {
             other => return Err(other.into()),
         };
         damaged_log::quarantine(&self.host, &self.group, &error).await;
+        self.leave_consensus();
         self.group.leadership.send_modify(|now| (now.role, now.leader) = (Role::Follower, 0));
         while !self.stop.load(Relaxed) {
             self.collect();
@@ -239,6 +240,19 @@ impl<S: LogReader> Turn<S> {
             self.inboxes.bell.rung().await;
         }
         Ok(())
+    }
+
+    /// Drops the node's messages from here on. A leader first wakes its followers with a heartbeat that commits nothing:
+    /// while they are quiescent and this host is up, they would never elect another one.
+    fn leave_consensus(&mut self) {
+        let raft = self.node.raft();
+        if !self.ports.silent && raft.role() == Role::Leader {
+            for peer in raft.status().progress.keys().filter(|id| **id != raft.id()) {
+                let heartbeat = Message::new(MessageKind::Heartbeat, raft.id(), *peer);
+                self.ports.send(Message { term: raft.term(), ..heartbeat });
+            }
+        }
+        self.ports.silent = true;
     }
 
     /// Adds the ticks that are due to the inputs. A quiescent node gets none.

@@ -48,7 +48,8 @@ pub async fn quarantine(host: &HostState, group: &GroupState, error: &StorageErr
 fn halt(group: &GroupState, error: &StorageError) {
     let found = chain(error);
     group.halt_forked(format!(
-        "this machine's log is damaged on this host, and is not used any more ({found}). {KEEP_DATA}"
+        "this machine's log is damaged on this host, and is not used any more ({found}). If the machine has no other \
+         replica, save its data with `telegraft backup` first. {KEEP_DATA}"
     ));
 }
 
