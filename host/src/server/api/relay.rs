@@ -32,7 +32,12 @@ use telegraft_proto::MACHINE_METADATA;
 use tonic::{ConnectError, Status, TimeoutExpired, metadata::MetadataMap, service::Routes};
 use tower::Service as _;
 
-use super::{admission::account_of, guard::Guard, lasting, own, relayed, subscriptions::POSITION_METADATA};
+use super::{
+    admission::{account_of, pass_weight_on},
+    guard::Guard,
+    lasting, own, relayed,
+    subscriptions::POSITION_METADATA,
+};
 use crate::server::{
     access::who::Who,
     listen::Stopped,
@@ -153,6 +158,7 @@ pub async fn send(request: Request, peer: &PeerState, host: &HostState) -> Respo
     Who::of(&parts.extensions).forward(&mut metadata);
     parts.headers = metadata.into_headers();
     Context::current().add_to(&mut parts.headers);
+    pass_weight_on(&mut parts);
     let request = http::Request::from_parts(parts, tonic::body::Body::new(body));
     let answer = match poll_fn(|context| channel.poll_ready(context)).await {
         Ok(()) => channel.call(request).await,

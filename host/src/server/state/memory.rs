@@ -67,6 +67,11 @@ impl Account {
         Arc::new(Self { bounds, is_peer, held, calls, refusals, has_refusals, is_closed, socket })
     }
 
+    /// An empty account of the same kind, for a call that is not to count with the others of this connection.
+    pub fn apart(&self) -> Arc<Self> {
+        Self::new(self.bounds.clone(), self.is_peer)
+    }
+
     /// The bounds of the host.
     pub fn bounds(&self) -> &Bounds {
         &self.bounds

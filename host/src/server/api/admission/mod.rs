@@ -35,6 +35,8 @@ use crate::server::{
 const CLIENT_STREAM: &str = "/telegraft.v1.Telegraft/ClientStream";
 /// The beginning of the content types of Connect's streams, whose messages have heads like those of gRPC.
 const CONNECT_STREAM: &[u8] = b"application/connect+";
+/// Metadata of a relayed call whose client's connection is light.
+const LIGHT: &str = "telegraft-light";
 
 /// What a call holds of its connection's memory. It is in the request's extensions.
 #[derive(Clone)]
@@ -83,6 +85,14 @@ pub fn arrived<T>(request: &mut tonic::Request<T>, payload: impl Fn(&mut T) -> &
         held.charge.shrink(held.charge.bytes().saturating_sub(held.base + payload.len() as u64));
     }
     Ok(held.account().weight())
+}
+
+/// Tells the host to which a call is relayed whether its client's connection is light.
+pub fn pass_weight_on(request: &mut http::request::Parts) {
+    request.headers.remove(LIGHT);
+    if request.extensions.get::<Held>().is_some_and(|held| held.account().weight() == Weight::Light) {
+        request.headers.insert(LIGHT, http::HeaderValue::from_static("1"));
+    }
 }
 
 fn not_counted() -> Refusal {
@@ -150,5 +160,7 @@ fn count(request: &Request) -> Result<Held, Refusal> {
     }
     let target = request.uri().path_and_query().map_or(0, |target| target.as_str().len());
     let base = CALL_BYTES + bytes + target as u64;
-    Ok(Held { charge: Arc::new(account.call(base)?), base })
+    // All clients of another host share one connection. The light ones must not be refused for what the others hold.
+    let apart = (account.is_peer() && request.headers().contains_key(LIGHT)).then(|| account.apart());
+    Ok(Held { charge: Arc::new(apart.as_ref().unwrap_or(account).call(base)?), base })
 }
