@@ -260,3 +260,17 @@ async fn mistakes_of_an_author_are_reported_with_exit_code_2() -> Result<()> {
     ensure!(ran.code == 2 && error["error"]["message"].is_string(), "{error}");
     Ok(())
 }
+
+#[tokio::test]
+async fn dev_starts_again_with_a_machine_that_is_not_on_every_host() -> Result<()> {
+    let (folder, ports) = (tempfile::tempdir()?, DevPorts::reserve()?);
+    let module = folder.path().join("kv.wasm");
+    fs::write(&module, KV)?;
+    for name in ["first", "second"] {
+        let dev = Dev::start(&ports, &module, folder.path(), PATIENCE * 2).await?;
+        let created = dev.ask(1, &["machine", "create", name, "--replicas", "1"]).await?;
+        ensure!(created.code == 0, "{created:?}");
+        ensure!(dev.stop().await?.success());
+    }
+    Ok(())
+}

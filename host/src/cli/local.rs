@@ -196,8 +196,10 @@ impl LocalCluster {
         )))
     }
 
-    /// Creates the cluster if its hosts do not belong to one yet, and waits until all of them are members that vote.
+    /// Creates the cluster if its hosts do not belong to one yet, and waits until all of them are members. In a new cluster,
+    /// also until they vote; an older one may have machines that are not on every host, and drained hosts.
     async fn wait_for_members(&mut self, begin: Instant, limit: Duration) -> Result<(), Failure> {
+        let mut is_new = false;
         loop {
             if let Some(death) = self.deaths().into_iter().next() {
                 return Err(Failure::refused(death.report));
@@ -214,11 +216,12 @@ impl LocalCluster {
                 if answers.iter().all(|(_, status)| status.host_id == 0) {
                     let first = self.hosts.first().map(LocalHost::client);
                     cluster::init(&Connection::to_any(first.as_slice(), Timeout(Some(limit))).await?, None).await?;
+                    is_new = true;
                 } else if let Ok(hosts) = cluster::hosts(first).await
                     && hosts.len() >= self.hosts.len()
                     && hosts.iter().map(|host| host.replicas).max().is_some_and(|all| {
                         // The first host has all groups from the beginning, so it has the total number.
-                        all > 0 && hosts.iter().all(|host| host.votes == all)
+                        all > 0 && hosts.iter().all(|host| if is_new { host.votes == all } else { host.replicas > 0 })
                     })
                 {
                     return Ok(());
