@@ -110,6 +110,7 @@ impl Endpoint {
             let (mut events, mut newest) = (Vec::new(), (0, 0));
             for seen in self.seen().iter().filter(|seen| seen.path == path && seen.status == 204) {
                 let body: Value = serde_json::from_slice(&seen.body)?;
+                ensure!(body["origin"].as_str().is_some_and(|origin| !origin.is_empty()), "{body}");
                 for event in body["events"].as_array().context("no events")? {
                     let (index, number) =
                         event["position"].as_str().and_then(|at| at.split_once('.')).context("no position")?;

@@ -270,7 +270,7 @@ fn advice(code: Code, reason: &str, applied: &str, limit: &str, cause: &str) -> 
         }
         ("DENIED", _) => Some("`telegraft whoami` shows your roles; an admin can give you others"),
         ("POSITION_TOO_OLD" | "POSITION_AHEAD" | "OTHER_ORIGIN", _) => {
-            Some("`telegraft machine events` shows which events are kept; without --after, `watch` shows the new ones")
+            Some("`telegraft machine events` shows which events are kept; leave out --after to begin with the new ones")
         }
         ("OVERLOADED", _) => Some("try again in a moment, or with fewer clients at once"),
         ("HALTED", _) => Some("name another host with --host ADDR; `telegraft status` shows which hosts are ok"),

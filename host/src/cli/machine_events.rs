@@ -74,7 +74,7 @@ fn print(settings: &EventSettings, output: Output) -> Result<(), Failure> {
     }
     let (bytes, age) = (format_size(*events_bytes), format_duration(Duration::from_micros(*events_age_us)));
     let tables: Vec<String> = tables.iter().map(|table| printable(table)).collect();
-    output.line(&format!("window    at most {bytes}, for {age}"));
+    output.line(&format!("window    at most {bytes}, for {age}; less near the limit database_bytes"));
     output
         .line(&format!("kept      {} bytes: all events after position {oldest}, up to {index}", grouped(*bytes_used)));
     output.line(&format!("row feed  {}", if tables.is_empty() { "no tables".to_owned() } else { tables.join(", ") }));

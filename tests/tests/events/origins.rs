@@ -1,4 +1,4 @@
-//! Positions from before a restore or a recovery, whose indexes the new log uses again.
+//! Positions from before a restore or a recovery, whose indexes the new log uses again, and from before a rollback.
 
 use anyhow::{Context as _, Result, ensure};
 use telegraft_proto::beacon::beacon_client::BeaconClient;
@@ -56,5 +56,19 @@ async fn a_position_with_its_origin_is_refused_after_a_restore_and_after_a_recov
         Ok(())
     })
     .await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rollback_that_discards_writes_ends_the_subscriptions_of_topics() -> Result<()> {
+    let cluster = start(one_host("")).await?;
+    let (host, file) = (cluster.client(1)?, cluster.folder()?.join("kv.wasm"));
+    let mut stream = watch(host, topics(&["t"], "")).await?;
+    write(&cluster, [emit("t", "kept")]).await?;
+    ensure!(texts(&mut stream, 1).await? == ["kept"]);
+    std::fs::write(&file, telegraft_modules::KV)?;
+    at(host, &["module", "activate", &file.to_string_lossy(), "--json"]).await?.json()?;
+    at(host, &["module", "rollback", "--discard-since-activation", "--yes", "--json"]).await?.json()?;
+    because(&rest(stream).await?.1, Code::OutOfRange, "POSITION_TOO_OLD")?;
     cluster.passed()
 }

@@ -37,9 +37,9 @@ impl Core {
         }
         if batch.now().live.bytes_used > 0 {
             let data_bytes = batch.meta().data_bytes.saturating_add_signed(self.database()?.effects().grown());
-            let window = batch.now().live.window.within(batch.limits().database_bytes.saturating_sub(data_bytes));
-            if batch.now().live.exceeds(window, time_us) {
-                batch.live_mut().trim(self.conn()?, window, time_us)?;
+            let free_bytes = batch.limits().database_bytes.saturating_sub(data_bytes);
+            if batch.now().live.exceeds_window(time_us, free_bytes) {
+                batch.live_mut().trim(self.conn()?, time_us, free_bytes)?;
             }
         }
         Ok(())

@@ -58,6 +58,8 @@ pub(crate) struct Core {
     proposals: Vec<Bytes>,
     /// The events of the current batch of entries, for the listener.
     announced: Vec<Arc<EntryEvents>>,
+    /// The newest entry of that batch that has emptied the window, or 0.
+    gap: Index,
     costs: Costs,
     /// Whether the effect digest is left out. Only in benchmarks.
     undigested: bool,
@@ -139,6 +141,7 @@ impl Core {
             loaded,
             proposals: Vec::new(),
             announced: Vec::new(),
+            gap: 0,
             costs: Costs::default(),
             undigested: false,
             published,
@@ -288,8 +291,15 @@ impl Core {
         self.announced.push(Arc::new(events));
     }
 
+    /// Has [`Core::tell`] leave out the entries up to `index`. Subscribers then look for them in the database, and learn there
+    /// that they have left the window.
+    pub(crate) fn announce_gap(&mut self, index: Index) {
+        self.gap = index;
+    }
+
     /// Tells the listener of the entries from `after` to `through`. Earlier ones may have been applied again meanwhile.
     pub(crate) fn tell(&mut self, after: Index, through: Index, alarms: AlarmSummary) {
+        let after = mem::take(&mut self.gap).min(through).max(after);
         let mut range = EventRange { after, through, entries: mem::take(&mut self.announced) };
         range.entries.retain(|entry| entry.index > after && entry.index <= through);
         self.published.tell(&range, alarms);

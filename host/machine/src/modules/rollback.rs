@@ -137,6 +137,7 @@ impl Core {
         // They tell of writes that are discarded, and a subscription that resumed would follow the topics of that state.
         let index = batch.meta().applied;
         batch.live_mut().clear_events(self.conn()?, index)?;
+        self.announce_gap(index);
         batch.replace_data(top.data_bytes);
         Ok(())
     }

@@ -303,14 +303,17 @@ fn events_are_kept_in_what_the_data_leaves_of_its_limit() {
     for _ in 0..200 {
         rig.one(run([emit("a", [0; 1_000])])).unwrap();
     }
+    assert!(events_bytes(&rig) > 200_000, "new events stay, so that webhooks can send them");
+    let later = 2 * Window::UNCHARGED_US;
+    rig.at_time(later, run([])).unwrap();
     assert!((90_000..=100_000).contains(&events_bytes(&rig)), "{}", events_bytes(&rig));
 
     rig.one(run([sql("INSERT INTO large VALUES (zeroblob(60000))")])).unwrap();
     assert!((30_000..=limit - rig.reader.data_bytes()).contains(&events_bytes(&rig)), "{}", events_bytes(&rig));
-    rig.one(run([sql("INSERT INTO large VALUES (zeroblob(39900))"), emit("last", "")])).unwrap();
-    assert!(events_bytes(&rig) <= Window::MIN.bytes);
-    let oldest = rig.reader.live().unwrap().1.removed;
-    assert_eq!(topics(&[rig.all_events(oldest)]).last().unwrap(), "last", "a full machine keeps the smallest window");
+    rig.one(run([sql("INSERT INTO large VALUES (zeroblob(39900))"), emit("last", [0; 50_000])])).unwrap();
+    assert_eq!(topics(&[rig.all_events(rig.reader.live().unwrap().1.removed)]), ["last"]);
+    rig.at_time(2 * later, run([])).unwrap();
+    assert_eq!(events_bytes(&rig), 0);
 }
 
 #[test]
@@ -334,8 +337,12 @@ fn a_rollback_to_the_kept_state_restores_its_alarms_and_removes_the_events() {
     rig.batch([whole(&other), activation(&other, false)]);
     rig.one(Body::ChangeAlarms(ChangeAlarms { name: "a".to_owned(), cancel: true })).unwrap();
     let digest = telegraft_ports::Digest::of(BEACON).0.to_vec().into();
+    let heard = Arc::<Mutex<Vec<EventRange>>>::default();
+    let told = heard.clone();
+    rig.reader.listen(Some(Box::new(move |range| told.lock().unwrap().push(range.clone()))));
     rig.one(Body::Rollback(Rollback { digest, way: Way::KeptState.into(), ..Rollback::default() })).unwrap();
     let oldest = Position::end_of(rig.machine.applied_index());
+    assert_eq!(heard.lock().unwrap()[0].after, oldest.index, "subscribers must not pass the rollback");
     assert_eq!(rig.reader.events(oldest.index - 1, 1).unwrap(), Err(OutsideWindow { oldest }));
     assert_eq!((rig.reader.data_bytes(), rig.fire(5 * SECOND)), (bytes, "a".to_owned()));
 }

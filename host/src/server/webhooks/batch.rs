@@ -81,7 +81,9 @@ impl Batch {
             last = *position;
         }
         let request = selected.first().map(|(_, oldest_us, _)| {
-            let head = json!({ "webhook": webhook.name, "machine": machine, "position": last.to_string() });
+            let head = json!({
+                "webhook": webhook.name, "machine": machine, "origin": webhook.origin, "position": last.to_string(),
+            });
             let body = with_member(&head, "events", &[b"[", &events, b"]"]);
             Request { signature: signature(&webhook.secret, &body), body: body.into(), oldest_us: *oldest_us }
         });

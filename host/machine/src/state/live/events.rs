@@ -71,15 +71,16 @@ impl Live {
         Ok(())
     }
 
-    /// Whether events are to be removed at this time.
-    pub(crate) fn exceeds(&self, window: Window, now_us: u64) -> bool {
-        let age_max_us = window.age_us + window.age_us / SLACK_DIVISOR;
-        self.oldest_us.is_some_and(|time| self.bytes_used > window.bytes || now_us.saturating_sub(time) > age_max_us)
+    /// Whether events are to be removed at this time, if the machine's data leaves `free_bytes` of its limit.
+    pub(crate) fn exceeds_window(&self, now_us: u64, free_bytes: u64) -> bool {
+        self.oldest_us.map(|time| now_us.saturating_sub(time)).is_some_and(|age_us| {
+            let bytes = self.window.bytes_at(age_us.saturating_sub(Window::UNCHARGED_US / SLACK_DIVISOR), free_bytes);
+            self.bytes_used > bytes || age_us > self.window.age_us + self.window.age_us / SLACK_DIVISOR
+        })
     }
 
     /// Removes the oldest events, until the others fit into the window.
-    pub(crate) fn trim(&mut self, conn: &Connection, window: Window, now_us: u64) -> Result<(), MachineFault> {
-        let bytes_max = window.bytes - (window.bytes / SLACK_DIVISOR).min(SLACK_BYTES_MAX);
+    pub(crate) fn trim(&mut self, conn: &Connection, now_us: u64, free_bytes: u64) -> Result<(), MachineFault> {
         sql("events", || {
             let mut oldest =
                 conn.prepare_cached("SELECT at, time_us, length(body) FROM _telegraft_events ORDER BY at")?;
@@ -88,8 +89,10 @@ impl Live {
                 let row = rows.next()?;
                 self.oldest_us = row.map(|row| row.get::<_, i64>(1)).transpose()?.map(|time| time as u64);
                 let (Some(row), Some(time_us)) = (row, self.oldest_us) else { break };
-                let fits = self.bytes_used <= bytes_max && now_us.saturating_sub(time_us) <= window.age_us;
-                if fits || count == REMOVED_MAX {
+                let age_us = now_us.saturating_sub(time_us);
+                let bytes = self.window.bytes_at(age_us, free_bytes);
+                let fits = self.bytes_used <= bytes - (bytes / SLACK_DIVISOR).min(SLACK_BYTES_MAX);
+                if (fits && age_us <= self.window.age_us) || count == REMOVED_MAX {
                     break;
                 }
                 self.removed = row.get::<_, i64>(0)? as u64;

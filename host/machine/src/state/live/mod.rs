@@ -31,17 +31,19 @@ impl Window {
     /// The largest values.
     pub const MAX: Self = Self { bytes: 16 << 30, age_us: 3_650 * DAY_US };
 
+    /// Age up to which an event is kept although the machine's data leaves no room for it, in microseconds.
+    pub const UNCHARGED_US: u64 = 60_000_000;
+
     /// The nearest window that a machine may have.
     pub(crate) fn effective(self) -> Self {
         let (min, max) = (Self::MIN, Self::MAX);
         Self { bytes: self.bytes.clamp(min.bytes, max.bytes), age_us: self.age_us.clamp(min.age_us, max.age_us) }
     }
 
-    /// The part of this window that fits into `free_bytes`, which the machine's data leaves of its limit. So events are
-    /// charged to the machine, but old ones never make it refuse a write.
-    #[must_use]
-    pub fn within(self, free_bytes: u64) -> Self {
-        Self { bytes: self.bytes.min(free_bytes.max(Self::MIN.bytes)), ..self }
+    /// The size that the events may have while the oldest is `age_us` old. Events are charged to the machine: they must fit
+    /// into `free_bytes`, which its data leaves of its limit. But not before webhooks have had time to send them.
+    pub(crate) fn bytes_at(self, age_us: u64, free_bytes: u64) -> u64 {
+        if age_us <= Self::UNCHARGED_US { self.bytes } else { self.bytes.min(free_bytes) }
     }
 }
 
