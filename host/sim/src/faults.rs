@@ -145,10 +145,10 @@ impl World {
     pub(crate) fn end_fault(&mut self, number: usize, fault: &Fault) {
         match fault {
             Fault::Cut { .. } | Fault::BadNetwork { .. } => self.network.restore(number),
-            Fault::IsolateLeaders { .. } => {
-                if self.isolation.as_ref().is_none_or(|it| it.number != number || it.until <= self.now) {
-                    self.network.restore(number);
-                }
+            Fault::IsolateLeaders { .. }
+                if self.isolation.as_ref().is_none_or(|it| it.number != number || it.until <= self.now) =>
+            {
+                self.network.restore(number);
             }
             Fault::SlowDisk { .. } | Fault::SlowMachine { .. } => {
                 for process in self.processes.values_mut().filter(|process| process.slow_until <= self.now) {
