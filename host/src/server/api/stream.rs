@@ -39,7 +39,7 @@ use crate::server::{
     machines::Machines,
     state::{
         host::{HostState, PeerState},
-        memory::{CALL_BYTES, Charge},
+        memory::{CALL_BYTES, Charge, Weight},
         refusal::{Cause, Refusal},
         telemetry::context::Context,
     },
@@ -248,7 +248,7 @@ async fn carry_out(
     if machines.some_are_elsewhere()
         && let Some(peer) = machines.elsewhere(machine, false)
     {
-        return forward(machines.shared().host.clone(), peer, who, call, timeout).boxed().await;
+        return forward(machines.shared().host.clone(), peer, (who, weight), call, timeout).boxed().await;
     }
     let calls = Calls(machines.named_for_calls(machine).await?);
     Ok(match call {
@@ -262,12 +262,13 @@ async fn carry_out(
 async fn forward(
     host: Arc<HostState>,
     peer: Arc<PeerState>,
-    who: Who,
+    (who, weight): (Who, Weight),
     call: Call,
     timeout: Option<Duration>,
 ) -> Result<CallReply, Status> {
     let mut request = Request::new(());
     request.extensions_mut().insert(who);
+    request.extensions_mut().insert(weight);
     request.set_timeout(timeout.unwrap_or(host.settings.requests.timeout).min(host.settings.requests.timeout_max));
     let relay = tower::service_fn(move |request: http::Request<tonic::body::Body>| {
         let (host, peer) = (host.clone(), peer.clone());

@@ -90,7 +90,9 @@ pub fn arrived<T>(request: &mut tonic::Request<T>, payload: impl Fn(&mut T) -> &
 /// Tells the host to which a call is relayed whether its client's connection is light.
 pub fn pass_weight_on(request: &mut http::request::Parts) {
     request.headers.remove(LIGHT);
-    if request.extensions.get::<Held>().is_some_and(|held| held.account().weight() == Weight::Light) {
+    // A call out of a stream has only the weight.
+    let of_held = || request.extensions.get::<Held>().map(|held| held.account().weight());
+    if request.extensions.get::<Weight>().copied().or_else(of_held) == Some(Weight::Light) {
         request.headers.insert(LIGHT, http::HeaderValue::from_static("1"));
     }
 }
