@@ -326,7 +326,9 @@ impl MachinesApi for MachinesService {
         let timeout = timeout(request.metadata());
         let machine = self.machines.named(&request.get_ref().machine).await?;
         // If the log of the only voter is damaged, its database is all that can be saved.
-        if !(machine.group.has_forked() && machine.group.members().voters == [machine.host.id()]) {
+        let members = machine.group.members();
+        let is_only_voter = members.voters == [machine.host.id()] && members.voters_outgoing.is_empty();
+        if !(machine.group.has_forked() && is_only_voter) {
             Calls(machine.clone()).check_not_halted()?;
             if let Some(why) = machine.group.unsettled() {
                 return Err(Refusal::new(Cause::Unsettled, why).into());
