@@ -7,19 +7,22 @@
 pub mod fixture;
 #[path = "../../host/machine/tests/machine/probe.rs"]
 pub mod probe;
+#[path = "../../host/machine/tests/machine/transfer.rs"]
+pub mod transfer;
 #[path = "../../host/sqlite/tests/runner/world.rs"]
 pub mod world;
 
 use std::{fs, sync::LazyLock};
 
 use arbitrary::Arbitrary;
-use bytes::Bytes;
-use telegraft_ports::{Digest, Machine as _};
+use telegraft_ports::Machine as _;
 use telegraft_proto::internal::Limits;
-use telegraft_raft::Index;
 use tempfile::TempDir;
 
-use self::probe::{PROBE, Probe, Rig, call, set, whole};
+use self::{
+    probe::{PROBE, Probe, Rig, call, set, whole},
+    transfer::Taken,
+};
 
 /// A JWK set, which also has JWTs that its keys have signed.
 pub const JWTS: &str = include_str!("../../tests/tests/access/jwts.json");
@@ -71,25 +74,19 @@ pub fn machine() -> (Rig, TempDir) {
     (Rig::at(folder.path()), folder)
 }
 
-/// Bytes before the database in a machine's snapshot. `host/machine/src/snapshots/format.rs` describes them.
-const SNAPSHOT_HEAD: usize = 56;
+/// A snapshot of a [`machine`].
+pub static SOUND: LazyLock<Taken> = LazyLock::new(|| {
+    let (rig, _folder) = machine();
+    rig.take()
+});
 
-/// The database in a machine's snapshot, damaged, with checksums of its pages that fit.
+/// The database of [`SOUND`], damaged, with checksums of its pages that fit.
 #[must_use]
-pub fn damaged(snapshot: &[u8], damage: &Damage<'_>) -> Vec<u8> {
-    let mut database = snapshot.get(SNAPSHOT_HEAD..).unwrap_or_default().to_vec();
+pub fn damaged(damage: &Damage<'_>) -> Vec<u8> {
+    let mut database = SOUND.database().to_vec();
     damage.apply(&mut database);
     telegraft_sqlite::checksums::seal(&mut database);
     database
-}
-
-/// A machine's snapshot with a damaged database, and a checksum that fits.
-#[must_use]
-pub fn sealed(index: Index, snapshot: &[u8], damage: &Damage<'_>) -> Bytes {
-    let database = damaged(snapshot, damage);
-    let head = [&b"TGSNAP01"[..], &index.to_le_bytes(), &(database.len() as u64).to_le_bytes()].concat();
-    let sum = Digest::of(&[&*head, &*database].concat());
-    [&*head, &sum.0, &*database].concat().into()
 }
 
 /// Damage to a file: bytes that replace others, and its new length.

@@ -334,6 +334,17 @@ async fn insist(cluster: &Cluster, id: u64, arguments: &[&str]) -> Result<()> {
     .await
 }
 
+/// Writes to the key-value module and takes snapshots until a host's log begins after `index`.
+async fn compact_beyond(cluster: &Cluster, id: u64, index: u64) -> Result<()> {
+    until("a compaction", PATIENCE, async || {
+        insist(cluster, id, &["call", "Kv/Put", r#"{"key": "a"}"#]).await?;
+        insist(cluster, id, &["machine", "snapshot"]).await?;
+        ensure!(first_index(cluster, id).await? > index);
+        Ok(())
+    })
+    .await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_transfer_is_resumed_and_the_restored_host_sends_its_state_as_a_leader() -> Result<()> {
     let tables = "[snapshots]\nsend_rate_max = \"512KiB\"\n[telemetry]\nlog_level = \"info\"\n".to_owned();
@@ -347,13 +358,7 @@ async fn a_slow_transfer_is_resumed_and_the_restored_host_sends_its_state_as_a_l
         until("a write", PATIENCE, async || Ok(cluster.client(1)?.request(put.clone(), PATIENCE).await?)).await?;
     }
     for id in [1, 2] {
-        until("a compaction", PATIENCE, async || {
-            insist(&cluster, id, &["call", "Kv/Put", r#"{"key": "a"}"#]).await?;
-            insist(&cluster, id, &["machine", "snapshot"]).await?;
-            ensure!(first_index(&cluster, id).await? > seen + 32);
-            Ok(())
-        })
-        .await?;
+        compact_beyond(&cluster, id, seen + 32).await?;
     }
 
     let (begun, incoming) = (Instant::now(), cluster.host(3)?.data_dir().join("machines/1/incoming"));
@@ -389,13 +394,7 @@ async fn a_snapshot_that_is_damaged_on_its_sender_is_replaced() -> Result<()> {
     let seen = cluster.wait_until_applied().await?;
     cluster.kill(3)?;
     for id in [1, 2] {
-        until("a compaction", PATIENCE, async || {
-            insist(&cluster, id, &["call", "Kv/Put", r#"{"key": "a"}"#]).await?;
-            insist(&cluster, id, &["machine", "snapshot"]).await?;
-            ensure!(first_index(&cluster, id).await? > seen + 1);
-            Ok(())
-        })
-        .await?;
+        compact_beyond(&cluster, id, seen + 1).await?;
         for snapshot in std::fs::read_dir(cluster.host(id)?.data_dir().join("machines/1/snapshots"))? {
             let file = snapshot?.path().join("machine.db");
             let mut bytes = std::fs::read(&file)?;

@@ -2,14 +2,13 @@
 //! the archived log.
 #![no_main]
 
-use std::sync::LazyLock;
-
 use arbitrary::Arbitrary;
-use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use telegraft_fuzz::{Damage, damaged, folder, machine, probe::compiler};
-use telegraft_machine::{BackupFile, BackupInfo, Segment, engine_name, found, inspect_backup, open, read_backup};
-use telegraft_ports::{Digest, Machine as _, Queries as _};
+use telegraft_fuzz::{Damage, SOUND, damaged, folder, probe::compiler};
+use telegraft_machine::{
+    BackupFile, BackupInfo, Segment, SnapshotFolder, engine_name, found, inspect_backup, open, read_backup,
+};
+use telegraft_ports::{Digest, Queries as _};
 
 #[derive(Arbitrary, Debug)]
 enum Input<'a> {
@@ -43,12 +42,6 @@ enum Content<'a> {
     Any(&'a [u8]),
 }
 
-/// Index of the newest entry of a sound machine, and its snapshot.
-static SOUND: LazyLock<(u64, Bytes)> = LazyLock::new(|| {
-    let (mut rig, _folder) = machine();
-    (rig.machine.applied_index(), rig.machine.snapshot().expect("a snapshot"))
-});
-
 /// Maximum length of a name in an archive's entry.
 const NAME_BYTES_MAX: usize = 100;
 
@@ -56,7 +49,7 @@ fn archive(index: Option<u64>, files: &[File<'_>]) -> Vec<u8> {
     let (mut described, mut entries) = (Vec::new(), Vec::new());
     for File { name, content, bytes, kind, described: is_described } in files {
         let content = match content {
-            Content::Database(damage) => damaged(&SOUND.1, damage),
+            Content::Database(damage) => damaged(damage),
             Content::Any(bytes) => bytes.to_vec(),
         };
         let sha256 = Digest::of(&content).to_string();
@@ -75,7 +68,7 @@ fn archive(index: Option<u64>, files: &[File<'_>]) -> Vec<u8> {
         format: 1,
         cluster: "c".to_owned(),
         machine: "m".to_owned(),
-        index: index.unwrap_or(SOUND.0),
+        index: index.unwrap_or(SOUND.meta.index),
         time_us: 0,
         engine: engine_name().to_owned(),
         module: String::new(),
@@ -127,9 +120,9 @@ fuzz_target!(|input: Input<'_>| {
     let restored = folder.path().join("restored");
     let Ok(info) = read_backup(&*backup, Some((&restored, 0))) else { return };
     if found(&restored, &info, 1).is_ok()
-        && let Ok((mut machine, reader)) = open(compiler(), &restored)
+        && let Ok((_machine, reader)) = open(compiler(), &restored)
     {
         let _ = reader.query("q", b"SELECT count(*) FROM t");
-        let _ = machine.snapshot();
+        let _ = SnapshotFolder::of(&restored).take(&reader, 0);
     }
 });

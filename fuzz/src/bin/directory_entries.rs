@@ -15,8 +15,8 @@ use telegraft_directory::{Directory, FEATURE_LEVEL, State, command};
 use telegraft_fuzz::folder;
 use telegraft_ports::{Digest, Machine as _};
 use telegraft_proto::internal::{
-    AccessRecord, AdmitHost, BalanceReplicas, CreateMachine, DropMachine, DropWebhook, FoundCluster, HostRecord,
-    RemoveAccess, RemoveModule, RenameMachine, ReportWebhooks, SetHostState, StoreModule, WebhookProgress,
+    AccessRecord, AdmitHost, BalanceReplicas, CreateMachine, DirectoryState, DropMachine, DropWebhook, FoundCluster,
+    HostRecord, RemoveAccess, RemoveModule, RenameMachine, ReportWebhooks, SetHostState, StoreModule, WebhookProgress,
     WebhookRecord, directory_command::Body,
 };
 use telegraft_raft::{Entry, EntryKind, Snapshot, SnapshotMeta};
@@ -155,7 +155,8 @@ fuzz_target!(|input: Vec<Data>| {
             break;
         }
     }
-    let (index, data) = (directory.applied_index(), directory.snapshot().expect("a snapshot"));
+    let index = directory.applied_index();
+    let data = DirectoryState::from(&*state.lock().unwrap()).encode_to_vec().into();
     drop(directory);
     assert_eq!(*open(folders[0].path()).1.lock().unwrap(), *state.lock().unwrap(), "after a restart");
     let (mut other, restored) = open(folders[1].path());

@@ -208,11 +208,6 @@ impl Machine for Directory {
         Ok(self.applied)
     }
 
-    fn snapshot(&mut self) -> Result<Bytes, MachineFault> {
-        // Whoever restores this fetches the modules' files.
-        Ok(DirectoryState::from(&self.state).encode_to_vec().into())
-    }
-
     fn restore(&mut self, snapshot: &Snapshot) -> Result<(), MachineFault> {
         if snapshot.meta.index <= self.applied {
             return Ok(());

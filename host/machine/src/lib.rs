@@ -28,7 +28,7 @@
 //! | `call` | calls of the module for an entry |
 //! | `modules` | upload, activation, rollback and removal of modules |
 //! | `read`, `load` | reads, which run concurrently with apply; loading a machine's state at its start |
-//! | `snapshots` | the whole state as bytes, and its replacement; backups, and segments of the log |
+//! | `snapshots` | the whole state in files, and its replacement; backups, and segments of the log |
 //! | `apply` | entries, transactions, halting; in `apply/reuse`, the audit of reused instances and replays |
 //! | `open` | opening a machine |
 //! | [`trial`] | trials of another module on copies of the state |
@@ -78,7 +78,7 @@
 //!
 //! A commit survives a crash of the process at once, and a power loss after
 //! [`make_durable`](telegraft_ports::Machine::make_durable): the log has what is lost before that. A snapshot is a copy of
-//! the database, in files ([`SnapshotFolder`]) or as bytes. Restoring it replaces another machine's database; a crash
+//! the database, in files ([`SnapshotFolder`]), never in memory. Restoring it replaces another machine's database; a crash
 //! leaves the old state or the new one.
 //!
 //! # Not included

@@ -15,7 +15,7 @@ use crate::{
     modules::catalog,
     options::MachineOptions,
     read::reader::MachineReader,
-    snapshots::{files::SnapshotFolder, format},
+    snapshots::{beside, files::SnapshotFolder},
     state::{
         connections::Connections,
         history,
@@ -90,7 +90,7 @@ fn open_here(
     options: MachineOptions,
 ) -> Result<(SqliteMachine, MachineReader), MachineFault> {
     std::fs::create_dir_all(dir).map_err(|e| file_fault("make the folder", dir, e))?;
-    format::clear_leftovers(dir)?;
+    beside::clear_leftovers(dir)?;
     let path = dir.join(DATABASE_FILE);
     let database = schema::open(&path)?;
     if checkpoints::is_ignored(dir) {

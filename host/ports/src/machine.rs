@@ -101,17 +101,12 @@ pub trait Machine: Send {
     /// Only for faults of this host.
     fn make_durable(&mut self) -> Result<Index, MachineFault>;
 
-    /// Takes a snapshot of the whole state at [`Machine::applied_index`], including sessions, for [`Machine::restore`]
-    /// on another host.
-    ///
-    /// # Errors
-    ///
-    /// Only for faults of this host.
-    fn snapshot(&mut self) -> Result<Bytes, MachineFault>;
-
     /// Replaces the state with a snapshot's, durably before it returns; a crash meanwhile leaves
     /// the old state or the new one. The applied index is then the snapshot's. A snapshot at or
     /// below the applied index changes nothing.
+    ///
+    /// This port does not take snapshots, and a large state never passes through it: the snapshot's data then describes
+    /// files that have arrived before.
     ///
     /// # Errors
     ///

@@ -36,7 +36,7 @@ impl Counted {
     /// Everything that is counted, with its name in reports.
     pub const ALL: [(Counted, &str); 20] = [
         (Self::Compaction, "compactions"),
-        (Self::SnapshotWritten, "snapshots written as files"),
+        (Self::SnapshotWritten, "snapshots kept as files"),
         (Self::SnapshotStreamed, "snapshots streamed"),
         (Self::ChunkLost, "chunks lost"),
         (Self::FetchResumed, "fetches resumed"),

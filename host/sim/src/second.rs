@@ -193,7 +193,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether snapshots are files, and machines can wait for another host's state.
+    /// Whether nodes keep the files of their snapshots and stream them, and machines can wait for another host's state. Otherwise
+    /// the files travel inside the message (`machine/parcel.rs`).
     pub(crate) fn keeps_files(&self) -> bool {
         matches!(self.focus, Some(Focus::Repair | Focus::Upgrade))
     }

@@ -36,9 +36,9 @@ pub enum Focus {
     Elections,
     /// Changes of members in quick succession.
     Changes,
-    /// Snapshots in files, backups, and damaged data. Needs the Wasm machine.
+    /// Streamed snapshots, backups, and damaged data. Needs the Wasm machine.
     Repair,
-    /// Snapshots in files, and a rolling upgrade to another engine. Needs the Wasm machine.
+    /// Streamed snapshots, and a rolling upgrade to another engine. Needs the Wasm machine.
     Upgrade,
 }
 

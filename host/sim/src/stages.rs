@@ -329,7 +329,7 @@ impl World {
         }
         let taken = match &folder {
             Some(folder) => fetches::take(folder, running),
-            None => running.machine.snapshot().map(Some),
+            None => running.machine.pack(),
         };
         let Some(data) = taken.map_err(|fault| own_fault(node, &fault))? else { return Ok(()) };
         if folder.is_some() {

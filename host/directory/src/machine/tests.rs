@@ -136,7 +136,8 @@ fn a_snapshot_is_the_same_state_elsewhere() {
     directory.apply(&[entries(), vec![chunk(6, 0, 9)]].concat()).unwrap();
     let conf_state = ConfState { voters: vec![1, 2], ..ConfState::default() };
     let meta = SnapshotMeta { conf_state, index: 6, term: 1 };
-    let snapshot = Snapshot { meta: meta.clone(), data: directory.snapshot().unwrap() };
+    let data = DirectoryState::from(&*state.lock().unwrap()).encode_to_vec().into();
+    let snapshot = Snapshot { meta: meta.clone(), data };
     let (mut other, restored) = open(to.path());
     other.restore(&snapshot).unwrap();
     assert_eq!(*restored.lock().unwrap(), *state.lock().unwrap());

@@ -37,7 +37,6 @@ use self::{
 use crate::{
     core::{Committed, Halt, batch::Batch},
     modules::catalog,
-    snapshots::format,
 };
 
 impl Machine for SqliteMachine {
@@ -73,12 +72,6 @@ impl Machine for SqliteMachine {
         let made = self.core.reopen().and_then(|()| self.core.database_mut()?.make_durable());
         made.inspect_err(|fault| self.core.poison(fault))?;
         Ok(self.applied_index())
-    }
-
-    fn snapshot(&mut self) -> Result<Bytes, MachineFault> {
-        self.make_visible()?;
-        self.core.reopen()?;
-        format::take(self.core.database()?, self.applied_index(), self.core.dir())
     }
 
     fn restore(&mut self, snapshot: &Snapshot) -> Result<(), MachineFault> {

@@ -28,8 +28,8 @@ use telegraft_sqlite::{
 };
 
 use super::{
+    beside::mark,
     files::{check_space, checked, copy_state, is_a_state},
-    format::mark,
 };
 use crate::{
     modules::catalog,

@@ -72,7 +72,7 @@ pub fn in_files(info: &SnapshotInfo) -> Bytes {
     data.freeze()
 }
 
-/// The files that a Raft snapshot's data describes; `None` if the data is the state itself.
+/// The files that a Raft snapshot's data describes; `None` for other data, such as the directory's state.
 #[must_use]
 pub fn files_of(data: &Bytes) -> Option<SnapshotInfo> {
     SnapshotInfo::decode(data.strip_prefix(IN_FILES)?).ok()

@@ -1,7 +1,7 @@
-//! Snapshots: a machine's whole state, in files or as bytes, and its restoration on another replica.
+//! Snapshots: a machine's whole state, in files, and its restoration on another replica.
 
 pub mod backup;
+pub(crate) mod beside;
 pub mod files;
-pub(crate) mod format;
 pub(crate) mod restore;
 pub mod segment;

@@ -2,8 +2,8 @@
 //!
 //! A crash at any point leaves the old state or the new one:
 //!
-//! 1. The snapshot is written beside the database, checked, marked with where it comes from, loaded (sessions, active
-//!    module) and synced. Any defect of the snapshot is found here, while the old state is untouched.
+//! 1. The snapshot's database is moved beside the machine's, checked, marked with where it comes from, loaded
+//!    (sessions, active module) and synced. Any defect of the snapshot is found here, while the old state is untouched.
 //! 2. Readers are kept out, and their connections closed.
 //! 3. A checkpoint brings all of the old state into its own file and cuts its WAL to nothing; its last connection is
 //!    closed, so SQLite removes the WAL and its index. If it does not, another process has the file open, and the old
@@ -22,7 +22,7 @@ use crate::{
     core::{Core, Loaded},
     load::load,
     modules::catalog,
-    snapshots::format::Beside,
+    snapshots::beside::Beside,
     state::schema,
 };
 
@@ -117,7 +117,7 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::{MachineReader, open};
+    use crate::{MachineReader, SnapshotFolder, in_files, open};
 
     fn entry(index: Index, body: Body) -> Entry {
         let command = Command { time_us: index, body: Some(body), ..Command::default() };
@@ -166,7 +166,14 @@ mod tests {
         let (mut source, source_reader) = open(compiler.clone(), folders[0].path()).unwrap();
         source.apply(&entries[..300]).unwrap();
         let meta = SnapshotMeta { index: 300, term: 3, ..SnapshotMeta::default() };
-        let snapshot = Snapshot { meta: meta.clone(), data: source.snapshot().unwrap() };
+        let taken = SnapshotFolder::of(folders[0].path());
+        let info = taken.take(&source_reader, 0).unwrap().unwrap();
+        let snapshot = Snapshot { meta: meta.clone(), data: in_files(&info) };
+        let send = |to: &Path, reader: &MachineReader| {
+            let file = to.join("sent");
+            fs::copy(taken.file(info.index, "machine.db").unwrap(), &file).unwrap();
+            SnapshotFolder::of(to).accept(reader, &info, &[file]).unwrap();
+        };
         let new = digest(&source_reader);
 
         let (mut machine, reader) = open(compiler.clone(), folders[1].path()).unwrap();
@@ -176,6 +183,7 @@ mod tests {
         machine.apply(&entries[200..250]).unwrap();
         let old = digest(&reader);
 
+        send(folders[1].path(), &reader);
         let mut crashes = Vec::new();
         machine.restore_watched(&snapshot, |step, dir| crashes.push((step, copy(dir)))).unwrap();
         assert_eq!(digest(&reader), new);
@@ -199,6 +207,7 @@ mod tests {
             assert_eq!(digest(&reader), *expected, "{step:?}");
             assert_eq!(machine.restored_from(), from, "{step:?}");
             // The restoration can be repeated, and the machine continues.
+            send(folder.path(), &reader);
             machine.restore(&snapshot).unwrap();
             assert_eq!(digest(&reader), new, "{step:?}");
             machine.apply(&entries).unwrap();

@@ -132,7 +132,7 @@ fn a_file_from_before_the_checksums_has_the_same_state() {
     for rig in [&mut old, &mut new] {
         rig.install(&module(), false);
         rig.one(call("exec", "INSERT INTO t(v) VALUES (hex(zeroblob(9000)))")).unwrap();
-        rig.machine.snapshot().unwrap();
+        Rig::empty().restore(&rig.take()).unwrap();
     }
     assert_eq!(old.reopen().digest(), new.digest());
 }

@@ -49,10 +49,8 @@ fn a_closed_machine_can_be_saved_and_replaced() {
     rig.machine.close().unwrap();
     rig.machine.make_durable().unwrap();
     rig.machine.close().unwrap();
-    let data = rig.machine.snapshot().unwrap();
-    let meta = telegraft_raft::SnapshotMeta { index: rig.machine.applied_index(), term: 1, ..Default::default() };
     other.machine.close().unwrap();
-    other.machine.restore(&telegraft_raft::Snapshot { meta, data }).unwrap();
+    other.restore(&rig.take()).unwrap();
     assert_eq!(other.digest(), rig.digest());
 }
 

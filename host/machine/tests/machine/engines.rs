@@ -5,7 +5,7 @@ use bytes::Bytes;
 use telegraft_machine::{MachineOptions, engine_name};
 use telegraft_ports::{Machine, WaitsFor};
 use telegraft_proto::internal::{Activate, Checkpoint, DigestReport, Limits, Remove, SetEngine, command::Body};
-use telegraft_raft::{ConfState, Entry, EntryKind, Index, Snapshot, SnapshotMeta};
+use telegraft_raft::{Entry, EntryKind, Index};
 
 use crate::probe::{PROBE, Rig, activation, call, command, entry, set, whole};
 
@@ -35,12 +35,6 @@ impl Rig {
         self.machine.apply(&log[applied..]).unwrap();
     }
 
-    fn give_state(&mut self) -> Snapshot {
-        let conf_state = ConfState { voters: vec![1, 2, 3], ..ConfState::default() };
-        let meta = SnapshotMeta { conf_state, index: self.machine.applied_index(), term: 1 };
-        Snapshot { meta, data: self.machine.snapshot().unwrap() }
-    }
-
     fn engine(&self) -> String {
         self.reader.active().unwrap().record.engine.clone()
     }
@@ -67,9 +61,9 @@ fn replicas_of_two_engines_reach_the_same_state_by_way_of_the_last_one_of_the_ol
     last.follow(&all);
     assert_eq!(last.machine.waits_for(), Some(WaitsFor::Named(NEW.to_owned())));
     assert_eq!((last.machine.applied_index(), last.engine()), (6, engine_name().to_owned()));
-    let state = last.give_state();
+    let state = last.take();
 
-    first.machine.restore(&state).unwrap();
+    first.restore(&state).unwrap();
     assert_eq!((first.machine.waits_for(), first.machine.halted()), (Some(WaitsFor::Entry), None));
     first.follow(&all);
     assert_eq!((first.machine.waits_for(), first.engine()), (None, NEW.to_owned()));

@@ -11,7 +11,6 @@ use telegraft_proto::{
     internal::{self, ChangeAlarms, Command, FireAlarm, Rollback, SetEvents, command::Body, rollback::Way},
     v1::{RowChange, TopicSelection, row_change::Kind, sql_value},
 };
-use telegraft_raft::{Snapshot, SnapshotMeta};
 
 use crate::probe::{PROBE, Rig, activation, call, code, command, message, set, whole};
 
@@ -139,9 +138,8 @@ fn a_snapshot_and_a_restart_keep_events_and_alarms() {
     let mut rig = beacon(false);
     rig.batch(mixed());
     rig.one(run([alarm("later", 9 * SECOND, [])])).unwrap();
-    let meta = SnapshotMeta { index: rig.machine.applied_index(), term: 1, ..SnapshotMeta::default() };
     let mut restored = Rig::empty();
-    restored.machine.restore(&Snapshot { meta, data: rig.machine.snapshot().unwrap() }).unwrap();
+    restored.restore(&rig.take()).unwrap();
     let (events, digest) = (rig.all_events(0), rig.digest());
     for mut rig in [restored, rig.reopen()] {
         assert_eq!((rig.all_events(0), rig.digest()), (events.clone(), digest.clone()));

@@ -27,4 +27,5 @@ mod select;
 mod sessions;
 mod snapshots;
 mod stack;
+mod transfer;
 mod trial;

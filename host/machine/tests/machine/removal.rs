@@ -5,12 +5,11 @@ use std::fs;
 
 use bytes::Bytes;
 use prost::Message;
-use telegraft_ports::{Code, Digest, Machine, Outcome};
+use telegraft_ports::{Code, Digest, Outcome};
 use telegraft_proto::{
     internal::{Remove, Rollback, command::Body, rollback::Way},
     v1::RemovedModules,
 };
-use telegraft_raft::{ConfState, Snapshot, SnapshotMeta};
 
 use crate::{
     probe::{PROBE, Probe, Rig, activation, call, code, message, whole},
@@ -184,10 +183,8 @@ fn replicas_agree_however_they_batch_stop_or_get_the_state() {
     assert_eq!(together.digest(), apart.digest());
     assert_eq!(together.reader.effect_digest(), apart.reader.effect_digest());
 
-    let conf_state = ConfState { voters: vec![1], ..ConfState::default() };
-    let meta = SnapshotMeta { conf_state, index: together.machine.applied_index(), term: 1 };
     let mut restored = Rig::empty();
-    restored.machine.restore(&Snapshot { meta, data: together.machine.snapshot().unwrap() }).unwrap();
+    restored.restore(&together.take()).unwrap();
     assert_eq!((here(&restored), restored.digest()), (here(&together), together.digest()));
 }
 

@@ -10,30 +10,18 @@ use std::{
 };
 
 use bytes::Bytes;
-use sha2::{Digest as _, Sha256};
 use telegraft_machine::open;
 use telegraft_ports::{Code, Machine, Outcome, Queries, chain};
-use telegraft_raft::{ConfState, Snapshot, SnapshotMeta};
+use telegraft_raft::Snapshot;
 
-use crate::probe::{
-    PROBE, Probe, Rig, activation, call, chunk, code, command, compiler, entry, number, whole, with_session,
+use crate::{
+    probe::{PROBE, Probe, Rig, activation, call, chunk, code, command, compiler, entry, number, whole, with_session},
+    transfer::Taken,
 };
 
 const INSERT: &str = "INSERT INTO t(v) VALUES (NULL)";
 
 impl Rig {
-    fn take(&mut self) -> Snapshot {
-        let conf_state = ConfState {
-            voters: vec![1, 2, u64::MAX],
-            learners: vec![4],
-            voters_outgoing: vec![5],
-            learners_next: vec![6],
-            auto_leave: true,
-        };
-        let meta = SnapshotMeta { conf_state, index: self.machine.applied_index(), term: u64::MAX - 1 };
-        Snapshot { meta, data: self.machine.snapshot().expect("snapshot") }
-    }
-
     fn insert(&mut self, times: u64) {
         for _ in 0..times {
             self.one(call("exec", INSERT)).unwrap();
@@ -56,24 +44,15 @@ impl Rig {
         names
     }
 
-    fn refused(&mut self, snapshot: &Snapshot) -> String {
-        chain(&self.machine.restore(snapshot).expect_err("refused"))
+    /// Why a snapshot is not restored. Its files must be refused when they arrive, and also by the restoration, because they
+    /// can be damaged in between.
+    fn refused(&mut self, taken: &Taken) -> String {
+        self.receive(taken).expect_err("refused at its arrival");
+        let arrived = self.dir.join("arrived").join(taken.meta.index.to_string());
+        fs::create_dir_all(&arrived).unwrap();
+        fs::write(arrived.join("machine.db"), taken.database()).unwrap();
+        chain(&self.machine.restore(&taken.announced()).expect_err("refused"))
     }
-}
-
-fn with(snapshot: &Snapshot, data: impl Into<Bytes>) -> Snapshot {
-    Snapshot { meta: snapshot.meta.clone(), data: data.into() }
-}
-
-/// A snapshot with this database, and a valid header and checksum.
-fn around(meta: &SnapshotMeta, database: &[u8]) -> Snapshot {
-    let mut data = b"TGSNAP01".to_vec();
-    data.extend_from_slice(&meta.index.to_le_bytes());
-    data.extend_from_slice(&(database.len() as u64).to_le_bytes());
-    let sum = Sha256::new().chain_update(&data).chain_update(database).finalize();
-    data.extend_from_slice(&sum);
-    data.extend_from_slice(database);
-    Snapshot { meta: meta.clone(), data: data.into() }
 }
 
 /// A machine with modules, an unfinished upload, sessions and a table of its own.
@@ -99,7 +78,7 @@ fn a_restored_machine_is_the_same_and_continues_the_same_way() {
     assert_eq!(one.files(), ["machine.db", "machine.db-shm", "machine.db-wal"]);
     let mut other = Rig::empty();
     assert_eq!(other.machine.restored_from(), None);
-    other.machine.restore(&snapshot).unwrap();
+    other.restore(&snapshot).unwrap();
     assert_eq!(other.machine.applied_index(), snapshot.meta.index);
     assert_eq!(other.digest(), one.digest());
     assert_eq!(other.machine.restored_from().as_ref(), Some(&snapshot.meta));
@@ -128,13 +107,13 @@ fn a_restored_machine_is_the_same_and_continues_the_same_way() {
     assert_eq!(code(&outcomes[2]), Some(Code::InvalidArgument));
     assert_eq!(other.digest(), one.digest());
 
-    let (one, mut other) = (one.reopen(), other.reopen());
+    let (one, other) = (one.reopen(), other.reopen());
     assert_eq!(other.digest(), one.digest());
     assert_eq!(other.machine.restored_from().as_ref(), Some(&snapshot.meta));
     // A restored state can be passed on: its origin concerns only this host.
     let again = other.take();
     let mut third = Rig::empty();
-    third.machine.restore(&again).unwrap();
+    third.restore(&again).unwrap();
     assert_eq!(third.digest(), one.digest());
     assert_eq!(third.reopen().machine.restored_from(), Some(again.meta));
 }
@@ -146,7 +125,7 @@ fn a_snapshot_replaces_an_older_state_whole() {
     let mut other = Rig::probe();
     other.one(call("exec", "CREATE TABLE gone(x)")).unwrap();
     other.session(1, "INSERT INTO gone VALUES (1)").unwrap();
-    other.machine.restore(&snapshot).unwrap();
+    other.restore(&snapshot).unwrap();
     assert_eq!(other.digest(), one.digest());
     let outcome = other.one(call("exec", "INSERT INTO gone VALUES (2)"));
     assert!(outcome.is_err(), "{outcome:?}");
@@ -162,7 +141,7 @@ fn a_machine_without_a_module_can_be_handed_on_too() {
     one.one(call("exec", INSERT)).unwrap_err();
     let snapshot = one.take();
     let mut other = Rig::empty();
-    other.machine.restore(&snapshot).unwrap();
+    other.restore(&snapshot).unwrap();
     assert_eq!((other.machine.applied_index(), other.digest()), (1, one.digest()));
     assert!(other.reader.active().is_none());
 }
@@ -172,13 +151,13 @@ fn a_snapshot_at_or_below_the_applied_index_changes_nothing() {
     let mut one = furnished();
     let snapshot = one.take();
     let digest = one.digest();
-    one.machine.restore(&snapshot).unwrap();
+    one.restore(&snapshot).unwrap();
     one.insert(1);
-    one.machine.restore(&snapshot).unwrap();
+    one.restore(&snapshot).unwrap();
     assert_ne!(one.digest(), digest);
     assert_eq!(one.machine.applied_index(), snapshot.meta.index + 1);
     // An older snapshot is ignored even if it is damaged.
-    one.machine.restore(&with(&snapshot, Bytes::new())).unwrap();
+    one.machine.restore(&Snapshot { meta: snapshot.meta, data: Bytes::new() }).unwrap();
     assert_eq!(one.machine.restored_from(), None);
 }
 
@@ -189,51 +168,67 @@ fn damaged_snapshots_are_refused_and_the_old_state_is_kept() {
     let snapshot = one.take();
     let mut other = furnished();
     let before = (other.machine.applied_index(), other.digest());
-    let data = &snapshot.data;
-    for len in [0, 7, 8, 55, 56, 57, 4_095, data.len() / 2, data.len() - 1] {
-        let fault = other.refused(&with(&snapshot, data.slice(..len)));
+    let data = snapshot.database();
+    for len in [0, 7, 99, 100, 4_095, 4_096, data.len() / 2, data.len() - 1] {
+        let fault = other.refused(&snapshot.with(&data[..len]));
         assert!(fault.contains("is refused"), "{len}: {fault}");
     }
+    // A host compares the file's digest first. Here only the checksums of the pages find the damage.
     let step = data.len() / 200;
-    for at in (0..data.len()).step_by(step).chain(0..56) {
+    for at in (0..data.len()).step_by(step).chain(0..100) {
         let mut damaged = data.to_vec();
         damaged[at] ^= 1 << (at % 8);
-        let fault = other.refused(&with(&snapshot, damaged));
+        let fault = other.refused(&snapshot.with(damaged));
         assert!(fault.contains("is refused"), "{at}: {fault}");
     }
-    let mut longer = data.to_vec();
-    longer.push(0);
-    assert!(other.refused(&with(&snapshot, longer)).contains("is refused"));
     // An undamaged state of another index.
     let mut elsewhere = snapshot.clone();
     elsewhere.meta.index += 1;
-    assert!(other.refused(&elsewhere).contains("a state at index"), "{}", other.refused(&elsewhere));
+    assert!(other.refused(&elsewhere).contains("in it is at index"), "{}", other.refused(&elsewhere));
 
     assert_eq!((other.machine.applied_index(), other.digest()), before);
     assert_eq!(other.files(), ["machine.db", "machine.db-shm", "machine.db-wal"]);
     other.insert(1);
     let mut other = other.reopen();
     assert_eq!((other.machine.applied_index(), other.machine.restored_from()), (before.0 + 1, None));
-    other.machine.restore(&snapshot).unwrap();
+    other.restore(&snapshot).unwrap();
     assert_eq!(other.digest(), one.digest());
 }
 
-/// These snapshots have a valid checksum, so their databases are checked.
+#[test]
+fn a_snapshot_whose_data_describes_no_files_is_refused_and_nothing_is_touched() {
+    let taken = furnished().take();
+    let mut other = Rig::probe();
+    let before = (other.machine.applied_index(), other.digest(), other.files());
+    let fault = chain(&other.machine.restore(&taken.announced()).unwrap_err());
+    assert!(fault.contains("arrived"), "its files have not arrived: {fault}");
+    other.receive(&taken).unwrap();
+    let Snapshot { meta, data } = taken.announced();
+    for data in [Bytes::new(), data.slice(1..), data.slice(..data.len() - 1), taken.database().to_vec().into()] {
+        let fault = chain(&other.machine.restore(&Snapshot { meta: meta.clone(), data }).unwrap_err());
+        assert!(fault.contains("is refused: its data describes no files"), "{fault}");
+    }
+    assert_eq!((other.machine.applied_index(), other.digest(), other.files()), before);
+    other.insert(1);
+    other.machine.restore(&taken.announced()).unwrap();
+    assert_eq!(other.machine.applied_index(), meta.index);
+}
+
 #[test]
 fn databases_that_are_no_machines_state_are_refused() {
     let mut one = furnished();
     one.insert(30);
     let snapshot = one.take();
-    let database = &snapshot.data[56..];
+    let database = snapshot.database();
     let mut other = furnished();
     let before = other.digest();
-    assert!(other.refused(&around(&snapshot.meta, b"")).contains("not a valid snapshot"));
-    assert!(other.refused(&around(&snapshot.meta, &[0x5a; 8_192])).contains("not a valid snapshot"));
+    assert!(other.refused(&snapshot.with([])).contains("not a valid snapshot"));
+    assert!(other.refused(&snapshot.with([0x5a; 8_192])).contains("not a valid snapshot"));
     // The middle page is that of another database.
     let mut torn = database.to_vec();
     let middle = torn.len() / 8_192 * 4_096;
     torn[middle..middle + 4_096].fill(0x33);
-    assert!(other.refused(&around(&snapshot.meta, &torn)).contains("not a valid snapshot"));
+    assert!(other.refused(&snapshot.with(torn)).contains("not a valid snapshot"));
     let folder = tempfile::tempdir().unwrap();
     let changed = |sql: &str| {
         let path = folder.path().join("changed.db");
@@ -242,7 +237,7 @@ fn databases_that_are_no_machines_state_are_refused() {
         conn.execute_batch("PRAGMA journal_mode = DELETE").unwrap();
         conn.execute_batch(sql).unwrap();
         drop(conn);
-        around(&snapshot.meta, &fs::read(&path).unwrap())
+        snapshot.with(fs::read(&path).unwrap())
     };
     for (sql, why) in [
         ("PRAGMA application_id = 7", "another program's"),
@@ -256,7 +251,7 @@ fn databases_that_are_no_machines_state_are_refused() {
     }
     assert_eq!(other.digest(), before);
     // These are undamaged, and differ only in the given change.
-    other.machine.restore(&changed("SELECT 1")).unwrap();
+    other.restore(&changed("SELECT 1")).unwrap();
     assert_eq!(other.digest(), one.digest());
 }
 
@@ -314,7 +309,7 @@ fn readers_see_one_state_or_the_other() {
         })
         .collect();
     for snapshot in &snapshots {
-        rig.machine.restore(snapshot).unwrap();
+        rig.restore(snapshot).unwrap();
         assert_eq!(rig.reader.applied_index(), snapshot.meta.index);
         rig.one(call("exec", "INSERT INTO t(v) SELECT substr(v, 1, 3) || 'more' FROM t LIMIT 1")).unwrap();
         assert_eq!(rig.number("SELECT count(*) FROM t") as u64, snapshot.meta.index - 1);
@@ -335,7 +330,7 @@ fn readers_get_the_restored_module() {
     let mut other = Rig::empty();
     let generation = other.reader.generation();
     assert!(other.reader.query("q", b"SELECT 7").unwrap().1.is_err());
-    other.machine.restore(&snapshot).unwrap();
+    other.restore(&snapshot).unwrap();
     assert_eq!(other.reader.active().unwrap().record.version, "2");
     assert_ne!(other.reader.generation(), generation);
     assert_eq!(other.number("SELECT 7"), 7);
@@ -400,33 +395,30 @@ fn nothing_is_replaced_while_somebody_else_has_the_file_open() {
     let before = (rig.machine.applied_index(), rig.digest());
     let theirs = rusqlite::Connection::open(rig.dir.join("machine.db")).unwrap();
     theirs.query_row("SELECT count(*) FROM t", [], |_| Ok(())).unwrap();
-    assert!(rig.refused(&snapshot).contains("another process"));
-    assert!(rig.refused(&snapshot).contains("another process"), "the fault stays");
+    assert!(chain(&rig.restore(&snapshot).unwrap_err()).contains("another process"));
+    assert!(chain(&rig.restore(&snapshot).unwrap_err()).contains("another process"), "the fault stays");
     drop(theirs);
     let mut rig = rig.reopen();
     assert_eq!((rig.machine.applied_index(), rig.digest()), before);
-    rig.machine.restore(&snapshot).unwrap();
+    rig.restore(&snapshot).unwrap();
     assert_eq!(rig.digest(), one.digest());
 }
 
 #[test]
-fn after_a_fault_there_are_no_snapshots_either() {
-    let mut rig = furnished();
-    let snapshot = rig.take();
+fn after_a_fault_nothing_is_made_durable_or_restored() {
+    let snapshot = furnished().take();
     let mut other = Rig::empty();
     other.machine.apply(&[entry(7, command(7, call("exec", INSERT)))]).unwrap_err();
-    for fault in
-        [other.machine.make_durable().map(drop), other.machine.snapshot().map(drop), other.machine.restore(&snapshot)]
-    {
+    for fault in [other.machine.make_durable().map(drop), other.restore(&snapshot)] {
         assert!(fault.unwrap_err().message.contains("gap"));
     }
 }
 
 #[test]
-fn leftovers_of_an_interrupted_snapshot_are_cleared_away() {
+fn leftovers_of_an_interrupted_restoration_are_cleared_away() {
     let rig = furnished();
     let digest = rig.digest();
-    for name in ["machine.restoring", "machine.restoring-wal", "machine.snapshot", "machine.snapshot-journal"] {
+    for name in ["machine.restoring", "machine.restoring-wal"] {
         fs::write(rig.dir.join(name), b"half of something").unwrap();
     }
     let rig = rig.reopen();

@@ -4,11 +4,13 @@
 
 use std::path::Path;
 
+use bytes::Bytes;
 use telegraft_machine::{EventRange, MachineReader};
 use telegraft_ports::{Machine, MachineFault, Outcome};
 use telegraft_proto::internal::Caller;
 use telegraft_raft::Index;
 
+mod parcel;
 pub mod plain;
 pub mod wasm;
 
@@ -35,6 +37,14 @@ pub trait RunningMachine: Machine {
     ///
     /// Fails only if the machine is defective.
     fn state_digest(&mut self) -> Result<(Index, String), MachineFault>;
+
+    /// Takes a snapshot at the applied index that travels inside its message, as data for [`Machine::restore`]. `None` if it
+    /// cannot be taken at this moment.
+    ///
+    /// # Errors
+    ///
+    /// Fails only if the machine is defective.
+    fn pack(&mut self) -> Result<Option<Bytes>, MachineFault>;
 
     /// The digest of the effects of all commands up to an index, which is equal on all replicas. `None` if the machine
     /// has no such digest.

@@ -143,10 +143,6 @@ impl Machine for PlainMachine {
         Ok(state.applied)
     }
 
-    fn snapshot(&mut self) -> Result<Bytes, MachineFault> {
-        Ok(lock(&self.state).encode())
-    }
-
     fn restore(&mut self, snapshot: &Snapshot) -> Result<(), MachineFault> {
         let mut state = lock(&self.state);
         if snapshot.meta.index <= state.applied {
@@ -181,6 +177,10 @@ impl RunningMachine for PlainMachine {
     fn state_digest(&mut self) -> Result<(Index, String), MachineFault> {
         let state = lock(&self.state);
         Ok((state.applied, format!("{:016x}", state.digest)))
+    }
+
+    fn pack(&mut self) -> Result<Option<Bytes>, MachineFault> {
+        Ok(Some(lock(&self.state).encode()))
     }
 }
 

@@ -99,7 +99,7 @@ fn digest(machine: &mut dyn RunningMachine) -> String {
 }
 
 fn snapshot(machine: &mut dyn RunningMachine) -> Snapshot {
-    let data = machine.snapshot().unwrap();
+    let data = machine.pack().unwrap().unwrap();
     let conf_state = ConfState { voters: vec![1, 2], learners_next: vec![3], ..ConfState::default() };
     Snapshot { meta: SnapshotMeta { conf_state, index: machine.applied_index(), term: 7 }, data }
 }

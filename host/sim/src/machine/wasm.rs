@@ -17,14 +17,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use telegraft_machine::{EventRange, MachineOptions, MachineReader, SqliteMachine};
+use telegraft_machine::{EventRange, MachineOptions, MachineReader, SnapshotFolder, SqliteMachine, files_of};
 use telegraft_ports::{Advised, Machine, MachineFault, Outcome, Queries, WaitsFor};
 use telegraft_proto::internal::Caller;
 use telegraft_raft::{Entry, Index, Snapshot, SnapshotMeta};
 use telegraft_wasm::{Compiler, CompilerError, CompilerOptions};
 use tempfile::TempDir;
 
-use super::{MachineDisk, RunningMachine};
+use super::{MachineDisk, RunningMachine, parcel};
 
 /// A folder whose files are kept in memory on most Linux systems.
 const MEMORY_FOLDER: &str = "/dev/shm";
@@ -65,6 +65,7 @@ struct WasmMachine {
     machine: SqliteMachine,
     reader: MachineReader,
     heard: mpsc::Receiver<EventRange>,
+    snapshots: SnapshotFolder,
 }
 
 impl WasmDisk {
@@ -150,7 +151,7 @@ impl WasmDisk {
     fn run(&mut self, machine: SqliteMachine, reader: MachineReader) -> Result<Box<dyn RunningMachine>, MachineFault> {
         let (tell, heard) = mpsc::channel();
         reader.listen(Some(Box::new(move |range: &EventRange| drop(tell.send(range.clone())))));
-        let machine = WasmMachine { machine, reader, heard };
+        let machine = WasmMachine { machine, reader, heard, snapshots: SnapshotFolder::of(self.folder.path()) };
         machine.hold()?;
         if std::mem::take(&mut self.lost_power)
             && let Some(index) = self.look()
@@ -242,12 +243,12 @@ impl Machine for WasmMachine {
         self.machine.make_durable()
     }
 
-    fn snapshot(&mut self) -> Result<Bytes, MachineFault> {
-        self.machine.snapshot()
-    }
-
     fn restore(&mut self, snapshot: &Snapshot) -> Result<(), MachineFault> {
-        self.machine.restore(snapshot)?;
+        let mut snapshot = snapshot.clone();
+        if files_of(&snapshot.data).is_none() && snapshot.meta.index > self.applied_index() {
+            snapshot.data = parcel::unpack(&self.snapshots, &self.reader, &snapshot.data)?;
+        }
+        self.machine.restore(&snapshot)?;
         // All reading connections were closed: open one again.
         self.hold()
     }
@@ -287,6 +288,11 @@ impl RunningMachine for WasmMachine {
     fn state_digest(&mut self) -> Result<(Index, String), MachineFault> {
         self.machine.make_visible()?;
         self.reader.state_digest()
+    }
+
+    fn pack(&mut self) -> Result<Option<Bytes>, MachineFault> {
+        self.machine.make_visible()?;
+        parcel::pack(&self.snapshots, &self.reader)
     }
 
     fn effect_digest(&self) -> Option<(Index, [u8; 32])> {

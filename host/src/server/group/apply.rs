@@ -339,10 +339,6 @@ mod tests {
             Ok(self.applied)
         }
 
-        fn snapshot(&mut self) -> Result<Bytes, MachineFault> {
-            Ok(Bytes::new())
-        }
-
         fn restore(&mut self, snapshot: &Snapshot) -> Result<(), MachineFault> {
             (self.applied, self.at) = (snapshot.meta.index, None);
             Ok(())

@@ -1,0 +1,78 @@
+//! Takes a snapshot of one machine and brings its files to another one, by the calls that hosts make.
+
+use std::fs;
+
+use telegraft_machine::{SnapshotFolder, in_files};
+use telegraft_ports::{Machine as _, MachineFault};
+use telegraft_proto::internal::{SnapshotFile, SnapshotInfo};
+use telegraft_raft::{ConfState, Snapshot, SnapshotMeta};
+
+use crate::probe::Rig;
+
+/// A snapshot on its way to another machine.
+#[derive(Clone)]
+pub struct Taken {
+    pub meta: SnapshotMeta,
+    /// The name and the content of each file. The database is the first.
+    pub files: Vec<(String, Vec<u8>)>,
+}
+
+impl Taken {
+    pub fn database(&self) -> &[u8] {
+        &self.files[0].1
+    }
+
+    /// The same snapshot with another database.
+    pub fn with(&self, database: impl Into<Vec<u8>>) -> Taken {
+        let mut changed = self.clone();
+        changed.files[0].1 = database.into();
+        changed
+    }
+
+    /// Without sizes and digests: a host compares those before the machine gets the files.
+    fn info(&self) -> SnapshotInfo {
+        let files = self.files.iter().map(|(name, _)| SnapshotFile { name: name.clone(), ..SnapshotFile::default() });
+        SnapshotInfo { index: self.meta.index, files: files.collect(), ..SnapshotInfo::default() }
+    }
+
+    /// What a Raft message has of this snapshot.
+    pub fn announced(&self) -> Snapshot {
+        Snapshot { meta: self.meta.clone(), data: in_files(&self.info()) }
+    }
+}
+
+impl Rig {
+    /// Takes a snapshot of the state that reads see.
+    pub fn take(&self) -> Taken {
+        let folder = SnapshotFolder::of(&self.dir);
+        let info = folder.take(&self.reader, 0).expect("a snapshot").expect("nothing in its way");
+        let read = |name: &str| fs::read(folder.file(info.index, name).expect("a valid name")).expect("its file");
+        let files = info.files.iter().map(|file| (file.name.clone(), read(&file.name))).collect();
+        let conf_state = ConfState {
+            voters: vec![1, 2, u64::MAX],
+            learners: vec![4],
+            voters_outgoing: vec![5],
+            learners_next: vec![6],
+            auto_leave: true,
+        };
+        Taken { meta: SnapshotMeta { conf_state, index: info.index, term: u64::MAX - 1 }, files }
+    }
+
+    /// Lets the files of a snapshot arrive, and the machine check them.
+    pub fn receive(&self, taken: &Taken) -> Result<(), MachineFault> {
+        let (folder, mut paths) = (SnapshotFolder::of(&self.dir), Vec::new());
+        for (name, content) in &taken.files {
+            let path = folder.incoming(name).ok_or_else(|| MachineFault::new("no snapshot has such a file"))?;
+            fs::create_dir_all(path.parent().expect("a folder")).expect("room for a folder");
+            fs::write(&path, content).expect("room for a file");
+            paths.push(path);
+        }
+        folder.accept(&self.reader, &taken.info(), &paths)
+    }
+
+    /// Receives a snapshot and restores it.
+    pub fn restore(&mut self, taken: &Taken) -> Result<(), MachineFault> {
+        self.receive(taken)?;
+        self.machine.restore(&taken.announced())
+    }
+}

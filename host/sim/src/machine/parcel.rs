@@ -1,0 +1,52 @@
+//! The files of a snapshot inside its Raft message, for worlds that do not model their stream (`fetches.rs`). They arrive with
+//! the message or not at all, so that their way takes no draws from the world's seed. The machine's own code writes, checks,
+//! accepts and restores them, as on a host.
+//!
+//! A parcel is a [`SnapshotInfo`] preceded by its length, and then the content of each of its files.
+
+use std::fs;
+
+use bytes::Bytes;
+use prost::Message as _;
+use telegraft_machine::{MachineReader, SnapshotFolder, in_files};
+use telegraft_ports::{Digest, MachineFault};
+use telegraft_proto::internal::SnapshotInfo;
+
+use crate::fetches::file_fault;
+
+fn damaged() -> MachineFault {
+    MachineFault::new("the parcel with a snapshot's files is damaged")
+}
+
+/// Takes a snapshot, and moves its files into a parcel. `None` if it cannot be taken at this moment.
+pub(super) fn pack(folder: &SnapshotFolder, reader: &MachineReader) -> Result<Option<Bytes>, MachineFault> {
+    let Some(info) = folder.take(reader, 0)? else { return Ok(None) };
+    let mut parcel = info.encode_length_delimited_to_vec();
+    for file in &info.files {
+        parcel.extend(fs::read(folder.file(info.index, &file.name).ok_or_else(damaged)?).map_err(file_fault)?);
+    }
+    folder.remove(info.index)?;
+    Ok(Some(parcel.into()))
+}
+
+/// Moves the files of a parcel to where the machine finds them. Returns the data of a snapshot that describes them.
+pub(super) fn unpack(
+    folder: &SnapshotFolder,
+    reader: &MachineReader,
+    mut parcel: &[u8],
+) -> Result<Bytes, MachineFault> {
+    let info = SnapshotInfo::decode_length_delimited(&mut parcel).map_err(|error| damaged().caused_by(error))?;
+    let mut paths = Vec::new();
+    for file in &info.files {
+        let content = usize::try_from(file.bytes).ok().and_then(|bytes| parcel.split_off(..bytes));
+        let content = content.filter(|content| Digest::of(content).0 == *file.sha256).ok_or_else(damaged)?;
+        let path = folder.incoming(&file.name).ok_or_else(damaged)?;
+        path.parent()
+            .map_or(Ok(()), fs::create_dir_all)
+            .and_then(|()| fs::write(&path, content))
+            .map_err(file_fault)?;
+        paths.push(path);
+    }
+    folder.accept(reader, &info, &paths)?;
+    Ok(in_files(&info))
+}
