@@ -60,12 +60,12 @@ groups:
           description: "`telegraft status` and the host's log say why, and what to do."
 
       - alert: TelegraftDataDamaged
-        expr: telegraft_machines_damaged > 0
+        expr: telegraft_machines_damaged > 0 or telegraft_log_damaged > 0
         labels:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has found damaged data."
-          description: "The host rebuilds it. Check its disk and its memory. The alert ends when the host is started again."
+          description: "Check its disk and its memory. The host rebuilds a machine's data, and the alert ends when it is started again. If its log is damaged, do not stop it yet: `telegraft status` says what to do."
 
       - alert: TelegraftDiskLow
         expr: telegraft_disk_shortage == 1

@@ -83,6 +83,15 @@ tests:
         eval_time: 12m
         exp_samples: [{labels: '{alertname="TelegraftDataDamaged"}', value: 1}, {labels: '{alertname="TelegraftMachineHalted"}', value: 1}]
 
+  - name: a damaged table of the log counts as damaged data
+    interval: 1m
+    input_series:
+      - {series: 'telegraft_log_damaged{job="telegraft",instance="a"}', values: '0 1x2'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples: [{labels: '{alertname="TelegraftDataDamaged"}', value: 1}]
+
   - name: a full disk replaces the alert for a low one
     interval: 1m
     input_series:

@@ -51,6 +51,15 @@ fn flip_in(file: &Path, part: &[u8]) -> Result<bool> {
     Ok(!places.is_empty())
 }
 
+/// Like [`flip_in`], for the first place in a file that a host is using.
+fn flip_in_place(file: &Path, part: &[u8]) -> Result<bool> {
+    let Some(at) = fs::read(file)?.windows(part.len()).position(|window| window == part) else { return Ok(false) };
+    let mut open = fs::OpenOptions::new().write(true).open(file)?;
+    open.seek(SeekFrom::Start(at as u64))?;
+    open.write_all(&[part[0] ^ 1])?;
+    Ok(true)
+}
+
 /// Sends messages until all hosts have compacted their logs. Returns how many.
 async fn send_until_compacted(cluster: &Cluster, alice: &Member) -> Result<usize> {
     let (mut sent, begun) = (0, std::time::Instant::now());
@@ -193,6 +202,69 @@ async fn the_only_replica_can_be_backed_up_although_its_log_is_damaged() -> Resu
     cluster.passed()
 }
 
+/// Writes a value to a machine of host 1.
+async fn put(cluster: &Cluster, machine: &str, value: &[u8]) -> Result<()> {
+    let payload = PutRequest { key: "key".to_owned(), value: value.to_vec().into() }.encode_to_vec().into();
+    let (method, machine) = ("kv.v1.Kv/Put".to_owned(), machine.to_owned());
+    let put = WriteCall { method, machine, payload, ..WriteCall::default() };
+    until("a write", PATIENCE, async || Ok(cluster.client(1)?.request(put.clone(), PATIENCE).await?)).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_continues_if_a_damaged_table_of_its_log_cannot_be_merged() -> Result<()> {
+    let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    cluster.install(telegraft_modules::KV).await?;
+    let created = at(cluster.client(1)?, &["machine", "create", "other", "--from", "main", "--replicas", "1"]).await?;
+    ensure!(created.code == 0, "{created:?}");
+    let values: Vec<Vec<u8>> = (0..5).map(|_| (0..40_000).map(|_| fastrand::u8(..)).collect()).collect();
+    for value in &values {
+        put(&cluster, "main", value).await?;
+    }
+    // Tables overlap only if they have entries of both machines. A new log has no check after its start, so only a merge finds
+    // the damage.
+    let (mut is_flipped, filler) = (false, vec![0; 65_000]);
+    for round in 0.. {
+        ensure!(round < 200, "no merge has found the damage");
+        put(&cluster, "main", b"small").await?;
+        for _ in 0..8 {
+            put(&cluster, "other", &filler).await?;
+        }
+        if metric(&cluster, 1, "telegraft_log_damaged").await? == 1 {
+            break;
+        }
+        for file in fs::read_dir(cluster.host(1)?.data_dir().join("log"))? {
+            let path = file?.path();
+            if !is_flipped && path.extension().is_some_and(|extension| extension == "sst") {
+                is_flipped = flip_in_place(&path, &values[2][1_000..1_016])?;
+            }
+        }
+    }
+    for is_restarted in [false, true] {
+        if is_restarted {
+            cluster.kill(1)?;
+            cluster.start_host(1).await?;
+        }
+        until_quarantined(&cluster, 1).await?;
+        until("the damage to be reported", PATIENCE, async || {
+            put(&cluster, "other", b"more").await?;
+            ensure!(metric(&cluster, 1, "telegraft_log_damaged").await? == 1);
+            Ok(())
+        })
+        .await?;
+        let status = at(cluster.client(1)?, &["status", "--machine", "other"]).await?;
+        let said = format!("{}{}", status.stdout, status.stderr);
+        ensure!(status.code == 1 && said.contains("a table of this host's log is damaged"), "{status:?}");
+    }
+    let folder = tempfile::tempdir()?;
+    for machine in ["main", "other"] {
+        let file = folder.path().join(machine).to_string_lossy().into_owned();
+        let saved = at(cluster.client(1)?, &["backup", &file, "--machine", machine]).await?;
+        ensure!(saved.code == 0, "{saved:?}");
+    }
+    cluster.passed()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_damaged_entry_quarantines_one_replica_until_the_host_is_repaired() -> Result<()> {
     let mut cluster = Cluster::start().await?;
@@ -221,6 +293,13 @@ async fn a_damaged_entry_quarantines_one_replica_until_the_host_is_repaired() ->
     .await?;
     let refused = at(cluster.client(3)?, &["host", "repair"]).await?;
     ensure!(refused.code == 1 && refused.stderr.contains("host repair --replace"), "{refused:?}");
+    ensure!(refused.stderr.contains("`telegraft backup`. Only then stop"), "{refused:?}");
+
+    // The damaged host cannot tell how far a drain is, so another one must be asked.
+    let begun = at(cluster.client(3)?, &["cluster", "drain", "3", "--timeout", "1s"]).await?;
+    ensure!(begun.stderr.contains("may have begun") && !begun.stderr.contains("nothing was written"), "{begun:?}");
+    let drained = at(cluster.client(1)?, &["cluster", "drain", "3", "--timeout", "60s"]).await?;
+    ensure!(drained.code == 0, "{drained:?}");
 
     let config = cluster.host(3)?.config().to_string_lossy().into_owned();
     let replace = ["host", "repair", "--replace", "--yes", "--timeout", "60s", "--config", &config];

@@ -9,7 +9,8 @@
 //!
 //! Both follow the rules in `plan.rs`, which decides how a batch of writes changes a log; each implementation only
 //! stores the result. After any error the writer is poisoned: it refuses every later write, because a failed fsync may
-//! have discarded dirty pages, and a caller that broke a rule cannot be trusted to know the logs' state.
+//! have discarded dirty pages, and a caller that broke a rule cannot be trusted to know the logs' state. A damaged
+//! table is not such an error: only the reads that need it fail ([`RocksWriter::on_damaged_table`]).
 
 #![forbid(unsafe_code)]
 

@@ -6,11 +6,13 @@ mod support;
 use std::{
     fs,
     path::{Path, PathBuf},
+    sync::mpsc,
+    time::{Duration, Instant},
 };
 
 use support::*;
 use telegraft_log::OpenError;
-use telegraft_ports::{LogWriter, chain};
+use telegraft_ports::{LogWrite, LogWriter, chain};
 use telegraft_raft::{Index, Storage};
 
 const LAST: Index = 300;
@@ -173,6 +175,71 @@ fn a_flipped_bit_in_a_table_names_the_entry() {
 
     fs::write(&file, &bytes).unwrap();
     assert_eq!(open(&path).0.last_index(), LAST);
+}
+
+/// Flips a bit in the block with the first entries of `GROUP`.
+fn damage_first_block(path: &Path) {
+    let damaged = files(path, "sst").into_iter().any(|file| {
+        let mut bytes = fs::read(&file).unwrap();
+        let Some(position) = bytes.windows(4).position(|window| window == b"1/1 ") else { return false };
+        bytes[position + 1] ^= 0x01;
+        fs::write(&file, &bytes).unwrap();
+        true
+    });
+    assert!(damaged, "no table has the first entry");
+}
+
+#[test]
+fn a_damaged_table_that_cannot_be_merged_does_not_stop_the_logs() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = written_with(folder.path(), 400);
+    drop(open(&path));
+    damage_first_block(&path);
+    let mut last = LAST;
+    // The second start finds more tables than RocksDB accepts before it holds writes back.
+    for _ in 0..2 {
+        let (store, mut writer) = open_store(&path);
+        let (report, reported) = mpsc::channel();
+        writer.on_damaged_table(move |found| report.send(found).unwrap());
+        let (damaged, other) = (store.group_lazily(GROUP).unwrap(), store.open(OTHER));
+        assert_eq!(other.last_index(), last);
+        // Each table gets entries of both groups, so the tables overlap.
+        let mut append = || {
+            last += 1;
+            let write = LogWrite { must_sync: false, ..write(vec![entry_of(last, 1, 20_000)], hard(1, 2, last)) };
+            writer.write(&[write.clone(), of(OTHER, write)]).unwrap();
+        };
+        let begun = Instant::now();
+        let found = loop {
+            append();
+            if let Ok(found) = reported.recv_timeout(Duration::from_millis(5)) {
+                break found;
+            }
+            assert!(begun.elapsed() < Duration::from_secs(60), "no merge has found the damage");
+        };
+        assert!(found.contains("checksum mismatch") && found.contains(".sst"), "{found}");
+        while files(&path, "sst").len() < 50 {
+            append();
+        }
+        let written = (1..=last).map(|index| entry_of(index, 1, if index > LAST { 20_000 } else { 0 }));
+        assert!(all(&other).into_iter().eq(written));
+        let said = chain(&damaged.entries(1, LAST, u64::MAX).map(drop).unwrap_err());
+        assert!(said.contains("entry 1 cannot be read: Corruption"), "{said}");
+    }
+}
+
+#[test]
+fn a_compaction_up_to_a_damaged_entry_does_not_stop_the_logs() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = written_with(folder.path(), 400);
+    drop(open(&path));
+    damage_first_block(&path);
+    let (store, mut writer) = open_store(&path);
+    let log = store.group_lazily(GROUP).unwrap();
+    writer.compact(GROUP, 2).unwrap();
+    assert_eq!(log.first_index(), 1);
+    writer.compact(GROUP, LAST - 1).unwrap();
+    assert_eq!(all(&log), [entry_of(LAST, 1, 400)]);
 }
 
 /// RocksDB's checksums do not detect this damage, because the value was written like that. The log's own checksums do.

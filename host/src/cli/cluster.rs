@@ -263,6 +263,7 @@ async fn until_done(
     output: Output,
 ) -> Result<(), Failure> {
     let (mut answered, mut reported) = (Instant::now(), Instant::now());
+    let mut is_first = true;
     loop {
         match step().await {
             Ok(0) => return Ok(()),
@@ -277,10 +278,13 @@ async fn until_done(
                 let may_pass =
                     matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted);
                 if !may_pass || answered.elapsed() >= connection.timeout.usual() {
-                    return Err(Failure::of_status(doing, &status));
+                    let failure = Failure::of_status(doing, &status);
+                    // A step records the change before it asks the groups, which can fail temporarily.
+                    return Err(if is_first && !may_pass { failure } else { failure.of_begun_change() });
                 }
             }
         }
+        is_first = false;
         tokio::time::sleep(STEP_INTERVAL).await;
     }
 }

@@ -84,6 +84,16 @@ impl Failure {
         self
     }
 
+    /// Says that the failed call was a step of a change that the cluster may have begun.
+    pub fn of_begun_change(self) -> Self {
+        let mut failure = self.after(
+            "the change may have begun, and is not undone: `telegraft cluster hosts` shows its state. To complete it, run the \
+             command again, if necessary with another --host",
+        );
+        failure.details["applied"] = "unknown".into();
+        failure
+    }
+
     fn of_call(doing: &str, status: &Status, may_write: bool) -> Self {
         let (code, text) = code_and_text(status);
         let text = if is_broken(status) && !may_write { "the connection broke before the reply" } else { text };

@@ -272,6 +272,7 @@ impl Host {
         let hosts = Hosts::new(host.clone(), directory.clone());
         spawn_task("machines", faults.clone(), follow::follow_directory(machines.clone()));
         spawn_task("snapshots", faults.clone(), snapshots::keep_logs_short(machines.clone()));
+        spawn_task("damaged table", faults.clone(), machines.clone().check_logs_after_damage());
         spawn_task("backups", faults.clone(), backups::write_at_intervals(machines.clone())?);
         spawn_task("directory's log", faults.clone(), directory_log::keep_short(machines.clone()));
         let unneeded = unneeded::remove_from_directory(machines.clone(), directory.clone());
@@ -431,7 +432,9 @@ fn open_log(host: &HostState, has_log: bool) -> anyhow::Result<(Logs, Box<dyn Lo
             path.display()
         );
     }
-    let (store, writer) = telegraft_log::open(&path, telegraft_log::Options::default())?;
+    let (store, mut writer) = telegraft_log::open(&path, telegraft_log::Options::default())?;
+    let damaged_table = host.damaged_table.clone();
+    writer.on_damaged_table(move |found| drop(damaged_table.send_replace(Some(found))));
     if !has_log {
         let known = Identity::read(&settings.data_dir)?.context("the file `identity` is gone")?;
         keep(settings, &Identity { has_log: true, ..known })?;

@@ -1,15 +1,24 @@
 //! Opens the database, and verifies everything that does not belong to one group: that the folder contains a log and
 //! nothing else, that its write-ahead files are undamaged, and that the format's version is right.
+//!
+//! If RocksDB finds a damaged block while it merges tables, it refuses all later writes, of every group. The writer then has
+//! the database opened again without merges ([`Database::reopen_without_merges`]). The block stays where it is, so each read
+//! that needs it still fails.
 
 use std::{
     fs::{self, File, TryLockError},
     io,
     path::{Path, PathBuf},
+    sync::{PoisonError, RwLock, RwLockReadGuard},
 };
 
 use rocksdb::{ColumnFamily, ColumnFamilyDescriptor, DB, ErrorKind, IteratorMode, WriteOptions};
 
-use super::{Options, options, wal};
+use super::{
+    Options,
+    options::{self, Merges},
+    wal,
+};
 use crate::{
     OpenError,
     codec::{self, FORMAT_KEY, FORMAT_VERSION, STATE_FAMILY, StateRecord},
@@ -21,11 +30,31 @@ const LOCK_FILE: &str = "telegraft.lock";
 
 /// The database that the logs of all groups share.
 pub(super) struct Database {
-    pub(super) db: DB,
+    /// Locked for writing only while the writer opens the database again. `None` if that has failed.
+    db: RwLock<Option<DB>>,
+    sizes: Options,
     /// The database's folder, for messages.
     pub(super) path: PathBuf,
     /// Tells other processes that the database is open. Released last.
     _lock: File,
+}
+
+/// Keeps the database open. A thread must hold at most one, and must not wait for the writer meanwhile.
+pub(super) struct Held<'a>(RwLockReadGuard<'a, Option<DB>>);
+
+/// The error of every use of a database that could not be opened again.
+const CLOSED: &str = "the database was closed because it is damaged";
+
+impl Held<'_> {
+    pub(super) fn db(&self) -> Result<&DB, &'static str> {
+        self.0.as_ref().ok_or(CLOSED)
+    }
+
+    /// The database and its column family `state`, with everything except entries.
+    pub(super) fn with_state(&self) -> Result<(&DB, &ColumnFamily), &'static str> {
+        let db = self.db()?;
+        Ok((db, db.cf_handle(STATE_FAMILY).ok_or("the column family 'state' is missing")?))
+    }
 }
 
 impl Database {
@@ -33,35 +62,47 @@ impl Database {
     pub(super) fn open(path: &Path, options: &Options) -> Result<Self, OpenError> {
         let exists = prepare_folder(path)?;
         let lock = lock(path)?;
-        if exists
-            && let Some(damage) = wal::find_damage(path).map_err(io_error(path, "reading the write-ahead files"))?
-        {
-            return Err(OpenError::corrupt(path, damage.to_string()));
-        }
-        let database = Self { db: open_database(path, options, exists)?, path: path.into(), _lock: lock };
-        if database.db.latest_sequence_number() == 0 {
+        let db = open_database(path, options, exists, Merges::Automatic)?;
+        let is_new = db.latest_sequence_number() == 0;
+        let database = Self { db: RwLock::new(Some(db)), sizes: *options, path: path.into(), _lock: lock };
+        if is_new {
             database.begin()?;
         }
         database.check_format()?;
         Ok(database)
     }
 
-    /// The column family `state`, with everything except entries.
-    pub(super) fn state_family(&self) -> Result<&ColumnFamily, &'static str> {
-        self.db.cf_handle(STATE_FAMILY).ok_or("the column family 'state' is missing")
+    /// Closes the database, and opens it with the checks of a start. Readers wait meanwhile. All earlier writes must be durable.
+    pub(super) fn reopen_without_merges(&self) -> Result<(), OpenError> {
+        let mut db = self.db.write().unwrap_or_else(PoisonError::into_inner);
+        *db = None;
+        *db = Some(open_database(&self.path, &self.sizes, true, Merges::Never)?);
+        drop(db);
+        self.check_format()
+    }
+
+    pub(super) fn hold(&self) -> Held<'_> {
+        Held(self.db.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// A number that RocksDB reports. Does not wait: `None` while the database is opened again.
+    pub(super) fn property(&self, name: &str) -> Option<u64> {
+        self.db.try_read().ok()?.as_ref()?.property_int_value(name).ok()?
     }
 
     /// Reads a record of the column family `state`.
     pub(super) fn record(&self, key: &[u8]) -> Result<Option<Vec<u8>>, OpenError> {
-        let family = self.state_family().map_err(|what| OpenError::corrupt(&self.path, what))?;
-        self.db.get_cf(family, key).map_err(store_error(&self.path))
+        let held = self.hold();
+        let (db, family) = held.with_state().map_err(|what| OpenError::corrupt(&self.path, what))?;
+        db.get_cf(family, key).map_err(store_error(&self.path))
     }
 
     /// The groups that have records, in order. No group has entries without records.
     pub(super) fn groups(&self) -> Result<Vec<u64>, OpenError> {
-        let family = self.state_family().map_err(|what| OpenError::corrupt(&self.path, what))?;
+        let held = self.hold();
+        let (db, family) = held.with_state().map_err(|what| OpenError::corrupt(&self.path, what))?;
         let mut groups = Vec::new();
-        for record in self.db.iterator_cf(family, IteratorMode::Start) {
+        for record in db.iterator_cf(family, IteratorMode::Start) {
             let (key, _) = record.map_err(store_error(&self.path))?;
             groups.extend(StateRecord::group_of_key(&key));
         }
@@ -72,11 +113,12 @@ impl Database {
     /// Writes the format record of a new database directly into a table file. So a database that has this record cannot
     /// look new, whatever happens to the write-ahead file later.
     fn begin(&self) -> Result<(), OpenError> {
-        let family = self.state_family().map_err(|what| OpenError::corrupt(&self.path, what))?;
+        let held = self.hold();
+        let (db, family) = held.with_state().map_err(|what| OpenError::corrupt(&self.path, what))?;
         let mut synced = WriteOptions::default();
         synced.set_sync(true);
-        let written = self.db.put_cf_opt(family, FORMAT_KEY, codec::encode_format(), &synced);
-        written.and_then(|()| self.db.flush_cf(family)).map_err(store_error(&self.path))?;
+        let written = db.put_cf_opt(family, FORMAT_KEY, codec::encode_format(), &synced);
+        written.and_then(|()| db.flush_cf(family)).map_err(store_error(&self.path))?;
         sync_folder(&self.path)
     }
 
@@ -159,23 +201,26 @@ fn lock(path: &Path) -> Result<File, OpenError> {
 }
 
 /// Opens the database. `exists` says whether the folder already contains one.
-fn open_database(path: &Path, sizes: &Options, exists: bool) -> Result<DB, OpenError> {
+fn open_database(path: &Path, sizes: &Options, exists: bool, merges: Merges) -> Result<DB, OpenError> {
     let settings = options::database(sizes);
     if exists {
+        if let Some(damage) = wal::find_damage(path).map_err(io_error(path, "reading the write-ahead files"))? {
+            return Err(OpenError::corrupt(path, damage.to_string()));
+        }
         let found = DB::list_cf(&settings, path).map_err(store_error(path))?;
         let ours = |name: &String| [rocksdb::DEFAULT_COLUMN_FAMILY_NAME, STATE_FAMILY].contains(&name.as_str());
         if let Some(foreign) = found.into_iter().find(|name| !ours(name)) {
             return Err(OpenError::Foreign { path: path.into(), found: format!("the column family {foreign}") });
         }
     }
-    DB::open_cf_descriptors(&settings, path, families(sizes)).map_err(store_error(path))
+    DB::open_cf_descriptors(&settings, path, families(sizes, merges)).map_err(store_error(path))
 }
 
-fn families(sizes: &Options) -> [ColumnFamilyDescriptor; 2] {
+fn families(sizes: &Options, merges: Merges) -> [ColumnFamilyDescriptor; 2] {
     let cache = options::cache(sizes);
     [
-        ColumnFamilyDescriptor::new(rocksdb::DEFAULT_COLUMN_FAMILY_NAME, options::entries(sizes, &cache)),
-        ColumnFamilyDescriptor::new(STATE_FAMILY, options::state(&cache)),
+        ColumnFamilyDescriptor::new(rocksdb::DEFAULT_COLUMN_FAMILY_NAME, options::entries(sizes, &cache, merges)),
+        ColumnFamilyDescriptor::new(STATE_FAMILY, options::state(&cache, merges)),
     ]
 }
 

@@ -3,6 +3,7 @@
 use rocksdb::{DB, DBRawIterator, ReadOptions};
 use telegraft_raft::{Entry, Index};
 
+use super::database::{Database, Held};
 use crate::codec;
 
 /// Why an entry that must be in a group's log cannot be read.
@@ -16,6 +17,8 @@ pub(super) struct ReadError {
 
 #[derive(Debug, thiserror::Error)]
 enum Problem {
+    #[error("{0}")]
+    Closed(&'static str),
     #[error("entry {0} cannot be read")]
     Store(Index, #[source] rocksdb::Error),
     #[error("the last entry cannot be read")]
@@ -34,8 +37,14 @@ enum Problem {
     NoIndexLeft,
 }
 
+fn db_of<'a>(held: &'a Held<'_>, group: u64) -> Result<&'a DB, ReadError> {
+    held.db().map_err(|why| ReadError { group, problem: Problem::Closed(why) })
+}
+
 /// Reads one entry, which must exist.
-pub(super) fn read(db: &DB, group: u64, index: Index) -> Result<Entry, ReadError> {
+pub(super) fn read(database: &Database, group: u64, index: Index) -> Result<Entry, ReadError> {
+    let held = database.hold();
+    let db = db_of(&held, group)?;
     let key = codec::entry_key(group, index);
     let value = db.get_pinned(key).map_err(|error| Problem::Store(index, error));
     value
@@ -45,18 +54,20 @@ pub(super) fn read(db: &DB, group: u64, index: Index) -> Result<Entry, ReadError
 }
 
 /// Whether a group has any entries.
-pub(super) fn exist(db: &DB, group: u64) -> Result<bool, ReadError> {
-    let items = items_from(db, group, 0);
+pub(super) fn exist(database: &Database, group: u64) -> Result<bool, ReadError> {
+    let held = database.hold();
+    let items = items_from(db_of(&held, group)?, group, 0);
     items.status().map_err(|error| ReadError { group, problem: Problem::Store(0, error) })?;
     Ok(items.valid())
 }
 
 /// The index of a group's last entry; `None` if it has none from `low` on.
-pub(super) fn last_index(db: &DB, group: u64, low: Index) -> Result<Option<Index>, ReadError> {
+pub(super) fn last_index(database: &Database, group: u64, low: Index) -> Result<Option<Index>, ReadError> {
     let mut read_options = ReadOptions::default();
     read_options.set_iterate_lower_bound(codec::entry_key(group, low));
     read_options.set_iterate_upper_bound(codec::entries_end_key(group));
-    let mut items = db.raw_iterator_opt(read_options);
+    let held = database.hold();
+    let mut items = db_of(&held, group)?.raw_iterator_opt(read_options);
     items.seek_to_last();
     let found = match items.key() {
         Some(key) => codec::parse_entry_key(key).map(|(_, index)| Some(index)).ok_or(Problem::LastKey),
@@ -68,13 +79,14 @@ pub(super) fn last_index(db: &DB, group: u64, low: Index) -> Result<Option<Index
 /// Passes a group's entries from `low` on to `take`, in order, until it returns false. All entries before `high`
 /// (`None`: to the end) must be consecutive and valid; the error names the first that is not.
 pub(super) fn scan(
-    db: &DB,
+    database: &Database,
     group: u64,
     low: Index,
     high: Option<Index>,
     take: impl FnMut(Entry) -> bool,
 ) -> Result<(), ReadError> {
-    try_scan(db, group, low, high, take).map_err(|problem| ReadError { group, problem })
+    let held = database.hold();
+    try_scan(db_of(&held, group)?, group, low, high, take).map_err(|problem| ReadError { group, problem })
 }
 
 /// An iterator over a group's keys and values from an index on.

@@ -74,7 +74,7 @@ impl Stored<'_> {
         let snapshot = self.record(StateRecord::Snapshot, "the snapshot's record", codec::decode_snapshot)?;
         let Some(start) = start else {
             let others = hard_state.is_some() || conf.is_some() || snapshot.is_some();
-            let anything = others || entries::exist(&self.database.db, self.group).map_err(|e| self.unreadable(e))?;
+            let anything = others || entries::exist(self.database, self.group).map_err(|e| self.unreadable(e))?;
             return if anything { Err(self.corrupt("the record of the log's start is missing")) } else { Ok(None) };
         };
         let (hard_state, conf) = (hard_state.unwrap_or_default(), conf.unwrap_or_default());
@@ -89,11 +89,11 @@ impl Stored<'_> {
         let first = match checked {
             Checked::All => first,
             Checked::Last => {
-                let found = entries::last_index(&self.database.db, self.group, first);
+                let found = entries::last_index(self.database, self.group, first);
                 found.map_err(|error| self.unreadable(error))?.unwrap_or(first)
             }
         };
-        entries::scan(&self.database.db, self.group, first, None, |entry| {
+        entries::scan(self.database, self.group, first, None, |entry| {
             if entry.term < last.term {
                 decrease = Some(format!(
                     "entry {} has term {}, but one before it has term {}",

@@ -31,6 +31,14 @@ impl Default for Options {
     }
 }
 
+/// Whether RocksDB merges tables, which it calls compaction.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Merges {
+    Automatic,
+    /// For a database with a damaged table. RocksDB then does not slow down writes, however many tables there are.
+    Never,
+}
+
 /// Maximum number of memtables with entries: one that is being filled, and others that wait to be written.
 const MEMTABLES_MAX: i32 = 3;
 /// Size of the memtable of the column family `state`, which contains mostly repeated hard states.
@@ -43,6 +51,7 @@ pub(super) fn database(options: &Options) -> rocksdb::Options {
     let mut settings = rocksdb::Options::default();
     settings.create_if_missing(true);
     settings.create_missing_column_families(true);
+    // Without this, RocksDB would continue after a failed write or sync of a table.
     settings.set_paranoid_checks(true);
     // This mode refuses a damaged record instead of ending the log there; `wal.rs` detects the cases that it overlooks.
     // It rules out recycled files, whose old contents could look like a torn end.
@@ -73,16 +82,16 @@ pub(super) fn database(options: &Options) -> rocksdb::Options {
 }
 
 /// The settings of the column family with entries.
-pub(super) fn entries(options: &Options, cache: &Cache) -> rocksdb::Options {
-    let mut settings = family(cache);
+pub(super) fn entries(options: &Options, cache: &Cache, merges: Merges) -> rocksdb::Options {
+    let mut settings = family(cache, merges);
     settings.set_write_buffer_size(options.memtable_bytes);
     settings.set_max_write_buffer_number(MEMTABLES_MAX);
     settings
 }
 
 /// The settings of the column family `state`.
-pub(super) fn state(cache: &Cache) -> rocksdb::Options {
-    let mut settings = family(cache);
+pub(super) fn state(cache: &Cache, merges: Merges) -> rocksdb::Options {
+    let mut settings = family(cache, merges);
     settings.set_write_buffer_size(STATE_MEMTABLE_BYTES);
     settings.set_max_write_buffer_number(2);
     settings
@@ -93,12 +102,13 @@ pub(super) fn cache(options: &Options) -> Cache {
     Cache::new_lru_cache(options.block_cache_bytes)
 }
 
-fn family(cache: &Cache) -> rocksdb::Options {
+fn family(cache: &Cache, merges: Merges) -> rocksdb::Options {
     let mut table = BlockBasedOptions::default();
     table.set_block_size(BLOCK_BYTES);
     table.set_block_cache(cache);
     let mut settings = rocksdb::Options::default();
     settings.set_block_based_table_factory(&table);
     settings.set_compression_type(DBCompressionType::Lz4);
+    settings.set_disable_auto_compactions(merges == Merges::Never);
     settings
 }

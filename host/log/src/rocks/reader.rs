@@ -76,7 +76,7 @@ impl Log {
     }
 
     fn stored_term(&self, index: Index) -> Result<Term, StorageError> {
-        entries::read(&self.database.db, self.group, index).map(|entry| entry.term).map_err(read_error)
+        entries::read(&self.database, self.group, index).map(|entry| entry.term).map_err(read_error)
     }
 }
 
@@ -110,7 +110,7 @@ impl RocksReader {
     #[must_use]
     pub fn stats(&self) -> LogStats {
         let view = self.log.view();
-        let property = |name: &str| self.log.database.db.property_int_value(name).ok().flatten().unwrap_or(0);
+        let property = |name: &str| self.log.database.property(name).unwrap_or(0);
         LogStats {
             entries: view.meta.last.index - view.meta.start.index,
             cached_entries: view.tail.len() as u64,
@@ -137,7 +137,7 @@ impl Storage for RocksReader {
         let _undisturbed = self.log.undisturbed();
         check_range(&self.log.view().meta, low, high)?;
         let (mut entries, mut limit) = (Vec::new(), ByteLimit::new(max_bytes));
-        entries::scan(&self.log.database.db, self.log.group, low, Some(high), |entry| {
+        entries::scan(&self.log.database, self.log.group, low, Some(high), |entry| {
             let fits = limit.admits(&entry);
             if fits {
                 entries.push(entry);

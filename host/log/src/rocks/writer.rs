@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use rocksdb::{ColumnFamily, WriteBatch, WriteOptions};
+use rocksdb::{ColumnFamily, ErrorKind, WriteBatch, WriteOptions};
 use telegraft_ports::{LogFault, LogWrite, LogWriter, chain};
-use telegraft_raft::{Entry, Index};
+use telegraft_raft::{Entry, Index, StorageError};
 
 use super::{
     cache::Cached,
@@ -27,6 +27,18 @@ pub struct RocksWriter {
     unsynced: bool,
     /// A buffer for encoding, kept for its capacity.
     value: Vec<u8>,
+    tables: Tables,
+    /// See [`RocksWriter::on_damaged_table`].
+    report: Option<Box<dyn FnOnce(String) + Send + Sync>>,
+}
+
+/// What the writer knows about the database's tables.
+enum Tables {
+    Merged,
+    /// RocksDB has refused a batch, before it wrote any of it, because it has found this damage in the background.
+    Damaged(String),
+    /// The database was opened again because of damage. That happens only once.
+    NotMerged,
 }
 
 /// The changes of a batch to one group's log.
@@ -41,14 +53,19 @@ struct Change {
 impl RocksWriter {
     pub(super) fn new(store: Store, tail_cache_bytes: usize) -> Self {
         let cached = Cached::new(tail_cache_bytes);
-        Self { store, cached, poison: None, unsynced: false, value: Vec::new() }
+        Self { store, cached, poison: None, unsynced: false, value: Vec::new(), tables: Tables::Merged, report: None }
+    }
+
+    /// Has `report` called with RocksDB's description if a damaged table cannot be merged. The logs then continue, but until
+    /// they are opened again, no tables are merged, and the space of removed entries is mostly not freed.
+    pub fn on_damaged_table(&mut self, report: impl FnOnce(String) + Send + Sync + 'static) {
+        self.report = Some(Box::new(report));
     }
 
     fn try_write(&mut self, writes: &[LogWrite]) -> Result<(), LogFault> {
         let data_bytes: usize = writes.iter().flat_map(|write| &write.entries).map(|entry| entry.data.len() + 64).sum();
         let mut batch = WriteBatch::with_capacity_bytes(data_bytes + 256);
         let (mut changes, mut must_sync) = (Vec::new(), false);
-        let state = self.store.database.state_family().map_err(LogFault::new)?;
         each_group(writes, |group, part| {
             let log = self.store.opened(group).ok_or_else(not_open)?;
             let view = log.view();
@@ -58,6 +75,8 @@ impl RocksWriter {
             if plan.changes(&view.meta) {
                 let rewrites = plan.rewrites(&view.meta);
                 put_entries(&mut batch, group, &plan, rewrites, &mut self.value);
+                let held = self.store.database.hold();
+                let (_, state) = held.with_state().map_err(LogFault::new)?;
                 put_state(&mut batch, state, group, &view.meta, &plan.meta);
                 drop(view);
                 changes.push(Change { group, log, plan, rewrites });
@@ -70,7 +89,7 @@ impl RocksWriter {
         let rewritten: Vec<Arc<Log>> =
             changes.iter().filter(|change| change.rewrites).map(|change| Arc::clone(&change.log)).collect();
         let _readers_off: Vec<_> = rewritten.iter().map(|log| log.rewrite()).collect();
-        self.commit(batch, must_sync).map_err(|error| not_durable(&described(&changes), error))?;
+        self.commit(batch, must_sync, || described(&changes))?;
         changes.into_iter().for_each(|change| self.publish(&change.log, change.plan));
         Ok(())
     }
@@ -90,10 +109,18 @@ impl RocksWriter {
         }
     }
 
-    fn commit(&mut self, batch: WriteBatch, sync: bool) -> Result<(), rocksdb::Error> {
+    /// Writes a batch. `what` describes it for an error.
+    fn commit(&mut self, batch: WriteBatch, sync: bool, what: impl FnOnce() -> String) -> Result<(), LogFault> {
         let mut options = WriteOptions::default();
         options.set_sync(sync);
-        self.store.database.db.write_opt(batch, &options)?;
+        let written = self.store.database.hold().db().map_err(LogFault::new)?.write_opt(batch, &options);
+        if let Err(error) = written {
+            // A failed write or sync is of another kind.
+            if error.kind() == ErrorKind::Corruption && matches!(self.tables, Tables::Merged) {
+                self.tables = Tables::Damaged(error.to_string());
+            }
+            return Err(not_durable(&what(), error));
+        }
         // RocksDB syncs the whole write-ahead log, so earlier writes are durable now as well.
         self.unsynced = !sync;
         Ok(())
@@ -102,7 +129,8 @@ impl RocksWriter {
     /// Syncs earlier writes. A write that changes nothing may repeat unsynced ones.
     fn sync_pending(&mut self) -> Result<(), LogFault> {
         if self.unsynced {
-            self.store.database.db.flush_wal(true).map_err(|error| not_durable("earlier writes", error))?;
+            let held = self.store.database.hold();
+            held.db().map_err(LogFault::new)?.flush_wal(true).map_err(|error| not_durable("earlier writes", error))?;
             self.unsynced = false;
         }
         Ok(())
@@ -115,19 +143,28 @@ impl RocksWriter {
             if !can_compact(&view.meta, through) {
                 return Ok(());
             }
-            let term = log.term_for_writer(&view, through).map_err(|error| unreadable_term(through, error))?;
+            let term = match log.term_for_writer(&view, through) {
+                // The damage concerns only this group, whose log stays as it is. A later compaction can remove the entry.
+                Err(StorageError::Other(_)) => {
+                    tracing::warn!(group, through, "the log is not compacted, because this entry cannot be read");
+                    return Ok(());
+                }
+                read => read.map_err(|error| unreadable_term(through, error))?,
+            };
             (view.meta.start.index.saturating_add(1), Position { index: through, term })
         };
         let after = through.saturating_add(1);
         let mut batch = WriteBatch::default();
         batch.delete_range(codec::entry_key(group, first).as_slice(), codec::entry_key(group, after).as_slice());
         let key = StateRecord::Start.key(group);
-        let state = self.store.database.state_family().map_err(LogFault::new)?;
+        let held = self.store.database.hold();
+        let (_, state) = held.with_state().map_err(LogFault::new)?;
         batch.put_cf(state, key, codec::encode_position(&key, start));
+        drop(held);
 
         let _readers_off = log.rewrite();
         // This is synced, because files are removed next, and the log must not begin in a removed file.
-        self.commit(batch, true).map_err(|error| not_durable(&format!("the compaction up to {through}"), error))?;
+        self.commit(batch, true, || format!("the compaction up to {through}"))?;
         let mut view = log.view_mut();
         view.tail.drop_oldest(through, usize::MAX);
         view.meta.start = start;
@@ -136,17 +173,17 @@ impl RocksWriter {
         Ok(())
     }
 
-    fn try_remove(&mut self, group: u64) -> Result<(), LogFault> {
-        let store = self.store.clone();
-        let (log, _exclusive) = store.take(group);
+    fn try_remove(&mut self, group: u64, log: Option<&Log>) -> Result<(), LogFault> {
         let mut batch = WriteBatch::default();
         batch.delete_range(codec::entry_key(group, 0).as_slice(), codec::entries_end_key(group).as_slice());
-        let state = store.database.state_family().map_err(LogFault::new)?;
+        let held = self.store.database.hold();
+        let (_, state) = held.with_state().map_err(LogFault::new)?;
         StateRecord::ALL.iter().for_each(|record| batch.delete_cf(state, record.key(group)));
+        drop(held);
 
-        let _readers_off = log.as_ref().map(|log| log.rewrite());
-        self.commit(batch, true).map_err(|error| not_durable("its removal", error))?;
-        if let Some(log) = &log {
+        let _readers_off = log.map(Log::rewrite);
+        self.commit(batch, true, || "its removal".to_owned())?;
+        if let Some(log) = log {
             *log.view_mut() = View::default();
         }
         self.remove_files(group, 1, Index::MAX - 1);
@@ -160,15 +197,32 @@ impl RocksWriter {
     /// Without that record, older entries in other files would reappear.
     fn remove_files(&self, group: u64, first: Index, last: Index) {
         let (from, to) = (codec::entry_key(group, first), codec::entry_key(group, last));
-        if let Err(error) = self.store.database.db.delete_file_in_range(from, to) {
+        if let Ok(Err(error)) = self.store.database.hold().db().map(|db| db.delete_file_in_range(from, to)) {
             tracing::warn!(%error, group, last, "files of deleted entries could not be removed yet");
         }
     }
 
+    /// Runs `attempt`, and once more if RocksDB has refused its batch because of a damaged table.
+    fn despite_damage(&mut self, attempt: impl Fn(&mut Self) -> Result<(), LogFault>) -> Result<(), LogFault> {
+        let result = attempt(self);
+        let Tables::Damaged(found) = &self.tables else { return result };
+        let found = found.clone();
+        self.tables = Tables::NotMerged;
+        tracing::error!(%found, "a table of the log is damaged: the log continues, but its tables are not merged any more");
+        // Readers have seen the earlier writes, so those must not get lost. This fails if a sync has failed before.
+        self.sync_pending()?;
+        let reopened = self.store.database.reopen_without_merges();
+        reopened.map_err(|error| LogFault::new("the log cannot continue with its damaged table").caused_by(error))?;
+        if let Some(report) = self.report.take() {
+            report(found);
+        }
+        attempt(self)
+    }
+
     /// Runs `attempt` and records its failure. After a failure, returns it again without running anything.
-    fn guarded(&mut self, attempt: impl FnOnce(&mut Self) -> Result<(), LogFault>) -> Result<(), LogFault> {
+    fn guarded(&mut self, attempt: impl Fn(&mut Self) -> Result<(), LogFault>) -> Result<(), LogFault> {
         refuse_if(self.poison.as_ref())?;
-        attempt(self).inspect_err(|fault| {
+        self.despite_damage(attempt).inspect_err(|fault| {
             tracing::error!(fault = %chain(fault), "the log accepts no more writes");
             self.poison = Some(fault.clone());
         })
@@ -185,7 +239,10 @@ impl LogWriter for RocksWriter {
     }
 
     fn remove(&mut self, group: u64) -> Result<(), LogFault> {
-        self.guarded(|writer| writer.try_remove(group).map_err(|fault| of_group(group, fault)))
+        refuse_if(self.poison.as_ref())?;
+        let store = self.store.clone();
+        let (log, _exclusive) = store.take(group);
+        self.guarded(|writer| writer.try_remove(group, log.as_deref()).map_err(|fault| of_group(group, fault)))
     }
 }
 

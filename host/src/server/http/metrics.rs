@@ -78,7 +78,7 @@ fn in_directory(host: &HostState, group: Option<&GroupState>) -> [(&'static str,
 }
 
 /// Metrics of the free disk space, the clock, the backups and damaged data.
-fn condition(host: &HostState) -> [(&'static str, &'static str, u64); 8] {
+fn condition(host: &HostState) -> [(&'static str, &'static str, u64); 9] {
     let help = "How little disk space is free. 1: less than disk.free_alarm; 2: less than disk.free_min; 3: less than a \
                 quarter of that.";
     [
@@ -105,6 +105,11 @@ fn condition(host: &HostState) -> [(&'static str, &'static str, u64); 8] {
             "machines_damaged",
             "Machines whose data was damaged on this host since its start. The host rebuilds it.",
             host.damage.count() as u64,
+        ),
+        (
+            "log_damaged",
+            "1 if a table of the log is damaged, so that the log no longer frees its disk space. Replace the host.",
+            u64::from(host.damaged_table.borrow().is_some()),
         ),
     ]
 }

@@ -115,6 +115,17 @@ impl Machines {
         Some(vec![("forwarding", why)])
     }
 
+    /// Waits until a table of the log turns out to be damaged, and then has the logs checked: RocksDB does not say whose entries
+    /// the damaged block has.
+    pub async fn check_logs_after_damage(self: Arc<Self>) {
+        let host = &self.shared.host;
+        if host.damaged_table.subscribe().wait_for(Option::is_some).await.is_ok() {
+            let directory = host.directory.current();
+            let replicas = directory.machines.values().filter_map(|record| self.replica(record.group));
+            replicas.for_each(|replica| replica.check_log(&self.shared));
+        }
+    }
+
     /// The size of the logs of all groups, in bytes; 0 if they are in memory.
     pub fn log_bytes(&self) -> u64 {
         match &self.logs {

@@ -77,6 +77,7 @@ pub struct Replica {
     pub forks: Forks,
     /// Where the log of an earlier replica on this host ended. This one is not up to date before that.
     behind_until: Index,
+    log_reader: Arc<dyn telegraft_raft::Storage + Send + Sync>,
     running: Mutex<Option<Tasks>>,
     tasks: Mutex<Vec<AbortHandle>>,
 }
@@ -142,7 +143,7 @@ impl Replica {
         let transfers = Transfers::new(host.clone(), group.clone(), node.clone());
         let check = (id != DIRECTORY_GROUP && !is_new)
             .then(|| Box::pin(damaged_log::check_later(host.clone(), group.clone(), log_reader.clone())));
-        let forks = Forks::new(host.clone(), group.clone(), log_reader);
+        let forks = Forks::new(host.clone(), group.clone(), log_reader.clone());
         let proposals = checkpoints::carry_proposals(host.clone(), writes.clone(), proposed);
         let follow = members::follow_directory(host.clone(), group.clone(), node.clone(), groups.clone());
         // Each group has these tasks, which wait almost always: they box what they rarely do, so that they are small.
@@ -155,7 +156,7 @@ impl Replica {
         tasks.extend(check.map(|check| spawn_task("log's check", faults.clone(), check)));
         let behind_until = given_up.map_or(0, |old| old.log_index);
         let (running, tasks) = (Mutex::new(Some(running)), Mutex::new(tasks));
-        Ok(Self { group, node, writes, transfers, forks, behind_until, running, tasks })
+        Ok(Self { group, node, writes, transfers, forks, behind_until, log_reader, running, tasks })
     }
 
     /// Whether host `own`, which is this one, votes in the group, so that it has nearly all entries.
@@ -173,6 +174,12 @@ impl Replica {
         // A change of members is published in the turn that hands its entry to the machine. The read is answered in a
         // later turn, when the machine has applied that entry.
         until_linearizable(host, &self.group, &self.node, deadline).await
+    }
+
+    /// Has all entries of the log read in the background, and the replica quarantined if one is damaged.
+    pub fn check_log(&self, shared: &Shared) {
+        let check = damaged_log::check_later(shared.host.clone(), self.group.clone(), self.log_reader.clone());
+        self.add_task(spawn_task("log's check", shared.faults.clone(), check));
     }
 
     /// Registers a task that is aborted when the group stops.

@@ -1,5 +1,5 @@
 //! Damage to the entries in the log of one machine. A start reads only the last entry of each log, so such damage is found
-//! later: by the check that follows the start, or when the node needs the entry.
+//! later: by the check that follows the start or a failed merge of RocksDB's tables, or when the node needs the entry.
 //!
 //! The replica is then quarantined like one whose log has forked: it has lost an entry that it had acknowledged, so it neither
 //! votes nor follows. The host's other machines continue. A file records that, so that the next start reads the whole log before
@@ -33,6 +33,17 @@ static TURN: Semaphore = Semaphore::const_new(1);
 
 fn record_file(host: &HostState, group: &GroupState) -> PathBuf {
     host.settings.data_dir.join(format!("{RECORD}{}", group.id))
+}
+
+/// Describes a damaged table of the log, which concerns the whole host.
+pub fn trouble(host: &HostState) -> Option<String> {
+    let found = host.damaged_table.borrow().clone()?;
+    Some(format!(
+        "a table of this host's log is damaged ({found}). Machines whose entries can be read continue, but the log no longer \
+         frees its disk space, and gets slower. While the host still runs, save the machines that have no other replica with \
+         `telegraft backup`. Then replace the host with `telegraft host repair --replace`; docs/operations.md has the steps \
+         (\"A damaged log\")"
+    ))
 }
 
 /// Quarantines a replica whose log cannot be read.
@@ -69,7 +80,7 @@ pub fn check_if_recorded(host: &HostState, group: &GroupState, log: &dyn Storage
     let _ = fs::remove_file(file);
 }
 
-/// Reads all entries that a replica has at its start, slowly, and quarantines it if one is damaged.
+/// Reads all entries that a replica has now, slowly, and quarantines it if one is damaged.
 pub async fn check_later(host: Arc<HostState>, group: Arc<GroupState>, log: Arc<dyn Storage + Send + Sync>) {
     let (end, mut from) = (log.last_index().saturating_add(1), 0);
     sleep(DELAY).await;

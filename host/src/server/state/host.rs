@@ -160,6 +160,8 @@ pub struct HostState {
     pub archives: Backups,
     /// Machines whose data is damaged on this host.
     pub damage: Damage,
+    /// What RocksDB has found in a table of the log that it could not merge.
+    pub damaged_table: watch::Sender<Option<String>>,
     /// Held by the machine whose checkpoint is next. The others wait in the order of their arrival.
     pub checkpoint_turn: tokio::sync::Mutex<()>,
     /// Whether this host was told to stop. Then it must not get leadership again.
@@ -192,6 +194,7 @@ impl HostState {
             backups: Backups::new("backup"),
             archives: Backups::new("log archive"),
             damage: Damage::default(),
+            damaged_table: watch::Sender::new(None),
             checkpoint_turn: tokio::sync::Mutex::default(),
             stopping: AtomicBool::new(false),
             unfit: watch::Sender::default(),

@@ -7,7 +7,9 @@ use telegraft_directory::lag_us;
 use telegraft_machine::{ALARM_ATTEMPTS_MAX, MachineReader};
 use telegraft_proto::internal::WebhookProgress;
 
-use super::{certificate_names, clock, condition, doubts, group::GroupState, host::HostState, space::Level};
+use super::{
+    certificate_names, clock, condition, damaged_log, doubts, group::GroupState, host::HostState, space::Level,
+};
 
 /// Lists what an operator should know about this host although it is not a problem yet.
 pub fn alarms(host: &HostState) -> Vec<String> {
@@ -45,6 +47,7 @@ pub fn troubles(host: &HostState, group: &GroupState, machine: &MachineReader) -
         .chain(of_group)
         .chain(parked(host, group, machine))
         .chain(stopped_webhooks(host, group))
+        .chain(damaged_log::trouble(host))
         .chain(full)
         .chain(space)
         .chain(clock)
