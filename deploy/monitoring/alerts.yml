@@ -67,6 +67,14 @@ groups:
           summary: "{{ $labels.instance }} has found damaged data."
           description: "Check its disk and its memory. The host rebuilds a machine's data, and the alert ends when it is started again. If its log is damaged, do not stop it yet: `telegraft status` says what to do."
 
+      - alert: TelegraftLogsContradict
+        expr: telegraft_machines_contradicted > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "Other hosts have contradicted a log of {{ $labels.instance }}."
+          description: "A host has lost entries or voted twice. Keep all data folders; `telegraft status` and the host's log say what to do."
+
       - alert: TelegraftDiskLow
         expr: telegraft_disk_shortage == 1
         for: 5m

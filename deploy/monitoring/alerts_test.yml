@@ -92,6 +92,18 @@ tests:
         eval_time: 1m
         exp_samples: [{labels: '{alertname="TelegraftDataDamaged"}', value: 1}]
 
+  - name: a contradiction raises an alert at once
+    interval: 1m
+    input_series:
+      - {series: 'telegraft_machines_contradicted{job="telegraft",instance="a"}', values: '0 0 1x3'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 2m
+        exp_samples: [{labels: '{alertname="TelegraftLogsContradict"}', value: 1}]
+
   - name: a full disk replaces the alert for a low one
     interval: 1m
     input_series:

@@ -323,3 +323,184 @@ async fn a_damaged_entry_quarantines_one_replica_until_the_host_is_repaired() ->
     .await?;
     cluster.passed()
 }
+
+/// Runs a command at a host until it succeeds, and returns what it prints.
+async fn succeed(cluster: &Cluster, host: u64, line: &str) -> Result<String> {
+    let arguments: Vec<&str> = line.split(' ').collect();
+    until(line, PATIENCE, async || {
+        let ran = at(cluster.client(host)?, &arguments).await?;
+        ensure!(ran.code == 0, "{ran:?}");
+        Ok(ran.stdout)
+    })
+    .await
+}
+
+/// Starts hosts with the machines `acct2` and `acct3`, of which the latter has a value.
+async fn with_accounts(hosts: u64, tables: &str) -> Result<Cluster> {
+    let mut cluster = Cluster::start_with(Plan { hosts, tables: tables.to_owned(), ..Plan::default() }).await?;
+    cluster.install(telegraft_modules::KV).await?;
+    for name in ["acct2", "acct3"] {
+        succeed(&cluster, 1, &format!("machine create {name} --from main")).await?;
+    }
+    succeed(&cluster, 1, r#"call Kv/Put {"key":"third"} --machine acct3"#).await?;
+    Ok(cluster)
+}
+
+/// Checks that a host has both machines, each with its own data.
+async fn check_accounts(cluster: &Cluster, host: u64) -> Result<()> {
+    for (name, has_it) in [("acct3", true), ("acct2", false)] {
+        let select = format!("sql SELECT*FROM(pairs) --machine {name}");
+        until(&select, PATIENCE, async || {
+            let rows = succeed(cluster, host, &select).await?;
+            // The key, in hexadecimal.
+            ensure!(rows.contains("7468697264") == has_it, "{name}: {rows}");
+            Ok(())
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+/// Stops a host, and returns its directory's file, which then has all changes.
+fn stopped_directory(cluster: &mut Cluster, host: u64) -> Result<PathBuf> {
+    cluster.host_mut(host)?.terminate(PATIENCE)?;
+    let file = cluster.host(host)?.data_dir().join("directory/directory.db");
+    rusqlite::Connection::open(&file)?.execute_batch("PRAGMA wal_checkpoint(TRUNCATE)")?;
+    Ok(file)
+}
+
+/// Changes the directory for so long that the hosts usually compact its log.
+async fn compact_directory(cluster: &Cluster) -> Result<()> {
+    // The log is examined once a second, and is compacted the second time.
+    for round in 0..2 {
+        for _ in 0..10 {
+            succeed(cluster, 1, &format!("token create t{round}-{} --role read", fastrand::u32(..))).await?;
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(1100)).await;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_directory_is_rebuilt_from_its_log() -> Result<()> {
+    let mut cluster = with_accounts(1, "").await?;
+    let file = stopped_directory(&mut cluster, 1)?;
+    // `acct3` becomes `acct2`.
+    let mut bytes = fs::read(&file)?;
+    let names: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(b"acct3")).collect();
+    names.iter().for_each(|at| bytes[at + 4] ^= 1);
+    fs::write(&file, &bytes)?;
+    cluster.start_host(1).await?;
+    check_accounts(&cluster, 1).await?;
+    ensure!(cluster.host(1)?.output()?.contains("directory.db is damaged"));
+    ensure!(fs::read(file.with_file_name("damaged/directory.db"))? == bytes);
+    ensure!(succeed(&cluster, 1, "status").await?.contains("the cluster's directory was damaged"));
+
+    fs::remove_file(stopped_directory(&mut cluster, 1)?)?;
+    fs::remove_dir_all(cluster.host(1)?.data_dir().join("machines/3"))?;
+    cluster.start_host(1).await?;
+    check_accounts(&cluster, 1).await?;
+    let output = cluster.host(1)?.output()?;
+    ensure!(output.contains("directory.db is missing") && output.contains("the machine's database is missing"));
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_directory_with_a_compacted_log_is_copied_from_another_host() -> Result<()> {
+    let mut cluster = with_accounts(3, "[snapshots]\nentries = 10\n").await?;
+    let mut is_compacted = false;
+    for _ in 0..5 {
+        compact_directory(&cluster).await?;
+        let before = cluster.host(3)?.output()?.len();
+        fs::write(stopped_directory(&mut cluster, 3)?, "")?;
+        cluster.start_host(3).await?;
+        check_accounts(&cluster, 3).await?;
+        is_compacted = cluster.host(3)?.output()?[before..].contains("rebuilt from another host's state");
+        if is_compacted {
+            break;
+        }
+    }
+    ensure!(is_compacted && succeed(&cluster, 3, "token list").await?.contains("t0-"));
+
+    // Without a majority, it does not know whether it has all tokens, and serves nothing.
+    let file = stopped_directory(&mut cluster, 3)?;
+    [1, 2].into_iter().try_for_each(|id| cluster.kill(id))?;
+    fs::remove_file(file)?;
+    cluster.host_mut(3)?.start()?;
+    until("the host to say why it waits", PATIENCE, async || {
+        let status = cluster.client(3)?.status(false).await?;
+        ensure!(status.waiting.contains("rebuilds its copy") && status.machines.is_empty(), "{status:?}");
+        Ok(())
+    })
+    .await?;
+    // It also waits after a restart.
+    cluster.kill(3)?;
+    cluster.host_mut(3)?.start()?;
+    cluster.start_host(1).await?;
+    check_accounts(&cluster, 3).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_only_host_does_not_start_with_a_directory_that_cannot_be_rebuilt() -> Result<()> {
+    let mut cluster = with_accounts(1, "[snapshots]\nentries = 10\n").await?;
+    let (file, bytes) = until("a refusal", 4 * PATIENCE, async || {
+        compact_directory(&cluster).await?;
+        let file = stopped_directory(&mut cluster, 1)?;
+        let bytes = fs::read(&file)?;
+        fs::write(&file, &bytes[..5000])?;
+        // It starts if its log was not compacted yet.
+        ensure!(cluster.start_host(1).await.is_err());
+        Ok((file, bytes))
+    })
+    .await?;
+    ensure!(cluster.host(1)?.output()?.contains("cannot be rebuilt") && fs::read(&file)? == bytes[..5000]);
+    cluster.host_mut(1)?.end();
+    fs::remove_file(&file)?;
+    ensure!(cluster.start_host(1).await.is_err() && !file.exists());
+    cluster.host_mut(1)?.end();
+    fs::write(&file, bytes)?;
+    cluster.start_host(1).await?;
+    check_accounts(&cluster, 1).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_that_cannot_start_is_a_problem() -> Result<()> {
+    let mut cluster = with_accounts(3, "").await?;
+    cluster.kill(3)?;
+    let promises = cluster.host(3)?.data_dir().join("given-up");
+    fs::create_dir_all(&promises)?;
+    fs::write(promises.join("2"), "{")?;
+    cluster.start_host(3).await?;
+    until("the problem", PATIENCE, async || {
+        let all = at(cluster.client(1)?, &["status"]).await?;
+        ensure!(all.code == 1 && all.stdout.contains("other machines have problems: acct2"), "{all:?}");
+        let one = at(cluster.client(1)?, &["status", "--machine", "acct2"]).await?;
+        ensure!(one.code == 1 && one.stdout.contains("cannot start") && one.stdout.contains("is damaged"), "{one:?}");
+        Ok(())
+    })
+    .await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_status_after_a_recovery_has_no_row_for_the_lost_hosts_of_a_machine() -> Result<()> {
+    let mut cluster = Cluster::start().await?;
+    for name in ["a", "b", "c"] {
+        succeed(&cluster, 1, &format!("machine create {name} --replicas 1")).await?;
+    }
+    cluster.ids().into_iter().try_for_each(|id| cluster.kill(id))?;
+    let config = cluster.host(1)?.config();
+    succeed(&cluster, 1, &format!("cluster recover --yes --config {}", config.display())).await?;
+    cluster.start_host(1).await?;
+    until("a machine whose hosts are gone", PATIENCE, async || {
+        let machines = cluster.client(1)?.status(false).await?.machines;
+        ensure!(machines.iter().flat_map(|machine| &machine.peers).any(|peer| peer.client_address.is_empty()));
+        let status = at(cluster.client(1)?, &["status"]).await?;
+        ensure!(status.stdout.contains("have problems") && !status.stdout.contains("cannot be reached"), "{status:?}");
+        Ok(())
+    })
+    .await?;
+    cluster.passed()
+}

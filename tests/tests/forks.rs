@@ -149,6 +149,25 @@ async fn a_host_with_an_old_copy_of_its_data_says_so_until_it_is_replaced() -> R
     put_back(&cluster, victim, &copy)?;
     cluster.start_host(victim).await?;
     until_it_says(&cluster, victim, "this host has lost entries that it had acknowledged").await?;
+    ensure!(cluster.machine(victim).await?.halted.contains("no longer votes"), "it is not quarantined");
+    let metrics = http::get(cluster.host(victim)?.addresses().http, "/metrics").await?.body;
+    ensure!(!metrics.contains("telegraft_machines_contradicted 0"), "{metrics}");
+    ensure!(metrics.contains("telegraft_alarms{machine=\"main\"} 1"), "{metrics}");
+    let record = cluster.host(victim)?.data_dir().join("forked-1");
+    until("the record", PATIENCE, async || {
+        ensure!(fs::read_to_string(&record)?.contains("lost entries"));
+        Ok(())
+    })
+    .await?;
+
+    // It stays quarantined without the leader that has noticed it.
+    let third = victim % 3 + 1;
+    cluster.kill(victim)?;
+    cluster.kill(leader)?;
+    cluster.start_host(victim).await?;
+    until_it_says(&cluster, victim, "no longer votes").await?;
+    cluster.start_host(leader).await?;
+    ensure!(cluster.machine(third).await?.halted.is_empty());
 
     // Rebuild the host, as the message recommends.
     cluster.kill(victim)?;

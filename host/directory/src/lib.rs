@@ -16,10 +16,11 @@
 //! | `webhooks` | webhooks, and how their positions move |
 //! | `audit`, `actions` | the audit log, and what it records of each command |
 //! | `modules` | the files with the modules' bytes |
+//! | `checksum` | the checksum of the SQLite file |
 //! | `members` | the next step of a group from its current members to the wanted ones |
 //! | `machine` | the implementation of [`Machine`](telegraft_ports::Machine), durable in SQLite |
 //!
-//! Everything except `machine` and `modules` is pure: the same commands give the same records on every host.
+//! Everything except `machine`, `checksum` and `modules` is pure: the same commands give the same records on every host.
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
@@ -28,6 +29,7 @@ mod access;
 mod actions;
 mod audit;
 mod certificates;
+mod checksum;
 mod commands;
 mod machine;
 mod members;

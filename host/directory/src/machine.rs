@@ -1,13 +1,19 @@
 //! The directory as a replicated state machine. Owns its SQLite file, in which every record is a row, and the files of the
 //! modules. A commit writes only changed records, and is durable when it returns.
 
-use std::{collections::BTreeSet, path::Path, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    io::{self, Read as _},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use imbl::{OrdMap, ordmap::DiffItem};
 use prost::Message;
-use rusqlite::{Connection, OptionalExtension as _, ToSql, Transaction, TransactionBehavior, params};
-use telegraft_ports::{Cause, Digest, Machine, MachineFault, Outcome, Root, conf_state};
+use rusqlite::{Connection, ErrorCode, OptionalExtension as _, ToSql, TransactionBehavior, params};
+use telegraft_ports::{Cause, Digest, FaultKind, Machine, MachineFault, Outcome, Root, WaitsFor, conf_state};
 use telegraft_proto::internal::{
     Actor, Call, Command, DirectoryCommand, DirectoryState, HostRecord, MachineRecord, RaftSnapshot, StoreModule,
     command, directory_command::Body,
@@ -16,12 +22,17 @@ use telegraft_raft::{Entry, EntryKind, Index, Snapshot, SnapshotMeta, Storage};
 
 use crate::{
     actions,
+    checksum::Checksum,
     commands::{self, ACCESS_LEVEL, FEATURE_LEVEL},
     modules::ModuleFiles,
     state::{State, StoredModule},
 };
 
 const FILE: &str = "directory.db";
+/// The folder of a damaged file, in the directory's folder.
+const DAMAGED_FOLDER: &str = "damaged";
+/// Number of prepared statements that are kept: all that a commit may need.
+const STATEMENTS_MAX: usize = 40;
 
 const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS head (
@@ -61,11 +72,14 @@ pub fn command_by(actor: Option<Actor>, body: Body) -> Command {
 /// The directory of this host. It publishes each new state to its readers.
 pub struct Directory {
     file: Connection,
+    checksum: Checksum,
     modules: ModuleFiles,
     state: State,
     applied: Index,
     restored_from: Option<SnapshotMeta>,
     halted: Option<String>,
+    /// Whether it waits for another host's state.
+    awaits_data: bool,
     on_change: Box<dyn Fn(&State) + Send>,
 }
 
@@ -75,11 +89,23 @@ impl Directory {
     ///
     /// # Errors
     ///
-    /// Fails if the file cannot be opened or read.
+    /// Fails if the file cannot be opened or read; with [`FaultKind::Damaged`] if it is damaged.
     pub fn open(folder: &Path, on_change: impl Fn(&State) + Send + 'static) -> Result<Self, MachineFault> {
-        let path = folder.join(FILE);
-        let fault = |error: rusqlite::Error| fault(&format!("cannot open {}", path.display()), error);
+        let path = Self::file(folder);
+        let damaged =
+            |how: &str| MachineFault::new(format!("{} is damaged{how}", path.display())).of_kind(FaultKind::Damaged);
+        let fault = |error: rusqlite::Error| match is_damage(&error) {
+            true => damaged("").caused_by(Root(error)),
+            false => fault(&format!("cannot open {}", path.display()), error),
+        };
+        if has_bad_header(&path) {
+            return Err(damaged(": its header is invalid"));
+        }
         let file = Connection::open(&path).map_err(fault)?;
+        if !prepare(&file).map_err(fault)? {
+            return Err(damaged(": its structure is invalid"));
+        }
+        let checksum = Checksum::verify(&file).map_err(fault)?.ok_or_else(|| damaged(": its checksum is wrong"))?;
         let (applied, state, restored_from) = load(&file).map_err(fault)?;
         // Versions below `ACCESS_LEVEL` leave this row alone, and would have skipped changes such as a token's revocation.
         let written: Option<i64> =
@@ -94,9 +120,48 @@ impl Directory {
         }
         check_level(&state)?;
         let modules = ModuleFiles::of(folder);
-        modules.keep_only(&state.modules);
         on_change(&state);
-        Ok(Self { file, modules, state, applied, restored_from, halted: None, on_change: Box::new(on_change) })
+        let (halted, on_change) = (None, Box::new(on_change));
+        Ok(Self { file, checksum, modules, state, applied, restored_from, halted, awaits_data: false, on_change })
+    }
+
+    /// The path of the directory's file in its folder.
+    #[must_use]
+    pub fn file(folder: &Path) -> PathBuf {
+        folder.join(FILE)
+    }
+
+    /// Moves the file of a directory that is not open to the folder `damaged`. The directory then begins empty.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be moved.
+    pub fn set_aside(folder: &Path) -> Result<(), MachineFault> {
+        let aside = folder.join(DAMAGED_FOLDER);
+        let move_all = || {
+            fs::create_dir_all(&aside)?;
+            // The database first: SQLite does not use a WAL for an empty one.
+            for name in ["", "-wal", "-shm", "-journal"].map(|ending| format!("{FILE}{ending}")) {
+                match fs::rename(folder.join(&name), aside.join(&name)) {
+                    Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                    _ => {}
+                }
+            }
+            [&aside, folder].into_iter().try_for_each(|folder| File::open(folder)?.sync_all())
+        };
+        let failed =
+            |error| MachineFault::new(format!("cannot move {FILE} to {}", aside.display())).caused_by(Root(error));
+        move_all().map_err(failed)
+    }
+
+    /// Applies nothing until it is restored, because the log no longer has its next entry.
+    pub fn await_data(&mut self) {
+        self.awaits_data = true;
+    }
+
+    /// Removes the files of modules that the directory does not have. It must be as new as it has ever been on this host.
+    pub fn remove_unused_modules(&self) {
+        self.modules.keep_only(&self.state.modules);
     }
 
     /// Writes the files of modules that only the directory's log has: earlier versions left the bytes there.
@@ -122,13 +187,14 @@ impl Directory {
     ) -> Result<(), MachineFault> {
         next.index = applied;
         let saved = self.file.transaction_with_behavior(TransactionBehavior::Immediate).and_then(|transaction| {
-            save_hosts(&transaction, &self.state, &next)?;
             let (old, by_number) = (&self.state, |number: &u64| number.cast_signed());
-            save_records(&transaction, "machines", [&old.machines, &next.machines], by_number)?;
-            save_records(&transaction, "audit", [&old.audit.records, &next.audit.records], by_number)?;
-            save_records(&transaction, "access", [&old.access.records, &next.access.records], String::clone)?;
-            save_records(&transaction, "webhooks", [&old.webhooks, &next.webhooks], by_number)?;
-            save_modules(&transaction, &self.state, &next)?;
+            let mut rows = Rows { file: &transaction, checksum: self.checksum };
+            save_hosts(&mut rows, old, &next)?;
+            save_records(&mut rows, "machines", [&old.machines, &next.machines], by_number)?;
+            save_records(&mut rows, "audit", [&old.audit.records, &next.audit.records], by_number)?;
+            save_records(&mut rows, "access", [&old.access.records, &next.access.records], String::clone)?;
+            save_records(&mut rows, "webhooks", [&old.webhooks, &next.webhooks], by_number)?;
+            save_modules(&mut rows, old, &next)?;
             let head = DirectoryState {
                 cluster_id: next.cluster_id.clone(),
                 name: next.name.clone(),
@@ -136,17 +202,14 @@ impl Directory {
                 last_group: next.last_group,
                 ..DirectoryState::default()
             };
-            transaction.prepare_cached("INSERT OR REPLACE INTO head VALUES (0, ?1, ?2, ?3)")?.execute(params![
-                applied.cast_signed(),
-                head.encode_to_vec(),
-                restored_from.as_ref().map(encode_meta)
-            ])?;
-            transaction
-                .prepare_cached("INSERT OR REPLACE INTO writer VALUES (0, ?1)")?
-                .execute([applied.cast_signed()])?;
-            transaction.commit()
+            let meta = restored_from.as_ref().map(encode_meta);
+            rows.put(("head", "id"), &0, params![applied.cast_signed(), head.encode_to_vec(), meta])?;
+            rows.put(("writer", "id"), &0, params![applied.cast_signed()])?;
+            let checksum = rows.checksum;
+            checksum.store(&transaction)?;
+            transaction.commit().map(|()| checksum)
         });
-        saved.map_err(|error| fault("cannot write its file", error))?;
+        self.checksum = saved.map_err(|error| fault("cannot write its file", error))?;
         for change in self.state.modules.diff(&next.modules) {
             if let DiffItem::Remove(digest, _) = change {
                 self.modules.remove(digest);
@@ -218,7 +281,7 @@ impl Machine for Directory {
         })?;
         let state = State::from(state);
         check_level(&state)?;
-        self.halted = None;
+        (self.halted, self.awaits_data) = (None, false);
         self.save(state, snapshot.meta.index, Some(snapshot.meta.clone()))
     }
 
@@ -227,7 +290,11 @@ impl Machine for Directory {
     }
 
     fn halted(&self) -> Option<String> {
-        self.halted.clone()
+        self.halted.clone().or_else(|| self.waits_for().map(|wait| wait.to_string()))
+    }
+
+    fn waits_for(&self) -> Option<WaitsFor> {
+        self.awaits_data.then_some(WaitsFor::Data)
     }
 }
 
@@ -267,9 +334,28 @@ fn apply(state: &mut State, entry: &Entry) -> Option<(Outcome, Option<StoreModul
     Some((outcome, chunk.filter(|_| is_stored)))
 }
 
+/// Changes rows in a transaction, and the checksum with them. A table is named together with the column of its key.
+struct Rows<'t> {
+    file: &'t Connection,
+    checksum: Checksum,
+}
+
+impl Rows<'_> {
+    fn put(&mut self, table: (&str, &str), key: &dyn ToSql, values: &[&dyn ToSql]) -> rusqlite::Result<()> {
+        let put = format!("INSERT OR REPLACE INTO {} VALUES (?{})", table.0, ", ?".repeat(values.len()));
+        let write = || self.file.prepare_cached(&put)?.execute(&*[&[key], values].concat());
+        self.checksum.change(self.file, table, key, write)
+    }
+
+    fn delete(&mut self, table: (&str, &str), key: &dyn ToSql) -> rusqlite::Result<()> {
+        let delete = format!("DELETE FROM {} WHERE {} = ?1", table.0, table.1);
+        self.checksum.change(self.file, table, key, || self.file.prepare_cached(&delete)?.execute([key]))
+    }
+}
+
 /// Writes new and changed records, and deletes those that no longer exist. `id` converts a key to the table's.
 fn save_records<K: Ord + Clone, R: Message + PartialEq, I: ToSql>(
-    transaction: &Transaction<'_>,
+    rows: &mut Rows<'_>,
     table: &str,
     [old, new]: [&OrdMap<K, Arc<R>>; 2],
     id: impl Fn(&K) -> I,
@@ -277,37 +363,26 @@ fn save_records<K: Ord + Clone, R: Message + PartialEq, I: ToSql>(
     for change in old.diff(new) {
         match change {
             DiffItem::Add(key, record) | DiffItem::Update { new: (key, record), .. } => {
-                put(transaction, table, id(key), &**record)?;
+                rows.put((table, "id"), &id(key), params![record.encode_to_vec()])?;
             }
-            DiffItem::Remove(key, _) => {
-                transaction.prepare_cached(&format!("DELETE FROM {table} WHERE id = ?1"))?.execute([id(key)])?;
-            }
+            DiffItem::Remove(key, _) => rows.delete((table, "id"), &id(key))?,
         }
     }
     Ok(())
 }
 
 /// Writes new and changed hosts. None is ever deleted.
-fn save_hosts(transaction: &Transaction<'_>, old: &State, new: &State) -> rusqlite::Result<()> {
+fn save_hosts(rows: &mut Rows<'_>, old: &State, new: &State) -> rusqlite::Result<()> {
     for (id, record) in new.hosts.iter().filter(|(id, record)| old.hosts.get(id) != Some(record)) {
-        put(transaction, "hosts", id.cast_signed(), &**record)?;
+        rows.put(("hosts", "id"), &id.cast_signed(), params![record.encode_to_vec()])?;
     }
     Ok(())
 }
 
-fn put(transaction: &Transaction<'_>, table: &str, id: impl ToSql, record: &impl Message) -> rusqlite::Result<()> {
-    let mut put = transaction.prepare_cached(&format!("INSERT OR REPLACE INTO {table} VALUES (?1, ?2)"))?;
-    put.execute(params![id, record.encode_to_vec()]).map(drop)
-}
-
 /// Writes new and changed modules, and deletes removed ones.
-fn save_modules(transaction: &Transaction<'_>, old: &State, new: &State) -> rusqlite::Result<()> {
-    let mut put = transaction
-        .prepare_cached("INSERT OR REPLACE INTO modules (digest, size, stored, first) VALUES (?1, ?2, ?3, ?4)")?;
-    let mut remove = transaction.prepare_cached("DELETE FROM modules WHERE digest = ?1")?;
-    // Earlier versions do not know this table, and may open the file again.
-    let mut retire = transaction.prepare_cached("INSERT OR REPLACE INTO retired VALUES (?1, ?2)")?;
-    let mut resume = transaction.prepare_cached("DELETE FROM retired WHERE digest = ?1")?;
+fn save_modules(rows: &mut Rows<'_>, old: &State, new: &State) -> rusqlite::Result<()> {
+    // Earlier versions do not know the second table, and may open the file again.
+    let (modules, retired) = (("modules", "digest"), ("retired", "digest"));
     for change in old.modules.diff(&new.modules) {
         let (digest, module) = match change {
             DiffItem::Add(digest, module) | DiffItem::Update { new: (digest, module), .. } => (digest, Some(module)),
@@ -315,14 +390,14 @@ fn save_modules(transaction: &Transaction<'_>, old: &State, new: &State) -> rusq
         };
         match module {
             Some(&StoredModule { size, stored, first, .. }) => {
-                put.execute(params![digest.0, size.cast_signed(), stored.cast_signed(), first.cast_signed()])?
+                rows.put(modules, &digest.0, params![size.cast_signed(), stored.cast_signed(), first.cast_signed()])?;
             }
-            None => remove.execute([digest.0])?,
-        };
+            None => rows.delete(modules, &digest.0)?,
+        }
         match module.map_or(0, |module| module.retired) {
-            0 => resume.execute([digest.0])?,
-            at => retire.execute(params![digest.0, at.cast_signed()])?,
-        };
+            0 => rows.delete(retired, &digest.0)?,
+            at => rows.put(retired, &digest.0, params![at.cast_signed()])?,
+        }
     }
     Ok(())
 }
@@ -363,11 +438,35 @@ fn chunk_of(entry: &Entry) -> Option<StoreModule> {
     }
 }
 
-fn load(file: &Connection) -> rusqlite::Result<(Index, State, Option<SnapshotMeta>)> {
+/// Whether the file's header has damage that SQLite accepts: it takes a file of one byte for a new one, and only reads one whose
+/// write version, at offset 18, is unknown.
+fn has_bad_header(path: &Path) -> bool {
+    let mut header = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(19).read_to_end(&mut header));
+    read.is_ok_and(|bytes| bytes > 0 && header.get(18).is_none_or(|version| *version > 2))
+}
+
+/// Whether an error at the start is caused by the file's content, and not by the disk or the system.
+fn is_damage(error: &rusqlite::Error) -> bool {
+    use ErrorCode::{ConstraintViolation, DatabaseCorrupt, NotADatabase, TooBig, Unknown};
+    error
+        .sqlite_error_code()
+        .is_none_or(|code| matches!(code, DatabaseCorrupt | NotADatabase | Unknown | TooBig | ConstraintViolation))
+}
+
+/// Sets up the connection, and creates the tables that are missing. Returns whether the file's structure is intact.
+fn prepare(file: &Connection) -> rusqlite::Result<bool> {
+    file.set_prepared_statement_cache_capacity(STATEMENTS_MAX);
+    if file.pragma_query_value(None, "integrity_check", |row| row.get::<_, String>(0))? != "ok" {
+        return Ok(false);
+    }
     file.pragma_update(None, "journal_mode", "WAL")?;
     // A power loss must not undo an acknowledged change of the members.
     file.pragma_update(None, "synchronous", "FULL")?;
-    file.execute_batch(SCHEMA)?;
+    file.execute_batch(SCHEMA).map(|()| true)
+}
+
+fn load(file: &Connection) -> rusqlite::Result<(Index, State, Option<SnapshotMeta>)> {
     let head = file
         .query_row("SELECT applied, state, restored_from FROM head", [], |row| {
             Ok((row.get::<_, i64>(0)?, decode::<DirectoryState>(row, 1)?, row.get::<_, Option<Vec<u8>>>(2)?))

@@ -81,7 +81,9 @@ pub async fn run(target: &Target, args: &StatusArgs, output: Output) -> Result<(
         }
         for status in seen.iter().filter_map(|one| one.answer.as_ref().ok()) {
             for peer in status.machines.iter().flat_map(|machine| &machine.peers) {
-                if !known.contains_key(&peer.host_id) && !asked.contains(&peer.client_address) {
+                // A host that was removed from the cluster has no address, but may still be a member of a group.
+                let has_address = !peer.client_address.is_empty();
+                if has_address && !known.contains_key(&peer.host_id) && !asked.contains(&peer.client_address) {
                     waiting.push(peer.client_address.clone());
                 }
             }
@@ -376,7 +378,7 @@ fn row(one: &Seen, verdict: &Verdict, output: Output) -> Vec<Cell> {
         if machine.changes_engine {
             Cell::new("waits for upgrade")
         } else if !machine.halted.is_empty() {
-            output.bad("halted")
+            output.bad(if machine.role() == Role::Unspecified { "cannot start" } else { "halted" })
         } else if machine.leader_id == 0 {
             output.bad("no leader")
         } else {

@@ -84,7 +84,8 @@ use self::{
     joining::{become_member, check_folder, keep, own_address, record},
     listen::{Incoming, bind},
     machines::{
-        Logs, Machines, backups, directory_log, engines, follow, replica::Shared, restores, snapshots, unneeded,
+        Logs, Machines, backups, directory_data, directory_log, engines, follow, replica::Shared, restores, snapshots,
+        unneeded,
     },
     operations::{hosts::Hosts, members},
     peers::{fetch::Fetches, roster::Roster, round_trips},
@@ -268,6 +269,7 @@ impl Host {
         let machines = Machines::start(shared, logs, compiler.clone())?;
         let directory = machines.replica(DIRECTORY_GROUP).context("the directory does not run")?;
         spawn_task("restores", faults.clone(), restores::remove_unused(host.clone(), directory.clone()));
+        spawn_task("directory's data", faults.clone(), directory_data::catch_up(machines.clone(), directory.clone()));
         let directory = directory.writes.clone();
         let hosts = Hosts::new(host.clone(), directory.clone());
         spawn_task("machines", faults.clone(), follow::follow_directory(machines.clone()));
@@ -313,6 +315,8 @@ impl Host {
         while self.services.machines.main().is_none() {
             if let Some(failed) = self.services.machines.main_failed() {
                 why.send_replace(format!("this host cannot start yet, and tries again: {failed}"));
+            } else if let Some(rebuilds) = self.services.machines.rebuilds_directory() {
+                why.send_replace(rebuilds);
             }
             tokio::time::sleep(INTERVAL).await;
         }

@@ -31,7 +31,7 @@ use tokio::sync::watch;
 use super::{
     group::start::{DIRECTORY_FOLDER, LOG_FOLDER, MACHINES_FOLDER, module_files, open_machine, prepare_log},
     joining::check_folder,
-    machines::modules::DirectoryModules,
+    machines::{directory_data::REBUILDING, modules::DirectoryModules},
     operations::forks,
     state::{
         damaged_log, given_up,
@@ -215,15 +215,21 @@ impl OldData {
 fn read_directory(settings: &Settings, logs: &Store) -> anyhow::Result<(Arc<State>, Found)> {
     let seen = Arc::<Mutex<Arc<State>>>::default();
     let told = seen.clone();
-    let opened = Directory::open(&settings.data_dir.join(DIRECTORY_FOLDER), move |state| {
+    let (folder, log) = (settings.data_dir.join(DIRECTORY_FOLDER), logs.group(DIRECTORY_GROUP)?);
+    let opened = Directory::open(&folder, move |state| {
         *told.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(state.clone());
     });
     let directory = opened.context("cannot read the list of hosts and machines")?;
-    directory.take_modules_from(&logs.group(DIRECTORY_GROUP)?)?;
+    let needed = if folder.join(REBUILDING).exists() { log.initial_state()?.0.commit } else { 0 };
+    ensure!(
+        directory.applied_index() >= needed.max(log.first_index().saturating_sub(1)),
+        "this host has lost its list of hosts and machines: recover from another one, and keep this data folder"
+    );
+    directory.take_modules_from(&log)?;
     let state = seen.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let record =
         state.machines.get(&DIRECTORY_GROUP).context("this host has no list of hosts and machines yet")?.clone();
-    let found = found(&logs.group(DIRECTORY_GROUP)?, record, &directory)?;
+    let found = found(&log, record, &directory)?;
     Ok((state, found))
 }
 

@@ -241,7 +241,11 @@ async fn break_hosts(cluster: &mut Cluster, prometheus: &mut Prometheus) -> Resu
     };
     prometheus.fires(&["MachineHalted"], tamper).await?;
 
-    prometheus.fires(&["NoLeader"], async || [2, 3].into_iter().try_for_each(|id| cluster.kill(id))).await?;
+    prometheus.fires(&["LogsContradict"], async || put_back_an_old_copy(cluster).await).await?;
+
+    // Its quarantined replica knows no leader.
+    cluster.kill(3)?;
+    prometheus.fires(&["NoLeader"], async || cluster.kill(2)).await?;
     let write = async || {
         for _ in 0..3 {
             ensure!(put_with(cluster.client(1)?, &[("grpc-timeout", "1S")]).await.is_err());
@@ -249,4 +253,24 @@ async fn break_hosts(cluster: &mut Cluster, prometheus: &mut Prometheus) -> Resu
         Ok(())
     };
     prometheus.fires(&["WritesFailing"], write).await
+}
+
+/// Starts host 3, which does not lead, with a copy of its data folder that lacks an entry that it has acknowledged.
+async fn put_back_an_old_copy(cluster: &mut Cluster) -> Result<()> {
+    let (data, copy) = (cluster.host(3)?.data_dir(), cluster.folder()?.join("copy"));
+    cluster.host_mut(3)?.terminate(PATIENCE)?;
+    ensure!(Command::new("cp").arg("-a").args([&data, &copy]).status().await?.success());
+    cluster.start_host(3).await?;
+    put(cluster, "a", 3).await?;
+    let written = cluster.machine(1).await?.commit_index.max(cluster.machine(2).await?.commit_index);
+    until("the acknowledgment", PATIENCE, async || {
+        let peers = [cluster.machine(1).await?.peers, cluster.machine(2).await?.peers].concat();
+        ensure!(peers.iter().any(|peer| peer.host_id == 3 && peer.match_index >= written));
+        Ok(())
+    })
+    .await?;
+    cluster.kill(3)?;
+    fs::remove_dir_all(&data)?;
+    fs::rename(copy, data)?;
+    cluster.start_host(3).await
 }

@@ -167,9 +167,73 @@ fn a_file_that_an_older_version_has_advanced_is_refused() {
     let folder = tempfile::tempdir().unwrap();
     let (mut directory, _) = open(folder.path());
     directory.apply(&entries()).unwrap();
-    directory.file.execute("UPDATE head SET applied = 9", []).unwrap();
+    directory.file.execute("INSERT OR REPLACE INTO head SELECT 0, 9, state, restored_from FROM head", []).unwrap();
     drop(directory);
     assert!(Directory::open(folder.path(), |_| {}).is_err_and(|fault| fault.to_string().contains("too old")));
+}
+
+/// Whether the directory in a folder is found to be damaged. Otherwise it must have this state.
+fn is_damaged(folder: &Path, state: &State) -> bool {
+    match Directory::open(folder, |_| {}) {
+        Ok(directory) => assert_eq!(directory.state, *state),
+        Err(fault) => {
+            assert!(fault.kind == FaultKind::Damaged && fault.to_string().contains(" is damaged"), "{fault:?}");
+            return true;
+        }
+    }
+    false
+}
+
+/// The file of a directory with a few records, and its state.
+fn written(folder: &Path) -> (Vec<u8>, State) {
+    let (mut directory, _) = open(folder);
+    directory.apply(&[entries(), vec![chunk(6, 0, MODULE.len()), remove(7, 0)]].concat()).unwrap();
+    let state = directory.state.clone();
+    drop(directory);
+    (fs::read(Directory::file(folder)).unwrap(), state)
+}
+
+#[test]
+fn a_flipped_bit_or_a_truncation_is_noticed_or_harmless() {
+    let folder = tempfile::tempdir().unwrap();
+    let ((bytes, state), path) = (written(folder.path()), Directory::file(folder.path()));
+    let used = (0..bytes.len()).filter(|at| *at < 100 || (bytes[*at] != 0 && at % 7 == 0));
+    for at in used {
+        let mut flipped = bytes.clone();
+        flipped[at] ^= 1 << (at % 8);
+        fs::write(&path, flipped).unwrap();
+        is_damaged(folder.path(), &state);
+    }
+    for length in [1, 50, 4096, 10_000, bytes.len() - 4096] {
+        fs::write(&path, &bytes[..length]).unwrap();
+        assert!(is_damaged(folder.path(), &state), "{length}");
+    }
+}
+
+#[test]
+fn a_lost_or_outdated_row_is_noticed() {
+    let folder = tempfile::tempdir().unwrap();
+    let ((bytes, state), path) = (written(folder.path()), Directory::file(folder.path()));
+    for change in ["DELETE FROM machines WHERE id = 2", "DELETE FROM retired", "UPDATE modules SET stored = 9"] {
+        fs::write(&path, &bytes).unwrap();
+        Connection::open(&path).unwrap().execute(change, []).unwrap();
+        assert!(is_damaged(folder.path(), &state), "{change}");
+    }
+}
+
+#[test]
+fn a_file_that_a_version_without_checksums_has_written_gets_one() {
+    let folder = tempfile::tempdir().unwrap();
+    let ((bytes, mut state), path) = (written(folder.path()), Directory::file(folder.path()));
+    state.modules[&Digest::of(MODULE)].retired = 0;
+    let commit = "DELETE FROM retired; INSERT OR REPLACE INTO head SELECT * FROM head;";
+    for before in ["", "DROP TRIGGER unchecked; DROP TABLE checksum;"] {
+        fs::write(&path, &bytes).unwrap();
+        Connection::open(&path).unwrap().execute_batch(&format!("{before}{commit}")).unwrap();
+        assert!(!is_damaged(folder.path(), &state));
+        Connection::open(&path).unwrap().execute("DELETE FROM hosts", []).unwrap();
+        assert!(is_damaged(folder.path(), &state));
+    }
 }
 
 #[test]

@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
-use telegraft_directory::Permission;
+use telegraft_directory::{DIRECTORY_GROUP, MAIN_NAME, Permission};
 use telegraft_ports::FaultKind;
 use telegraft_proto::{
     internal::HostState as Standing,
@@ -58,6 +58,16 @@ impl Cluster for ClusterService {
             let digest = if request.get_ref().digest { Some(state_digest(&machine).await?) } else { None };
             machines.push(self.machine_status(&machine, digest));
         }
+        let failed = self.machines.all_failed().into_iter().map(|(group, why)| MachineStatus {
+            machine: host.machine_name(group),
+            halted: format!("it cannot be started, and this host tries again: {why}"),
+            engine: telegraft_machine::engine_name().into(),
+            ..MachineStatus::default()
+        });
+        let failed: Vec<_> = failed.filter(|failed| who.may(host, Permission::Inspect, &failed.machine)).collect();
+        // One may have started just now.
+        machines.retain(|machine| failed.iter().all(|failed| failed.machine != machine.machine));
+        machines.extend(failed);
         Ok(Response::new(self.host_status(&who, machines)))
     }
 
@@ -149,6 +159,8 @@ impl ClusterService {
     /// The status of this host, as `who` may see it.
     pub fn host_status(&self, who: &Who, machines: Vec<MachineStatus>) -> HostStatus {
         let host = &self.host;
+        let lists_failed = machines.iter().any(|machine| machine.role() == WireRole::Unspecified);
+        let not_started = self.machines.not_started().filter(|_| !lists_failed);
         HostStatus {
             cluster: host.member.cluster.clone(),
             cluster_id: host.member.cluster_id.to_string(),
@@ -161,7 +173,7 @@ impl ClusterService {
             disk_free_bytes: host.space.free_bytes(),
             // They may name any machine.
             alarms: match who.may_everywhere(host, Permission::Inspect) {
-                true => alarms(host).into_iter().chain(self.machines.not_started()).collect(),
+                true => alarms(host).into_iter().chain(not_started).collect(),
                 false => Vec::new(),
             },
         }
@@ -208,8 +220,15 @@ impl ClusterService {
                 .chain(reader.alarms())
                 .chain(failing_webhooks(&self.host, group))
                 .collect(),
-            troubles: troubles(&self.host, group, reader),
+            troubles: troubles(&self.host, group, reader).into_iter().chain(self.directory_trouble(group)).collect(),
         }
+    }
+
+    /// Why the directory has halted on this host. It is reported with `main`, which all hosts have.
+    fn directory_trouble(&self, with: &GroupState) -> Option<String> {
+        let why = self.machines.replica(DIRECTORY_GROUP)?.group.halted()?;
+        (self.host.machine_name(with.id) == MAIN_NAME)
+            .then(|| format!("the cluster's directory has halted here: {why}"))
     }
 
     fn peer_status(&self, group: &GroupState, id: NodeId, role: Role) -> PeerStatus {

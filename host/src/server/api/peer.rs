@@ -8,6 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_ports::{Digest, WaitsFor, conf_state};
 use telegraft_proto::{
     internal::{
@@ -22,7 +23,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{admission::account_of, forwarded, peer_certificate, snapshot};
 use crate::server::{
-    machines::{Machines, engines, replica::Replica, unneeded},
+    machines::{Machines, directory_data, engines, replica::Replica, unneeded},
     operations::hosts::Hosts,
     peers::{
         fetch::Fetches,
@@ -147,6 +148,10 @@ impl Peer for PeerService {
         let SnapshotRequest { group, index, name, offset } = request.into_inner();
         let missing = || Refusal::new(Cause::NoSuchTarget, "this host has no such snapshot");
         let replica = self.machines.replica(group).ok_or_else(missing)?;
+        if group == DIRECTORY_GROUP && name == directory_data::STATE_NAME {
+            let state = directory_data::state_for(&replica.group, index).ok_or_else(missing)?;
+            return Ok(Response::new(snapshot::send_bytes(&state.into())));
+        }
         let path = match self.machines.of_group(group) {
             Some(machine) => machine.snapshots.file(index, &name),
             None => self.module(&name, offset).await?,

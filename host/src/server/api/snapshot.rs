@@ -80,6 +80,16 @@ pub async fn send(
     Ok(ReceiverStream::new(queue))
 }
 
+/// Sends a state that is in memory.
+pub fn send_bytes(bytes: &Bytes) -> Parts {
+    let (parts, queue) = mpsc::channel(bytes.len() / PART_BYTES + 1);
+    for part in bytes.chunks(PART_BYTES) {
+        // The queue has room for all.
+        let _ = parts.try_send(Ok(SnapshotChunk { data: bytes.slice_ref(part) }));
+    }
+    ReceiverStream::new(queue)
+}
+
 /// Withdraws a snapshot if a file that was sent has changed since it was written. The receiver refuses it, and would get the
 /// same file again and again.
 async fn withdraw_if_damaged(group: &GroupState, index: Index, path: PathBuf) {

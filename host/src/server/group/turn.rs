@@ -208,6 +208,13 @@ impl<S: LogReader> Turn<S> {
             }
             self.inbox.append(&mut self.ports.reports);
             self.node.take_contradictions().into_iter().for_each(|one| self.group.doubts.raise(one));
+            if !self.ports.silent
+                && let Some(why) = self.group.doubts.loss()
+            {
+                // Its vote could elect a leader that lacks committed entries.
+                self.group.halt_forked(why);
+                self.leave_consensus();
+            }
             self.publish();
             if now >= next_progress || self.node.is_quiescent() {
                 next_progress = now + PROGRESS_INTERVAL;

@@ -29,6 +29,11 @@ fn of_machines(all: &Overview, page: &mut Page<'_>) {
         ("machines_quiescent", "Machines whose idle groups exchange no heartbeats.", all.quiescent),
         ("machines_without_leader", "Machines of which this host knows no leader.", all.without_leader),
         ("machines_halted", "Machines that are halted on this host, except for an upgrade.", all.halted),
+        (
+            "machines_contradicted",
+            "Machines, and the directory, whose logs other hosts contradicted.",
+            all.contradicted,
+        ),
         ("machines_not_ready", "Machines that fail a check of /readyz on this host.", all.not_ready),
         ("machines_not_started", "Machines that this host has failed to start. It keeps trying.", all.failed),
         ("machines_not_shown", "Machines whose metrics are left out (telemetry.metrics_machines_max).", all.not_shown),

@@ -241,6 +241,7 @@ fn alarms(machine: &Machine) -> [Row; 3] {
 
 /// Metrics of the machine's health: halts, comparisons of replicas, clock, warnings.
 fn verification(group: &GroupState, machine: &MachineReader) -> [Row; 5] {
+    let warnings = machine.alarms().len() as u64 + u64::from(group.doubts.count() > 0);
     [
         (
             "machine_halted",
@@ -266,7 +267,7 @@ fn verification(group: &GroupState, machine: &MachineReader) -> [Row; 5] {
             "Seconds by which the machine's time is ahead of this host's clock.",
             clock::ahead(machine).as_secs(),
         ),
-        ("alarms", GAUGE, "Warnings about the machine; `telegraft status` lists them.", machine.alarms().len() as u64),
+        ("alarms", GAUGE, "Warnings about the machine; `telegraft status` lists them.", warnings),
     ]
 }
 

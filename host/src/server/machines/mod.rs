@@ -2,6 +2,7 @@
 
 mod archive;
 pub mod backups;
+pub mod directory_data;
 pub mod directory_log;
 pub mod elsewhere;
 pub mod engines;
@@ -14,6 +15,7 @@ pub mod replica;
 pub mod restores;
 pub mod snapshots;
 pub mod unneeded;
+mod withheld;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,7 +26,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use telegraft_directory::{DIRECTORY_GROUP, Directory, MAIN_GROUP, MAIN_NAME, ModuleFiles, State, has_replica};
+use telegraft_directory::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, ModuleFiles, State, has_replica};
 use telegraft_log::{MemoryStore, Store};
 use telegraft_machine::{ActiveModule, MachineOptions, MachineReader, SnapshotFolder};
 use telegraft_ports::{LogReader, MachineFault, chain};
@@ -35,13 +37,14 @@ use telegraft_wasm::Compiler;
 use self::{
     modules::DirectoryModules,
     replica::{Replica, Shared},
+    withheld::Withheld,
 };
 use super::{
     calls::reads::{ReadThreads, Reads},
     events::Events,
     group::{
         inbox::NodeHandle,
-        start::{self, DIRECTORY_FOLDER, MACHINES_FOLDER},
+        start::{self, MACHINES_FOLDER},
     },
     operations::{
         alarms::Firing,
@@ -119,6 +122,7 @@ pub struct Machines {
     some_are_elsewhere: AtomicBool,
     /// Why machines could not be started on this host, by group.
     failed: Mutex<BTreeMap<u64, String>>,
+    withheld: Arc<Withheld>,
 }
 
 #[derive(Clone)]
@@ -152,6 +156,7 @@ impl Machines {
             running: RwLock::default(),
             some_are_elsewhere: AtomicBool::new(false),
             failed: Mutex::default(),
+            withheld: Arc::default(),
         };
         machines.start_directory()?;
         let state = machines.shared.host.directory.current();
@@ -170,26 +175,17 @@ impl Machines {
     }
 
     fn start_directory(&self) -> anyhow::Result<()> {
-        let host = &self.shared.host;
-        let folder = host.settings.data_dir.join(DIRECTORY_FOLDER);
-        fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
-        let told = host.clone();
-        let directory = Directory::open(&folder, move |state| {
-            // A host that has just joined replays the directory's log from its beginning. The early entries have
-            // outdated information about the other hosts.
-            if state.index >= told.member.as_of {
-                told.directory.replace(Arc::new(state.clone()));
-            }
-        });
-        let (founder, directory) = ([host.member.founder], Box::new(directory?));
+        let founder = [self.shared.host.member.founder];
         let replica = match &self.logs {
             Logs::Durable(logs) => {
                 let log = logs.group(DIRECTORY_GROUP)?;
+                let directory = Box::new(self.open_directory(&log)?);
                 directory.take_modules_from(&log)?;
                 Replica::start(&self.shared, DIRECTORY_GROUP, (&founder, None), log, directory, None)?
             }
             Logs::Memory(logs) => {
                 let log = logs.group(DIRECTORY_GROUP);
+                let directory = Box::new(self.open_directory(&log)?);
                 Replica::start(&self.shared, DIRECTORY_GROUP, (&founder, None), log, directory, None)?
             }
         };
@@ -246,7 +242,7 @@ impl Machines {
             modules: Some(self.modules.clone()),
             ..MachineOptions::default()
         };
-        let (machine, reader) = self.open_or_rebuild(record.group, &folder, log.first_index(), &options)?;
+        let (machine, reader) = self.open_or_rebuild(record.group, &folder, &log, &options)?;
         let begins = (&*record.first_voters, given_up);
         let next_alarm = NextAlarm::of(reader.clone());
         let (next_us, next_alarm) = (next_alarm.subscribe(), Some(next_alarm));
@@ -503,6 +499,11 @@ impl Machines {
         let failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
         let why = failed.values().next()?;
         Some(format!("{} of this host's machines cannot be started, among them {why}", failed.len()))
+    }
+
+    /// The machines that could not be started on this host: their groups, and why.
+    pub fn all_failed(&self) -> BTreeMap<u64, String> {
+        self.failed.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Why a machine could not be started on this host.

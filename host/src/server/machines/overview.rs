@@ -29,6 +29,8 @@ pub struct Overview {
     pub not_ready: u64,
     /// Number of those that have parked alarms.
     pub with_parked_alarms: u64,
+    /// Number of groups, with the directory, in which other hosts have contradicted this one.
+    pub contradicted: u64,
     /// Number of machines that could not be started.
     pub failed: u64,
     /// The largest number of committed entries that a machine has yet to apply.
@@ -58,6 +60,7 @@ impl Machines {
     pub fn overview(&self, shown_max: usize) -> Overview {
         let (main, failed) = (self.main_group(), self.failed.lock().map_or(0, |failed| failed.len() as u64));
         let (mut all, mut ranked) = (Overview { failed, ..Overview::default() }, Vec::new());
+        all.contradicted = self.replicas().iter().filter(|replica| replica.group.doubts.count() > 0).count() as u64;
         for machine in self.all() {
             let group = &machine.group;
             let (is_open, lag) = (group.files.are_open(), group.apply_lag());
@@ -75,7 +78,8 @@ impl Machines {
             all.database_usage_max = all.database_usage_max.max(usage);
             let has_parked = machine.reader.alarm_summary().parked > 0;
             all.with_parked_alarms += u64::from(has_parked);
-            let has_problem = not_ready || has_parked || usage > USAGE_NOTABLE || !machine.reader.alarms().is_empty();
+            let has_warning = group.doubts.count() > 0 || !machine.reader.alarms().is_empty();
+            let has_problem = not_ready || has_parked || usage > USAGE_NOTABLE || has_warning;
             if let Some(rank) = [Some(group.id) == main, has_problem, is_open || lag > 0].iter().position(|is| *is) {
                 ranked.push((rank, machine));
             }

@@ -12,7 +12,7 @@ use telegraft_directory::has_replica;
 use telegraft_machine::{MachineOptions, MachineReader, SnapshotFolder, SqliteMachine, open_or_rebuild};
 use telegraft_ports::{WaitsFor, chain};
 use telegraft_proto::internal::MachineRecord;
-use telegraft_raft::{Index, Storage as _};
+use telegraft_raft::{Index, Storage};
 use tokio::task::spawn_blocking;
 
 use super::{Logs, Machines};
@@ -22,18 +22,23 @@ use crate::server::state::refusal::{Cause, Refusal};
 const INTERVAL: Duration = Duration::from_millis(10);
 
 impl Machines {
-    /// Opens the machine of a group whose log begins at `first_index`. If its data is damaged or lost, rebuilds it. Without a
+    /// Opens the machine of a group with this log. If its data is damaged or lost, rebuilds it. Without a
     /// usable snapshot, the machine waits for another host's state.
     pub(super) fn open_or_rebuild(
         &self,
         group: u64,
         folder: &Path,
-        first_index: Index,
+        log: &dyn Storage,
         options: &MachineOptions,
     ) -> anyhow::Result<(SqliteMachine, MachineReader)> {
-        let (machine, reader, was_damaged) = open_or_rebuild(&self.compiler, folder, first_index, options)
+        // A database that was set aside has been reported.
+        let is_lost = log.last_index() > 0 && !["machine.db", "damaged"].iter().any(|name| folder.join(name).exists());
+        if is_lost {
+            tracing::error!(folder = %folder.display(), "the machine's database is missing, and is rebuilt");
+        }
+        let (machine, reader, was_damaged) = open_or_rebuild(&self.compiler, folder, log.first_index(), options)
             .with_context(|| format!("cannot open the machine in {}", folder.display()))?;
-        if was_damaged {
+        if was_damaged || is_lost {
             self.shared.host.damage.repaired(group);
         }
         Ok((machine, reader))

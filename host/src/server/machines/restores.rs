@@ -63,6 +63,10 @@ pub fn remove_unused(host: Arc<HostState>, directory: Arc<Replica>) -> impl Futu
         // Its creation may also have been on its way to the leader when this host stopped.
         tokio::time::sleep(GRACE).await;
         let state = host.directory.current();
+        if state.machines.is_empty() {
+            // The directory is being rebuilt.
+            return;
+        }
         for path in there {
             let name = path.file_name().unwrap_or_default();
             if !state.machines.values().any(|machine| *machine.restored == *name)

@@ -96,10 +96,20 @@ impl Forks {
         differs
     }
 
-    /// Examines this host's log whenever there is a doubt. Ends when the log is found to have forked.
+    /// Examines this host's log whenever there is a doubt. Ends when the log is found to have forked, or lost entries.
     pub async fn examine_in_doubt(self) {
         let mut questions = self.group.doubts.questions();
-        while questions.changed().await.is_ok() {
+        loop {
+            if let Some(why) = self.group.doubts.loss() {
+                // The group's turn has halted the replica.
+                return Box::pin(self.record(why)).await;
+            }
+            if questions.changed().await.is_err() {
+                return;
+            }
+            if self.group.doubts.loss().is_some() {
+                continue;
+            }
             let asked = *questions.borrow_and_update();
             if Box::pin(self.has_forked_at(asked.min(self.group.applied_index()))).await {
                 return;
@@ -124,13 +134,18 @@ impl Forks {
              can never follow them again, and no longer takes part. Keep this host's data folder: it may contain writes that the \
              others lack. docs/operations.md says how to replace the data (\"Replace a host\")"
         );
-        let (host, group, text) = (self.host.clone(), self.group.id, why.clone());
-        let recorded = spawn_blocking(move || record(&host.settings.data_dir, group, &text)).await;
-        if let Err(error) = recorded.unwrap_or_else(|ended| Err(ended.into())) {
-            tracing::error!(%error, "the log has forked, and this cannot be recorded: do not start this host again");
-        }
+        self.record(why.clone()).await;
         self.group.halt_forked(why);
         true
+    }
+
+    /// Keeps the replica out of its group after a restart too.
+    async fn record(&self, why: String) {
+        let (host, group) = (self.host.clone(), self.group.id);
+        let recorded = spawn_blocking(move || record(&host.settings.data_dir, group, &why)).await;
+        if let Err(error) = recorded.unwrap_or_else(|ended| Err(ended.into())) {
+            tracing::error!(%error, "the log cannot be used, and this cannot be recorded: do not start this host again");
+        }
     }
 
     /// Whether another host answers that it has committed another entry at `index`.

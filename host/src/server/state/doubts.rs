@@ -2,12 +2,12 @@
 //! them to operators.
 //!
 //! A doubt is only the claim of one peer, which may itself be wrong. It is logged, counted and reported, but halts
-//! nothing; `operations::forks` decides about that.
+//! nothing; `operations::forks` decides about that. The exception is a [loss](Doubts::loss).
 
 use std::{
     mem::discriminant,
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
@@ -25,6 +25,7 @@ const DOUBT_LASTS: Duration = Duration::from_secs(5);
 pub struct Doubts {
     newest: Mutex<Option<(Contradiction, Instant)>>,
     count: AtomicU64,
+    loss: OnceLock<Contradiction>,
     /// The index at which this host should compare its log with those of the others.
     question: watch::Sender<Index>,
 }
@@ -39,6 +40,9 @@ impl Doubts {
         if !self.current().is_some_and(|old| same(&old)) {
             tracing::error!(peer = contradiction.from, "{}", describe(&contradiction));
         }
+        if contradiction.by_leader && matches!(contradiction.why, StepError::BeyondLog(_)) {
+            self.loss.get_or_init(|| contradiction);
+        }
         *self.newest() = Some((contradiction, Instant::now()));
         self.ask(contradiction.index().unwrap_or(Index::MAX));
     }
@@ -52,6 +56,16 @@ impl Doubts {
     /// Changes whenever a comparison is [requested](Self::ask).
     pub fn questions(&self) -> watch::Receiver<Index> {
         self.question.subscribe()
+    }
+
+    /// Describes the proof that this replica has lost entries that it had acknowledged; `None` if there is none.
+    ///
+    /// A heartbeat names no index beyond what its receiver has acknowledged to that leader in that term, and an entry is
+    /// acknowledged only when it is durable. A log gets shorter only in a later term, and a replica that takes the place of
+    /// one that was given up begins in a later term: then the core takes the heartbeat for an old one. So neither delays nor
+    /// crashes lead to this, and no other host needs to confirm it.
+    pub fn loss(&self) -> Option<String> {
+        self.loss.get().map(describe)
     }
 
     /// The newest doubt, if it still lasts.
@@ -85,7 +99,8 @@ pub fn describe(Contradiction { from, why, by_leader }: &Contradiction) -> Strin
         StepError::BeyondLog(index) if *by_leader => format!(
             "host {from}, the leader, knows that this host acknowledged entry {index}, but the log here ends before that: \
              this host has lost entries that it had acknowledged, for example because an old copy of its data folder was put \
-             back. Move the data folder away, start the host with an empty one, and run `telegraft cluster replace` with its id"
+             back. This replica no longer votes. If a majority of the hosts is up without this one, stop it, move its data folder \
+             away and keep it, start the host with an empty one, and run `telegraft cluster replace` with its id"
         ),
         StepError::BeyondLog(index) => format!(
             "this host leads, but host {from} has entry {index}, which is beyond the leader's log: one of the two hosts has \

@@ -271,7 +271,7 @@ impl GroupState {
         tracing::error!(
             group = self.id,
             why,
-            "this host's log has forked or cannot be read: the host no longer takes part in the group, and serves nothing of it"
+            "this host's log has forked, has lost entries or cannot be read: the host no longer takes part in the group, and serves nothing of it"
         );
         self.halted.send_modify(|now| {
             self.forked.store(true, Relaxed);

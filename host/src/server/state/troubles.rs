@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use telegraft_directory::lag_us;
+use telegraft_directory::{DIRECTORY_GROUP, lag_us};
 use telegraft_machine::{ALARM_ATTEMPTS_MAX, MachineReader};
 use telegraft_proto::internal::WebhookProgress;
 
@@ -15,7 +15,10 @@ use super::{
 pub fn alarms(host: &HostState) -> Vec<String> {
     let is_low = host.space.level() == Level::Low;
     let space = host.space.describe(&host.settings.disk).filter(|_| is_low);
-    let damage = host.damage.describe(|group| host.machine_name(group));
+    let damage = host.damage.describe(|group| match group {
+        DIRECTORY_GROUP => "the cluster's directory".to_owned(),
+        _ => host.machine_name(group),
+    });
     let backups = &host.settings.backups;
     let late = host.backups.late(backups.interval).filter(|_| !backups.folder.as_os_str().is_empty());
     [space, late, host.backups.describe(), host.archives.describe(), host.archives.overdue()]

@@ -39,6 +39,10 @@ pub async fn inflict(cluster: &mut Cluster, damage: Damage, host: u64, rng: &mut
         until("a status", PATIENCE, async || Ok(cluster.client(host)?.status(false).await?)).await?;
     stop(cluster, host)?;
     let process = cluster.host_mut(host)?;
+    if damage.file == FileKind::Directory {
+        // Closing it moves the WAL into the file.
+        directory_record(&process.data_dir().join("directory/directory.db"), rng)?;
+    }
     for (kind, path) in process.disk()?.files()? {
         if (damage.file, kind) == (FileKind::Database, FileKind::DatabaseWal) {
             // It may have a newer version of the damaged page.
@@ -83,6 +87,8 @@ fn change(path: &Path, damage: Damage, rng: &mut Rng) -> Result<usize> {
     let mut bytes = fs::read(path)?;
     let position = match damage.file {
         FileKind::Database => rng.usize(PAGE_BYTES..PAGE_BYTES * ROOT_PAGES),
+        FileKind::Directory if damage.truncates => rng.usize(..=bytes.len() - PAGE_BYTES),
+        FileKind::Directory => return flip_in_record(path, bytes, rng),
         FileKind::LogWal => rng.usize(..bytes.len().min(UNPADDED_BYTES)),
         _ => rng.usize(..bytes.len()),
     };
@@ -93,4 +99,22 @@ fn change(path: &Path, damage: Damage, rng: &mut Rng) -> Result<usize> {
     }
     fs::write(path, bytes)?;
     Ok(position)
+}
+
+/// One of the records of hosts and machines in the directory's file.
+fn directory_record(path: &Path, rng: &mut Rng) -> Result<Vec<u8>> {
+    let file = rusqlite::Connection::open(path)?;
+    let mut select = file.prepare("SELECT record FROM hosts UNION ALL SELECT record FROM machines")?;
+    let records: Vec<Vec<u8>> = select.query_map([], |row| row.get(0))?.collect::<Result<_, _>>()?;
+    rng.choice(records).context("the directory has no records")
+}
+
+/// Flips a bit in a record of the directory, and in its old copies: a flip in unused bytes is harmless, and not noticed.
+fn flip_in_record(path: &Path, mut bytes: Vec<u8>, rng: &mut Rng) -> Result<usize> {
+    let record = directory_record(path, rng)?;
+    let (offset, bit) = (rng.usize(..record.len()), 1 << rng.u8(..8));
+    let places: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(&record)).collect();
+    places.iter().for_each(|at| bytes[at + offset] ^= bit);
+    fs::write(path, bytes)?;
+    Ok(places.first().context("the file does not have its record")? + offset)
 }

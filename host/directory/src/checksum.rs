@@ -1,0 +1,90 @@
+//! The checksum of the directory's file: the sum of the hashes of all rows and of the tables' definitions. So it notices a row
+//! that is changed, lost or outdated, and a commit updates it in the time that its changes take.
+//!
+//! A hash is the first 16 bytes of the SHA-256 of the table's name and the row's values. Each value is a byte for its type, its
+//! length as `u64`, and its bytes. Numbers are big-endian, and the sum wraps.
+//!
+//! Earlier versions do not know the checksum, but each of their commits replaces the row of `head`. A trigger then sets the
+//! checksum to NULL, so that the next start computes it again.
+
+use rusqlite::{Connection, OptionalExtension as _, Params, ToSql, types::ValueRef};
+use telegraft_ports::Digest;
+
+const SCHEMA: &str = "
+    CREATE TABLE checksum (id INTEGER PRIMARY KEY CHECK (id = 0), sum BLOB) STRICT;
+    INSERT INTO checksum VALUES (0, NULL);
+    CREATE TRIGGER IF NOT EXISTS unchecked AFTER INSERT ON head BEGIN UPDATE checksum SET sum = NULL; END;
+";
+
+/// The tables whose rows count. A version that adds one must give it a checksum of its own, or this version would take its file
+/// for a damaged one.
+const TABLES: [&str; 9] = ["head", "writer", "hosts", "machines", "modules", "retired", "access", "audit", "webhooks"];
+
+/// The checksum of a file's content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Checksum(u128);
+
+impl Checksum {
+    /// Reads the whole file. Returns its checksum; `None` if another one is stored. A file without one gets it.
+    pub(crate) fn verify(file: &Connection) -> rusqlite::Result<Option<Self>> {
+        let transaction = file.unchecked_transaction()?;
+        let exists = "SELECT 1 FROM sqlite_schema WHERE name = 'checksum'";
+        if file.query_row(exists, [], |_| Ok(())).optional()?.is_none() {
+            file.execute_batch(SCHEMA)?;
+        }
+        let definitions = "SELECT sql FROM sqlite_schema WHERE tbl_name = ?1";
+        let mut sum = sum_of(file, "", definitions, ["checksum"])?;
+        for table in TABLES {
+            sum = sum.wrapping_add(sum_of(file, "", definitions, [table])?);
+            sum = sum.wrapping_add(sum_of(file, table, &format!("SELECT * FROM {table}"), [])?);
+        }
+        match file.query_row("SELECT sum FROM checksum WHERE id = 0", [], |row| row.get::<_, Option<[u8; 16]>>(0))? {
+            Some(stored) => Ok((stored == sum.to_be_bytes()).then_some(Self(sum))),
+            None => Self(sum).store(file).and_then(|()| transaction.commit()).map(|()| Some(Self(sum))),
+        }
+    }
+
+    /// Lets `write` add, change or delete the row of `table` whose `column` is `key`, and counts the difference.
+    pub(crate) fn change(
+        &mut self,
+        file: &Connection,
+        (table, column): (&str, &str),
+        key: &dyn ToSql,
+        write: impl FnOnce() -> rusqlite::Result<usize>,
+    ) -> rusqlite::Result<()> {
+        let select = format!("SELECT * FROM {table} WHERE {column} = ?1");
+        let before = sum_of(file, table, &select, [key])?;
+        write()?;
+        self.0 = self.0.wrapping_sub(before).wrapping_add(sum_of(file, table, &select, [key])?);
+        Ok(())
+    }
+
+    /// Writes the checksum. This must be the last change of a transaction.
+    pub(crate) fn store(self, file: &Connection) -> rusqlite::Result<()> {
+        file.prepare_cached("UPDATE checksum SET sum = ?1")?.execute([self.0.to_be_bytes()]).map(drop)
+    }
+}
+
+/// The sum of the hashes of the rows that a query returns.
+fn sum_of(file: &Connection, table: &str, query: &str, parameters: impl Params) -> rusqlite::Result<u128> {
+    let mut statement = file.prepare_cached(query)?;
+    let columns = statement.column_count();
+    let (mut rows, mut sum, mut bytes) = (statement.query(parameters)?, 0_u128, Vec::new());
+    while let Some(row) = rows.next()? {
+        table.as_bytes().clone_into(&mut bytes);
+        for column in 0..columns {
+            let (kind, value): (u8, &[u8]) = match row.get_ref(column)? {
+                ValueRef::Null => (0, &[]),
+                ValueRef::Integer(number) => (1, &number.to_be_bytes()),
+                ValueRef::Real(number) => (2, &number.to_be_bytes()),
+                ValueRef::Text(text) => (3, text),
+                ValueRef::Blob(blob) => (4, blob),
+            };
+            bytes.push(kind);
+            bytes.extend((value.len() as u64).to_be_bytes());
+            bytes.extend(value);
+        }
+        sum = sum.wrapping_add(Digest::of(&bytes).0.first_chunk().copied().map_or(0, u128::from_be_bytes));
+    }
+    Ok(sum)
+}
