@@ -120,10 +120,11 @@ async fn a_cluster_keeps_its_backups_in_a_bucket() -> Result<()> {
 
 async fn the_command_line_uses_the_bucket(store: &Store, cluster: &Cluster) -> Result<()> {
     let host = cluster.client(1)?;
-    expect(at(host, &["backup", "s3://backups/by hand/main.tar"]), 0, "machine main").await?;
-    let written = "s3://backups/by hand/main.tar";
+    expect(at(host, &["backup", "s3://backups/by hand/cluster.tar"]), 0, "a/solo").await?;
+    let written = "s3://backups/by hand/cluster.tar";
     expect(at(host, &["backup", "verify", written]), 0, "complete and undamaged").await?;
-    expect(at(host, &["backup", "inspect", written]), 0, "machine main").await?;
+    expect(at(host, &["backup", "inspect", written, "--machine", "main"]), 0, "machine main").await?;
+    expect(at(host, &["restore", written, "--machine", "main", "--into", "part"]), 0, "part").await?;
     ensure!(files_in(&store.server.folder().join("backups/by hand"))?.len() == 1, "a draft was left");
 
     // Hosts that are still writing the same state may remove a backup.

@@ -1,12 +1,15 @@
-//! Backups: archives with any entries and fitting or wrong checksums, and machines that continue from them. Segments of
-//! the archived log.
+//! Backups: archives with any entries and fitting or wrong checksums, and machines that continue from them. The same
+//! within a cluster's backup. Segments of the archived log.
 #![no_main]
+
+use std::io::Cursor;
 
 use arbitrary::Arbitrary;
 use libfuzzer_sys::fuzz_target;
 use telegraft_fuzz::{Damage, SOUND, damaged, folder, probe::compiler};
 use telegraft_machine::{
-    BackupFile, BackupInfo, Segment, SnapshotFolder, engine_name, found, inspect_backup, open, read_backup,
+    BackupFile, BackupInfo, ClusterInfo, ClusterWriter, SavedMachine, Segment, SnapshotFolder, engine_name, found,
+    inspect_backup, inspect_cluster_backup, open, read_backup, verify_cluster_backup,
 };
 use telegraft_ports::{Digest, Queries as _};
 
@@ -73,6 +76,7 @@ fn archive(index: Option<u64>, files: &[File<'_>]) -> Vec<u8> {
         engine: engine_name().to_owned(),
         module: String::new(),
         files: described,
+        state: None,
     };
     let mut archive = tar::Builder::new(Vec::new());
     let info = ("backup.json".to_owned(), serde_json::to_vec(&info).expect("JSON"), None);
@@ -88,6 +92,30 @@ fn archive(index: Option<u64>, files: &[File<'_>]) -> Vec<u8> {
         archive.append(&header, &*content).expect("memory for an archive");
     }
     archive.into_inner().expect("memory for an archive")
+}
+
+/// A cluster's backup that has a machine's twice. Its contents may name a wrong `entry` for the second.
+fn in_a_cluster(backup: &[u8], entry: Option<u64>) -> std::io::Result<Vec<u8>> {
+    let (mut file, mut machines) = (Vec::new(), Vec::new());
+    let mut writer = ClusterWriter::begin(&mut file)?;
+    for (name, entry) in [("a", None), ("b", entry)] {
+        backup.chunks(700).try_for_each(|part| writer.write_part(part))?;
+        let (_, saved) = writer.end_machine(3)?;
+        let entry = entry.map_or(saved.entry, |entry| entry as usize);
+        machines.push(SavedMachine { name: name.to_owned(), entry, ..saved });
+    }
+    writer.finish(&ClusterInfo { cluster: "c".to_owned(), time_us: 0, machines })?;
+    Ok(file)
+}
+
+/// Reads bytes as a cluster's backup. If that is accepted, each machine is where the contents say.
+fn read_as_cluster(bytes: &[u8]) {
+    let inspected = inspect_cluster_backup(Cursor::new(bytes));
+    let Ok(info) = verify_cluster_backup(bytes) else { return };
+    assert!(inspected.is_ok());
+    for SavedMachine { start, bytes: size, .. } in info.machines {
+        assert!(read_backup(&bytes[start as usize..(start + size) as usize], None).is_ok());
+    }
 }
 
 /// Reads bytes as a segment, and as the content of one whose head and checksum fit.
@@ -107,11 +135,17 @@ fuzz_target!(|input: Input<'_>| {
     let backup = match input {
         Input::Archive { index, files, damage } => {
             let mut archive = archive(index, &files);
-            damage.iter().for_each(|damage| damage.apply(&mut archive));
+            let mut cluster = in_a_cluster(&archive, index).unwrap_or_default();
+            if let Some(damage) = damage {
+                damage.apply(&mut archive);
+                damage.apply(&mut cluster);
+            }
+            read_as_cluster(&cluster);
             archive
         }
         Input::Any(bytes) => {
             read_as_segment(bytes);
+            read_as_cluster(bytes);
             bytes.to_vec()
         }
     };

@@ -118,7 +118,13 @@ pub use self::{
         subscription::{BadPosition, Position, Subscription},
     },
     snapshots::{
-        backup::{BackupFile, BackupInfo, BadBackup, back_up, found, inspect as inspect_backup, read_backup},
+        backup::{
+            BackupFile, BackupInfo, BackupLine, BackupState, BadBackup, back_up, found, inspect as inspect_backup,
+            read_backup,
+        },
+        cluster_backup::{
+            ClusterInfo, ClusterWriter, SavedMachine, inspect_cluster_backup, is_cluster_backup, verify_cluster_backup,
+        },
         files::{SnapshotFolder, file_digest, files_of, in_files},
         segment::{BadSegment, Segment},
     },

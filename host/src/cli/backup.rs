@@ -1,37 +1,41 @@
 //! `telegraft backup` and `telegraft restore`.
 
 use std::{
+    collections::BTreeSet,
     env,
     fs::{File, Permissions},
-    io::{self, BufWriter, Write},
+    io::{self, BufReader, BufWriter, Write},
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     sync::{Arc, OnceLock},
-    time::Duration,
 };
 
 use clap::{Args, Subcommand};
+use comfy_table::Cell;
 use futures::StreamExt as _;
-use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
+use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
-use telegraft_machine::{BackupInfo, BadBackup, inspect_backup, read_backup};
+use telegraft_directory::MAIN_NAME;
+use telegraft_machine::SavedMachine;
 use telegraft_ports::chain;
 use telegraft_proto::v1::{BackupMachine, GetLimits, MachineInfo, RestoreMachine};
 use tokio::task::spawn_blocking;
 
 use super::{
+    backup_cluster::{self, TIMEOUT},
+    backup_file::{Backup, Contents, NOT_SAVED, not_written, place, plain, refused, replicas_of, show, unusable},
     connect::{Connection, Target},
-    failure::{Failure, Kind},
+    failure::Failure,
     machines::{self, print, replicas},
     module::temporary_compiler,
-    output::{Output, grouped, quoted},
+    output::{Output, counted, grouped, quoted},
     points::{self, Moment, Point},
     replay::Replay,
 };
-use crate::location::{Content, Location, Reader};
+use crate::location::Content;
 
-/// Deadline of a backup and of a restoration, unless `--timeout` sets another.
-const TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// Number of replicas of a restored machine, unless the backup or the user names one. `main` gets more by itself.
+const REPLICAS: u32 = 3;
 /// Bytes of a backup in one message.
 const PART_BYTES: usize = 256 << 10;
 
@@ -48,7 +52,7 @@ pub struct BackupArgs {
 
 #[derive(Subcommand, Debug)]
 enum BackupCommand {
-    /// Show what a backup contains
+    /// Show what a backup contains; with --machine, one machine of a cluster's backup in detail
     Inspect {
         /// The backup, a file or s3://BUCKET/NAME
         file: PathBuf,
@@ -76,12 +80,16 @@ pub struct RestoreArgs {
     /// Which machine to restore, if several have had its name; `telegraft backup list` shows them
     #[arg(long, requires = "at")]
     origin: Option<String>,
-    /// Name of the new machine
-    #[arg(long, value_name = "NAME")]
-    into: String,
-    /// Number of hosts that keep the machine's log and vote on it: 1, 3 or 5
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = replicas)]
-    replicas: u32,
+    /// Name of the new machine. From a cluster's backup, this restores the machine that --machine names, otherwise the only
+    /// one, otherwise the one with this name
+    #[arg(long, value_name = "NAME", required_unless_present = "all")]
+    into: Option<String>,
+    /// Restore all machines of the backup under their names. Keeps those that exist, unless --replace is given
+    #[arg(long, conflicts_with_all = ["into", "at", "replicas"])]
+    all: bool,
+    /// Number of hosts that keep the machine's log and vote on it: 1, 3 or 5 [default: as in a cluster's backup, or 3]
+    #[arg(long, value_name = "N", value_parser = replicas)]
+    replicas: Option<u32>,
     /// Replace the machine of this name, for example `main`: drop it with all of its data when the restored one is complete
     #[arg(long)]
     replace: bool,
@@ -97,11 +105,12 @@ pub struct RestoreArgs {
 /// Returns the cluster's refusal, or why the file cannot be used.
 pub async fn backup(target: &Target, args: &BackupArgs, output: Output) -> Result<(), Failure> {
     match (&args.command, &args.file) {
-        (Some(BackupCommand::Inspect { file }), _) => show(&read(file, inspect_backup).await?, "", output),
+        (Some(BackupCommand::Inspect { file }), _) => {
+            Backup::open(file, false).await?.inspect(&target.machine, output).await
+        }
         (Some(BackupCommand::List { folder }), _) => points::list(folder, output).await,
         (Some(BackupCommand::Verify { file }), _) => {
-            let info = read(file, |backup| read_backup(backup, None)).await?;
-            show(&info, "complete and undamaged: ", output)
+            show(&Backup::open(file, true).await?.contents, "complete and undamaged: ", output)
         }
         (None, Some(file)) if file.as_os_str() == "-" => receive(target, io::stdout().lock()).await,
         (None, Some(file)) => {
@@ -113,14 +122,15 @@ pub async fn backup(target: &Target, args: &BackupArgs, output: Output) -> Resul
 }
 
 /// Writes a backup to a file. An existing one is replaced only by a complete one.
-async fn write(target: &Target, file: &Path) -> Result<BackupInfo, Failure> {
+async fn write(target: &Target, file: &Path) -> Result<Contents, Failure> {
     let failed = |e: anyhow::Error| Failure::usage(format!("cannot write {}: {e:#}", file.display()));
     let (location, name) = place(file)?;
     let draft = location.begin(&format!("{name}.part"), (&*env::temp_dir(), 0)).await.map_err(failed)?;
     let write = async {
         receive(target, &draft).await?;
         let written = draft.written().map_err(|e| failed(e.into()))?;
-        let info = read_backup(written, None).map_err(|bad| refused(file, &bad))?;
+        let info = Contents::verify(BufReader::with_capacity(PART_BYTES, written), target.machine.is_empty())
+            .map_err(|bad| refused(file, &bad))?;
         let bar = ProgressBar::new(draft.file().metadata().map_or(0, |file| file.len()));
         if let Ok(style) = ProgressStyle::with_template("uploading {wide_bar} {bytes}/{total_bytes}") {
             bar.set_style(style);
@@ -136,9 +146,12 @@ async fn write(target: &Target, file: &Path) -> Result<BackupInfo, Failure> {
     written
 }
 
-/// Receives a backup from the cluster.
+/// Receives a backup of the machine that the target names, or of the whole cluster.
 async fn receive(target: &Target, mut to: impl Write) -> Result<(), Failure> {
     let connection = target.connect().await?;
+    if connection.machine.is_empty() {
+        return backup_cluster::receive(&connection, to).await;
+    }
     let request = connection.request_within(BackupMachine { machine: connection.machine.clone() }, TIMEOUT);
     let failed = |status| Failure::of_read("the backup", &status);
     let mut parts = connection.machines().backup(request).await.map_err(failed)?.into_inner();
@@ -147,44 +160,150 @@ async fn receive(target: &Target, mut to: impl Write) -> Result<(), Failure> {
         bar.set_style(style);
     }
     while let Some(part) = parts.message().await.map_err(failed)? {
-        to.write_all(&part.data)
-            .map_err(|e| Failure::new(Kind::Refused, format!("the backup cannot be written: {e}")))?;
+        to.write_all(&part.data).map_err(not_written)?;
         bar.inc(part.data.len() as u64);
     }
     bar.finish_and_clear();
-    to.flush().map_err(|e| Failure::new(Kind::Refused, format!("the backup cannot be written: {e}")))
+    to.flush().map_err(not_written)
 }
 
-/// Creates a machine from a backup.
+/// Creates machines from a backup.
 ///
 /// # Errors
 ///
 /// Returns the cluster's refusal, or why the file cannot be used.
 pub async fn restore(target: &Target, args: &RestoreArgs, output: Output) -> Result<(), Failure> {
-    let replay = match args.at {
-        Some(point) => Some(Replay::plan(&args.file, args.origin.as_deref(), point).await?),
-        None if args.file.is_dir() => {
-            return Err(Failure::usage(format!("{} is a folder: name a backup, or add --at", args.file.display())));
-        }
-        None => read(&args.file, inspect_backup).await.map(|_| None)?,
-    };
+    let (Some(point), Some(into)) = (args.at, &args.into) else { return restore_file(target, args, output).await };
+    let replay = Replay::plan(&args.file, args.origin.as_deref(), point).await?;
     let connection = target.connect().await?;
-    if let Some(replay) = replay.as_ref().filter(|_| args.replace) {
-        warn_of_unarchived(&connection, &args.into, replay.newest_index()).await;
+    if args.replace {
+        warn_of_unarchived(&connection, into, replay.newest_index()).await;
     }
     if args.replace && !args.yes {
-        machines::confirm_replacement(&args.into)?;
+        machines::confirm_replacement(into)?;
     }
-    let Some(replay) = replay else { return print(&[create(&connection, &args.file, args).await?], output) };
     // The replay may take long.
-    if !args.replace && machines::find(&connection, &args.into).await?.is_some() {
-        return Err(Failure::refused(format!("the machine {:?} already exists: name another one", args.into)));
+    if !args.replace && machines::find(&connection, into).await?.is_some() {
+        return Err(Failure::refused(format!("the machine {into:?} already exists: name another one")));
     }
     tokio::select! {
-        restored = restore_point(&connection, replay, args, output) => restored,
+        restored = restore_point(&connection, replay, (into, args), output) => restored,
         // So that the temporary copies of the data are removed.
         Ok(()) = tokio::signal::ctrl_c() => Err(Failure::refused("interrupted")),
     }
+}
+
+/// Restores one machine of a file, or all.
+async fn restore_file(target: &Target, args: &RestoreArgs, output: Output) -> Result<(), Failure> {
+    if args.file.is_dir() {
+        return Err(Failure::usage(format!("{} is a folder: name a backup, or add --at", args.file.display())));
+    }
+    // A host checks the machine that it gets. Of several, none is restored unless all can be.
+    let backup = Backup::open(&args.file, args.all).await?;
+    let Some(into) = &args.into else { return restore_all(target, &backup, args, output).await };
+    let saved = backup.choose(&target.machine, into)?;
+    let connection = Connection { machine: String::new(), ..target.connect().await? };
+    if args.replace && !args.yes {
+        machines::confirm_replacement(into)?;
+    }
+    print(&[create(&connection, &backup, saved, (into, args)).await?], output)
+}
+
+/// `telegraft restore --all`
+async fn restore_all(target: &Target, backup: &Backup, args: &RestoreArgs, output: Output) -> Result<(), Failure> {
+    let Contents::Cluster(info) = &backup.contents else {
+        return Err(Failure::usage(format!("{} is the backup of one machine: use --into NAME", args.file.display())));
+    };
+    if !target.machine.is_empty() {
+        return Err(Failure::usage("--all restores all machines: to restore one, use --machine with --into"));
+    }
+    let connection = target.connect().await?;
+    let existing: BTreeSet<String> = machines::all(&connection, "").await?.into_iter().map(|one| one.name).collect();
+    let exists = |machine: &SavedMachine| existing.contains(&machine.name);
+    let both: Vec<&str> = info.machines.iter().filter(|one| exists(one)).map(|one| &*one.name).collect();
+    let count = counted(both.len() as u64, "machine");
+    let question = format!("This permanently removes the present data of {count}: {}.\nType `all`", both.join(", "));
+    if args.replace && !args.yes && !both.is_empty() && !machines::confirmed(&question, "all") {
+        return Err(Failure::refused("nothing was replaced: type `all`, or give --yes"));
+    }
+    let wanted = info.machines.iter().filter(|machine| args.replace || !exists(machine));
+    let again = if args.replace { "--all --replace" } else { "--all" };
+    let restored = restore_each(&connection, backup, wanted.map(|machine| (machine, exists(machine))).collect()).await;
+    let restored = restored.map_err(|(failure, _)| failure.after(&to_continue(backup, again)))?;
+    let (replaced, kept) = if args.replace { (both, Vec::new()) } else { (Vec::new(), both) };
+    if output.json {
+        let machines: Vec<_> = restored.iter().map(machines::json_of).collect();
+        return output.json(&json!({ "machines": machines, "replaced": replaced, "kept": kept }));
+    }
+    let mut table = output.table(&["machine", "replicas", "result"]);
+    for machine in &info.machines {
+        let result = match (exists(machine), args.replace) {
+            (true, false) => output.bad("not restored: it exists"),
+            (true, true) => output.good(format!("replaced, at index {}", grouped(machine.index))),
+            (false, _) => output.good(format!("restored at index {}", grouped(machine.index))),
+        };
+        table.add_row([Cell::new(plain(&machine.name)), Cell::new(replicas_of(machine)), result]);
+    }
+    output.print_table(&table);
+    output.line("");
+    if !kept.is_empty() {
+        output.line("to replace a machine that exists, use --into NAME --replace; for all of them, --all --replace");
+    }
+    output.line(NOT_SAVED);
+    Ok(())
+}
+
+/// Restores the machines of a cluster that was just created. Returns their number.
+///
+/// # Errors
+///
+/// Returns the cluster's refusal, with the command that continues.
+pub async fn fill(connection: Result<Connection, Failure>, backup: &Backup) -> Result<usize, Failure> {
+    let failed = |failure: Failure, how: &str| {
+        failure.after(&format!("the cluster was created, but lacks data. {}", to_continue(backup, how)))
+    };
+    let Contents::Cluster(info) = &backup.contents else {
+        let restored = async { put(&connection?, backup.content_of(None).await?, (MAIN_NAME, REPLICAS), true).await };
+        return restored.await.map(|_| 1).map_err(|failure| failed(failure, "--into main --replace"));
+    };
+    let connection = connection.map_err(|failure| failed(failure, "--all --replace"))?;
+    let wanted = info.machines.iter().map(|machine| (machine, machine.name == MAIN_NAME)).collect();
+    match restore_each(&connection, backup, wanted).await {
+        Ok(restored) => Ok(restored.len()),
+        Err((failure, MAIN_NAME)) => Err(failed(failure, "--all --replace")),
+        Err((failure, _)) => Err(failed(failure, "--all")),
+    }
+}
+
+fn to_continue(backup: &Backup, flags: &str) -> String {
+    format!("To continue, run `telegraft restore {} {flags}`", quoted(&backup.file))
+}
+
+/// Restores machines under their names, `main` first. Each comes with whether it replaces one. Stops at the first failure,
+/// which comes with the machine's name.
+async fn restore_each<'a>(
+    connection: &Connection,
+    backup: &Backup,
+    mut machines: Vec<(&'a SavedMachine, bool)>,
+) -> Result<Vec<MachineInfo>, (Failure, &'a str)> {
+    machines.sort_by_key(|(machine, _)| machine.name != MAIN_NAME);
+    let (mut restored, all) = (Vec::new(), counted(machines.len() as u64, "machine"));
+    for (machine, replace) in machines {
+        let wanted = (&*machine.name, replicas_in(machine));
+        match async { put(connection, backup.content_of(Some(machine)).await?, wanted, replace).await }.await {
+            Ok(machine) => restored.push(machine),
+            Err(failure) => {
+                let done = format!("{} of {all} were restored before {}", restored.len(), plain(&machine.name));
+                return Err((failure.after(&done), &machine.name));
+            }
+        }
+    }
+    Ok(restored)
+}
+
+/// The number of replicas with which a machine of a cluster's backup is restored.
+fn replicas_in(saved: &SavedMachine) -> u32 {
+    if saved.name == MAIN_NAME { REPLICAS } else { saved.replicas }
 }
 
 /// The applied index of a machine.
@@ -212,7 +331,7 @@ async fn warn_of_unarchived(connection: &Connection, name: &str, archived: u64) 
 async fn restore_point(
     connection: &Connection,
     replay: Replay,
-    args: &RestoreArgs,
+    (into, args): (&str, &RestoreArgs),
     output: Output,
 ) -> Result<(), Failure> {
     let failed = |why: &(dyn std::error::Error + 'static)| {
@@ -225,13 +344,13 @@ async fn restore_point(
     let state = replay.run(compiler, folder.path()).await?;
     if args.replace {
         // A machine may be replaced because it no longer answers.
-        newest = newest.max(live_index(connection, &args.into).await.unwrap_or(0));
+        newest = newest.max(live_index(connection, into).await.unwrap_or(0));
     }
     let (at, file) = (Moment { index: state.index(), time_us: state.time_us() }, folder.path().join("point.tar"));
     let to = BufWriter::with_capacity(PART_BYTES, File::create(&file).map_err(|e| failed(&e))?);
     let written = spawn_blocking(move || state.finish(newest, to)).await.map_err(|e| failed(&e))?;
     let index = written.map_err(|e| failed(&e))?.index;
-    let restored = create(connection, &file, args).await?;
+    let restored = create(connection, &Backup::open(&file, false).await?, None, (into, args)).await?;
     if output.json {
         return output.json(&json!({ "machines": [machines::json_of(&restored)], "at": at.json(), "index": index }));
     }
@@ -239,44 +358,42 @@ async fn restore_point(
     print(&[restored], output)
 }
 
-/// Creates or replaces the machine that `args` name, from a backup.
-async fn create(connection: &Connection, file: &Path, args: &RestoreArgs) -> Result<MachineInfo, Failure> {
-    match args.replace {
-        true => replace_by(connection, file, &args.into, args.replicas).await,
-        false => send(connection, file, &args.into, args.replicas).await,
-    }
-}
-
-/// Checks a whole backup.
-///
-/// # Errors
-///
-/// If the file cannot be read, or is no complete backup.
-pub async fn check(file: &Path) -> Result<(), Failure> {
-    read(file, |content| read_backup(content, None)).await.map(drop)
-}
-
-/// Replaces a machine by the one in a backup, which has another name until it is complete.
-///
-/// # Errors
-///
-/// Returns the cluster's refusal, or why the file cannot be used.
-pub async fn replace_by(
+/// Creates or replaces the machine `into` as `args` say, from a machine's backup or from `saved` in a cluster's.
+async fn create(
     connection: &Connection,
-    file: &Path,
-    name: &str,
-    replicas: u32,
+    backup: &Backup,
+    saved: Option<&SavedMachine>,
+    (into, args): (&str, &RestoreArgs),
 ) -> Result<MachineInfo, Failure> {
+    let replicas = args.replicas.or(saved.map(replicas_in)).unwrap_or(REPLICAS);
+    put(connection, backup.content_of(saved).await?, (into, replicas), args.replace).await
+}
+
+/// Creates a machine from its backup. One that replaces another has a name of its own until it is complete.
+async fn put(
+    connection: &Connection,
+    content: Content,
+    (name, replicas): (&str, u32),
+    replace: bool,
+) -> Result<MachineInfo, Failure> {
+    if !replace {
+        return send(connection, content, name, replicas).await;
+    }
     let new = format!("{name}.restored");
-    let restored = send(connection, file, &new, replicas).await?;
+    if matches!(machines::find(connection, &new).await, Ok(Some(_))) {
+        return Err(Failure::refused(format!(
+            "the machine {new} already exists, and its name is needed\n  what to do: if an interrupted command has left it, \
+             drop it with `telegraft machine drop {new}`; otherwise rename it"
+        )));
+    }
+    let restored = send(connection, content, &new, replicas).await?;
     machines::replace(connection, &restored.name, name).await
 }
 
 /// Creates a machine from a backup.
-async fn send(connection: &Connection, file: &Path, name: &str, replicas: u32) -> Result<MachineInfo, Failure> {
-    let content = open(file).await?;
-    let bar = ProgressBar::new(content.bytes);
-    if let Ok(style) = ProgressStyle::with_template("restoring {wide_bar} {bytes}/{total_bytes}") {
+async fn send(connection: &Connection, content: Content, name: &str, replicas: u32) -> Result<MachineInfo, Failure> {
+    let bar = ProgressBar::new(content.bytes).with_message(plain(name));
+    if let Ok(style) = ProgressStyle::with_template("restoring {msg} {wide_bar} {bytes}/{total_bytes}") {
         bar.set_style(style);
     }
     let (seen, name) = (bar.clone(), name.to_owned());
@@ -296,48 +413,4 @@ async fn send(connection: &Connection, file: &Path, name: &str, replicas: u32) -
         return Err(unusable(why));
     }
     restored.map(tonic::Response::into_inner).map_err(|status| Failure::of_status("restoring the machine", &status))
-}
-
-async fn open(file: &Path) -> Result<Content, Failure> {
-    let (location, name) = place(file)?;
-    location.read(&name).await.map_err(|why| unusable(&why))
-}
-
-/// The location of a file, and its name there.
-fn place(file: &Path) -> Result<(Location, String), Failure> {
-    // A wrong URL may contain a password, so this does not repeat it.
-    Location::of_file(file).map_err(|why| Failure::usage(format!("the backup's place {why:#}")))
-}
-
-/// Opens a backup and reads it.
-async fn read(
-    file: &Path,
-    read: impl FnOnce(Reader) -> Result<BackupInfo, BadBackup> + Send + 'static,
-) -> Result<BackupInfo, Failure> {
-    let info = open(file).await?.read(read).await.map_err(|why| unusable(&why))?;
-    info.map_err(|bad| refused(file, &bad))
-}
-
-/// The failure of reading a backup. The error names it.
-fn unusable(why: &anyhow::Error) -> Failure {
-    Failure::usage(format!("{why:#}"))
-}
-
-fn refused(file: &Path, bad: &(dyn std::error::Error + 'static)) -> Failure {
-    Failure::usage(format!("{} is no usable backup: {}", file.display(), chain(bad)))
-}
-
-fn show(info: &BackupInfo, verdict: &str, output: Output) -> Result<(), Failure> {
-    let BackupInfo { cluster, machine, index, module, files, .. } = info;
-    if output.json {
-        return output.json(&json!(info));
-    }
-    let bytes: u64 = files.iter().map(|file| file.bytes).sum();
-    let module = if module.is_empty() { "no module" } else { module };
-    output.line(&format!(
-        "{verdict}the machine {machine} of the cluster {cluster} at index {}, with {module} ({})",
-        grouped(*index),
-        HumanBytes(bytes)
-    ));
-    Ok(())
 }

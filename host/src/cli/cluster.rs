@@ -1,14 +1,13 @@
 //! `telegraft cluster`: creates a cluster, changes its hosts, and transfers leadership.
 
 use std::{
-    path::{Path, PathBuf},
+    path::PathBuf,
     time::{Duration, Instant},
 };
 
 use clap::{Args, Subcommand};
 use comfy_table::Cell;
 use serde_json::{Value, json};
-use telegraft_directory::MAIN_NAME;
 use telegraft_proto::v1::{
     BalanceMachines, ChangeHost, HostInfo, HostState, InitCluster, InitializedCluster, ListHosts, TransferLeadership,
     TransferredLeadership, change_host::Change, cluster_client::ClusterClient,
@@ -17,6 +16,7 @@ use tonic::{Code, Status, transport::Channel};
 
 use super::{
     backup,
+    backup_file::{Backup, NOT_SAVED},
     connect::{Connection, Target},
     failure::Failure,
     init_once::{Once, init_once},
@@ -29,8 +29,6 @@ use super::{
 const STEP_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a host may take to start after it has created a cluster.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// Number of replicas with which `main` begins. It gets more by itself.
-const REPLICAS: u32 = 3;
 /// Interval at which progress is printed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -44,7 +42,7 @@ Example:
   telegraft cluster init                              once
   telegraft serve --data-dir b --join HOST:7401       on each other host: the peer address of a member
 
-  telegraft cluster init --from main.tar              instead of the second line: with the data of a backup
+  telegraft cluster init --from cluster.tar           instead of the second line: with the data of a backup
   telegraft cluster init --once --host A --host B     in a script that runs at every start
 
 If the host's settings list the first hosts (`[[hosts]]`), those join automatically when they start.")]
@@ -100,7 +98,7 @@ pub struct InitArgs {
     /// The cluster's name [default: the setting `cluster` of the host]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// Backup from which the machine `main` is restored; other machines are restored later, with `telegraft restore`
+    /// Backup to begin with: all machines of a cluster's backup, or a machine's backup as `main`
     #[arg(long, value_name = "FILE")]
     from: Option<PathBuf>,
     /// Safe to repeat: name all hosts with --host. Does nothing if one is a member of a cluster; otherwise waits until
@@ -143,10 +141,10 @@ pub async fn run(target: &Target, command: &ClusterCommand, output: Output) -> R
             print_init(&created, output)
         }
         ClusterCommand::Init(InitArgs { name, from: Some(backup), .. }) => {
-            backup::check(backup).await?;
+            let backup = Backup::open(backup, true).await?;
             let created = init(&connection, name.clone()).await?;
-            restore_main(target, backup).await?;
-            print_init(&created, output)
+            let restored = backup::fill(until_it_serves(target).await, &backup).await?;
+            print_restored(&created, restored, output)
         }
         ClusterCommand::Hosts => print_hosts(&hosts(&connection).await?, output),
         ClusterCommand::Drain(HostArgs { id }) => change(&connection, *id, Change::Drain, output).await,
@@ -191,19 +189,6 @@ async fn until_it_serves(target: &Target) -> Result<Connection, Failure> {
             ended => return ended,
         }
     }
-}
-
-/// Restores the machine `main` of a new cluster.
-async fn restore_main(target: &Target, backup: &Path) -> Result<(), Failure> {
-    let connection = until_it_serves(target).await?;
-    backup::replace_by(&connection, backup, MAIN_NAME, REPLICAS).await.map(drop).map_err(|failure| {
-        let what = format!(
-            "the cluster was created, but its machine {MAIN_NAME} has no data yet. Run `telegraft restore {} --into {MAIN_NAME} \
-             --replace`",
-            backup.display()
-        );
-        Failure { message: format!("{}\n  {what}", failure.message), ..failure }
-    })
 }
 
 /// Lists the hosts of the cluster.
@@ -295,6 +280,15 @@ fn print_init(done: &InitializedCluster, output: Output) -> Result<(), Failure> 
         return output.json(&json!({ "cluster_id": cluster_id, "name": name, "host_id": host_id, "created": true }));
     }
     output.line(&format!("created the cluster {name}; its first host has the id {host_id}"));
+    Ok(())
+}
+
+fn print_restored(done: &InitializedCluster, machines: usize, output: Output) -> Result<(), Failure> {
+    print_init(done, output)?;
+    if !output.json {
+        let machines = counted(machines as u64, "machine");
+        output.line(&format!("restored {machines}; hosts that join get the missing replicas\n{NOT_SAVED}"));
+    }
     Ok(())
 }
 

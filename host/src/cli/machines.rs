@@ -15,8 +15,8 @@ use serde_json::{Value, json};
 use telegraft_directory::MAIN_NAME;
 use telegraft_ports::chain;
 use telegraft_proto::v1::{
-    CreateMachine, DropMachine, ListMachines, MachineInfo, RebuildMachine, RebuiltMachine, RenameMachine, TakeSnapshot,
-    TakenSnapshot,
+    CreateMachine, DropMachine, ListMachines, ListWebhooks, MachineInfo, RebuildMachine, RebuiltMachine, RenameMachine,
+    TakeSnapshot, TakenSnapshot, Webhook,
 };
 use telegraft_wasm::{check_complexity, check_preamble};
 use tonic::Code;
@@ -150,16 +150,20 @@ fn checked(file: &Path) -> Result<Bytes, Failure> {
 ///
 /// Returns the cluster's refusal.
 pub async fn list(target: &Target, args: &ListArgs, output: Output) -> Result<(), Failure> {
-    let connection = target.connect().await?;
+    print(&all(&target.connect().await?, &args.prefix).await?, output)
+}
+
+/// The machines whose names begin with `prefix`, and which the caller may see.
+pub(super) async fn all(connection: &Connection, prefix: &str) -> Result<Vec<MachineInfo>, Failure> {
     let (mut machines, mut page_token) = (Vec::new(), String::new());
     loop {
-        let request = ListMachines { prefix: args.prefix.clone(), limit: PAGE, page_token };
+        let request = ListMachines { prefix: prefix.to_owned(), limit: PAGE, page_token };
         let page = connection.machines().list(connection.request(request)).await;
         let page = page.map_err(|status| Failure::of_read("listing the machines", &status))?.into_inner();
         machines.extend(page.machines);
         page_token = page.next_page_token;
         if page_token.is_empty() {
-            return print(&machines, output);
+            return Ok(machines);
         }
     }
 }
@@ -191,8 +195,20 @@ pub(super) fn confirm_replacement(name: &str) -> Result<(), Failure> {
     }
 }
 
-/// Gives the machine `name` the place of the machine `to`, as soon as a majority of its voters have its data.
+/// Gives the machine `name` the place of the machine `to`, as soon as a majority of its voters have its data. Names
+/// the webhooks that this removes.
 pub(super) async fn replace(connection: &Connection, name: &str, to: &str) -> Result<MachineInfo, Failure> {
+    // Not every caller may list them.
+    let webhooks = connection.webhooks().list(connection.request(ListWebhooks {})).await;
+    let webhooks = webhooks.map(|listed| listed.into_inner().webhooks).unwrap_or_default();
+    let replaced = take_place(connection, name, to).await?;
+    for Webhook { name, url, .. } in webhooks.iter().filter(|webhook| webhook.machine == to) {
+        stderr_line(format_args!("the webhook {name} to {url} was removed with the old {to}: create it again"));
+    }
+    Ok(replaced)
+}
+
+async fn take_place(connection: &Connection, name: &str, to: &str) -> Result<MachineInfo, Failure> {
     let (begun, group) = (Instant::now(), find(connection, name).await?.map(|machine| machine.group));
     let mut reported = begun;
     loop {

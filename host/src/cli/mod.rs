@@ -6,6 +6,8 @@ mod alarms;
 mod audit;
 mod author;
 mod backup;
+mod backup_cluster;
+mod backup_file;
 mod call;
 mod certs;
 mod cluster;
@@ -148,21 +150,25 @@ enum Command {
     /// Create, list and drop machines, take their snapshots, show and set their limits, and show their history
     #[command(subcommand)]
     Machine(machine::MachineCommand),
-    /// Write a backup of a machine to a file
+    /// Write a backup of the whole cluster to a file, or of one machine with --machine
     #[command(after_help = "\
 Examples:
-  telegraft backup main.tar
+  telegraft backup cluster.tar
   telegraft backup --machine orders - | ssh backups 'cat > orders.tar'
-  telegraft backup verify main.tar
+  telegraft backup verify cluster.tar
+  telegraft backup inspect cluster.tar --machine orders
   telegraft backup list /mnt/backups/telegraft/main
 
-The machine keeps running. A backup has its data, modules, limits and history, as of one log index.")]
+The machines keep running. A backup has the data, modules, limits, sessions and history of each, as of one index of its \
+own log. It has no tokens, roles, grants, signers, webhooks or audit log.")]
     Backup(backup::BackupArgs),
-    /// Create a machine from a backup, in this cluster or another one
+    /// Create machines from a backup, in this cluster or another one
     #[command(after_help = "\
 Examples:
-  telegraft restore main.tar --into main-copy
-  telegraft restore main.tar --into main --replace       drops the data that `main` has now
+  telegraft restore orders.tar --into orders-copy
+  telegraft restore cluster.tar --machine orders --into orders-copy
+  telegraft restore cluster.tar --into main --replace    drops the data that `main` has now
+  telegraft restore cluster.tar --all                    each machine that this cluster lacks
   telegraft restore /mnt/backups/telegraft/main --at 2026-01-31T14:05:00Z --into main-copy")]
     Restore(backup::RestoreArgs),
     /// Send a write through the log

@@ -264,6 +264,7 @@ impl Bucket {
             tag: None,
             bytes: PART_BYTES,
             read: 0,
+            end: u64::MAX,
             part: Bytes::new(),
         };
         object.fetch().await?;
@@ -362,7 +363,7 @@ fn read_part(file: &File, at: u64, bytes: u64) -> io::Result<Vec<u8>> {
 }
 
 /// An object that is being read, part by part.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Object {
     bucket: Bucket,
     key: Path,
@@ -371,6 +372,8 @@ pub struct Object {
     bytes: u64,
     /// How much was fetched.
     read: u64,
+    /// Nothing is fetched from here on.
+    end: u64,
     part: Bytes,
 }
 
@@ -380,20 +383,31 @@ impl Object {
         self.bytes
     }
 
+    /// The `bytes` bytes of the same object from `start` on.
+    pub fn section(&self, start: u64, bytes: u64) -> Self {
+        Self { read: start, end: start.saturating_add(bytes), part: Bytes::new(), ..self.clone() }
+    }
+
+    /// Passes over this many bytes.
+    pub fn skip(&mut self, bytes: u64) {
+        let here = self.part.split_to(self.part.len().min(usize::try_from(bytes).unwrap_or(usize::MAX)));
+        self.read = self.read.saturating_add(bytes - here.len() as u64);
+    }
+
     /// The next bytes, at most `max`; none at the end.
     ///
     /// # Errors
     ///
     /// If the store refuses it or cannot be reached, or the object was replaced.
     pub async fn next(&mut self, max: usize) -> anyhow::Result<Bytes> {
-        if self.part.is_empty() && self.read < self.bytes {
+        if self.part.is_empty() && self.read < self.bytes.min(self.end) {
             self.fetch().await?;
         }
         Ok(self.part.split_to(max.min(self.part.len())))
     }
 
     async fn fetch(&mut self) -> anyhow::Result<()> {
-        let range = self.read..self.bytes.min(self.read + PART_BYTES);
+        let range = self.read..self.bytes.min(self.end).min(self.read + PART_BYTES);
         let options = GetOptions::new().with_range(Some(GetRange::Bounded(range))).with_if_match(self.tag.clone());
         let failed = |error| self.bucket.failed("read", &self.key, &error);
         let found = self.bucket.store.get_opts(&self.key, options).await.map_err(failed)?;

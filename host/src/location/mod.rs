@@ -7,7 +7,7 @@ mod refused;
 
 use std::{
     fs::{self, File},
-    io::{self, Read, Seek as _, Write},
+    io::{self, Read, Seek, SeekFrom, Write},
     os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
     sync::Arc,
@@ -17,7 +17,12 @@ use std::{
 use anyhow::{Context as _, bail};
 use bytes::{Bytes, BytesMut};
 use telegraft_machine::free_bytes;
-use tokio::{io::AsyncReadExt as _, runtime::Handle, sync::Mutex, task::spawn_blocking};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncSeekExt as _, Take},
+    runtime::Handle,
+    sync::Mutex,
+    task::spawn_blocking,
+};
 
 pub use self::bucket::Listed;
 use self::bucket::{Bucket, Object, Upload};
@@ -204,7 +209,7 @@ impl Location {
                 let path = folder.join(name);
                 let file = tokio::fs::File::open(&path).await;
                 let file = file.with_context(|| format!("cannot read {}", path.display()))?;
-                Content { bytes: file.metadata().await?.len(), source: Source::File(file) }
+                Content { bytes: file.metadata().await?.len(), source: Source::File(file.take(u64::MAX)) }
             }
             Self::Bucket(bucket) => {
                 let object = bucket.read(name).await?;
@@ -361,7 +366,7 @@ pub struct Content {
 
 #[derive(Debug)]
 enum Source {
-    File(tokio::fs::File),
+    File(Take<tokio::fs::File>),
     Object(Object),
 }
 
@@ -382,13 +387,39 @@ impl Content {
         }
     }
 
+    /// The `bytes` bytes of the same file from `start` on. Only the newest section of a file may be read.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read there.
+    pub async fn section(&self, start: u64, bytes: u64) -> anyhow::Result<Self> {
+        let source = match &self.source {
+            Source::File(file) => {
+                let mut file = file.get_ref().try_clone().await?;
+                file.seek(SeekFrom::Start(start)).await.context("the backup must be a file, not a pipe")?;
+                Source::File(file.take(bytes))
+            }
+            Source::Object(object) => Source::Object(object.section(start, bytes)),
+        };
+        Ok(Self { bytes, source })
+    }
+
+    /// Passes over this many bytes of a whole file.
+    async fn skip(&mut self, bytes: i64) -> io::Result<()> {
+        match &mut self.source {
+            Source::File(file) => drop(file.get_mut().seek(SeekFrom::Current(bytes)).await?),
+            Source::Object(object) => object.skip(bytes.unsigned_abs()),
+        }
+        Ok(())
+    }
+
     /// Reads the file on a thread that may block.
     ///
     /// # Errors
     ///
     /// If `read` panics.
     pub async fn read<T: Send + 'static>(self, read: impl FnOnce(Reader) -> T + Send + 'static) -> anyhow::Result<T> {
-        let reader = Reader { content: self, part: Bytes::new(), runtime: Handle::current() };
+        let reader = Reader { content: self, part: Bytes::new(), position: 0, runtime: Handle::current() };
         Ok(spawn_blocking(move || read(reader)).await?)
     }
 }
@@ -398,18 +429,51 @@ impl Content {
 pub struct Reader {
     content: Content,
     part: Bytes,
+    position: u64,
     runtime: Handle,
 }
 
-impl Read for Reader {
-    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+impl Reader {
+    /// The next bytes, which remain to be read; none at the end.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read.
+    pub fn peek(&mut self) -> io::Result<&[u8]> {
         if self.part.is_empty() {
             let next = self.runtime.block_on(self.content.next(READ_BYTES));
             // By this kind, readers tell a failure of the location from a damaged file.
             self.part = next.map_err(|error| io::Error::new(io::ErrorKind::ConnectionAborted, format!("{error:#}")))?;
         }
-        let read = Read::read(&mut &*self.part, to)?;
+        Ok(&self.part)
+    }
+
+    /// The open file, for [`Content::section`].
+    #[must_use]
+    pub fn into_content(self) -> Content {
+        self.content
+    }
+}
+
+impl Read for Reader {
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        let read = Read::read(&mut self.peek()?, to)?;
         drop(self.part.split_to(read));
+        self.position = self.position.saturating_add(read as u64);
         Ok(read)
+    }
+}
+
+/// Only moves forward.
+impl Seek for Reader {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        let SeekFrom::Current(bytes @ 0..) = to else { return Err(io::ErrorKind::Unsupported.into()) };
+        let here = self.part.split_to(self.part.len().min(usize::try_from(bytes).unwrap_or(usize::MAX)));
+        let rest = bytes - here.len() as i64;
+        if rest > 0 {
+            self.runtime.block_on(self.content.skip(rest))?;
+        }
+        self.position = self.position.saturating_add(bytes.unsigned_abs());
+        Ok(self.position)
     }
 }

@@ -1,6 +1,7 @@
 //! Whole-cluster tests of backups: a machine continues in another cluster, or beside itself, from a file.
 
 mod points;
+mod whole;
 
 use std::path::{Path, PathBuf};
 
@@ -52,7 +53,7 @@ async fn a_machine_continues_from_its_backup_in_another_cluster() -> Result<()> 
     cluster.wait_until_applied().await?;
     let file = cluster.folder()?.join("main.tar");
     let path = file.to_str().context("a path that is not UTF-8")?;
-    let backup = at(cluster.client(2)?, &["backup", path]).await?;
+    let backup = at(cluster.client(2)?, &["backup", path, "--machine", "main"]).await?;
     ensure!(backup.code == 0 && backup.stdout.contains("machine main"), "{backup:?}");
     let verified = at(cluster.client(1)?, &["backup", "verify", path]).await?;
     ensure!(verified.code == 0 && verified.stdout.contains("complete and undamaged"), "{verified:?}");
@@ -116,7 +117,7 @@ async fn a_cluster_begins_with_the_data_of_a_backup() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("main.tar");
     let path = file.to_str().context("a path that is not UTF-8")?;
-    let backup = at(lost.client(1)?, &["backup", path]).await?;
+    let backup = at(lost.client(1)?, &["backup", path, "--machine", "main"]).await?;
     ensure!(backup.code == 0, "{backup:?}");
     lost.passed()?;
 

@@ -16,6 +16,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use telegraft_ports::{Digest, MachineFault};
@@ -36,7 +37,8 @@ use crate::{
     options::engine_name,
     read::reader::MachineReader,
     state::{
-        limits,
+        detail::Part,
+        history, limits,
         record::ModuleRecord,
         schema::{self, DATABASE_FILE},
     },
@@ -47,7 +49,9 @@ const FORMAT: u32 = 1;
 /// The entry that describes the others. It comes first.
 const INFO_ENTRY: &str = "backup.json";
 /// Maximum size of that entry, in bytes.
-const INFO_BYTES_MAX: u64 = 16 << 20;
+pub(super) const INFO_BYTES_MAX: u64 = 16 << 20;
+/// Maximum number of lines of the history that the description repeats.
+const HISTORY_LINES_MAX: usize = 10;
 /// The folder of the modules in the archive.
 const MODULES: &str = "modules/";
 
@@ -70,6 +74,67 @@ pub struct BackupInfo {
     pub module: String,
     /// The other entries of the archive.
     pub files: Vec<BackupFile>,
+    /// More about the state, for people. Backups of earlier versions lack it, and no restoration uses it.
+    #[serde(default)]
+    pub state: Option<BackupState>,
+}
+
+/// A summary of what a backup's database has besides the guest's tables.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct BackupState {
+    /// The digest of the active module.
+    pub module_digest: Option<String>,
+    /// The effect digest at the backup's index.
+    pub effect_digest: String,
+    /// The limits by their names; empty before the first activation.
+    pub limits: BTreeMap<String, u64>,
+    /// Number of answers that are kept for the sessions of clients.
+    pub remembered_answers: u64,
+    /// Number of lines in the history.
+    pub history_lines: u64,
+    /// The newest of them, the newest first.
+    pub history: Vec<BackupLine>,
+}
+
+/// A line of the history in a backup's description.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct BackupLine {
+    /// Index of the entry.
+    pub index: Index,
+    /// Time of the entry, in microseconds since the Unix epoch.
+    pub time_us: u64,
+    /// What happened.
+    pub what: String,
+    /// Name and version of the module concerned; empty if none is.
+    pub module: String,
+}
+
+fn describe(
+    conn: &Connection,
+    meta: &schema::Meta,
+    active: Option<&ModuleRecord>,
+) -> Result<BackupState, MachineFault> {
+    let count = |table: &str| {
+        let sql = format!("SELECT count(*) FROM {table}");
+        schema::sql(table, || conn.query_row(&sql, [], |row| row.get(0))).map(i64::unsigned_abs)
+    };
+    let limits = limits::read(conn)?.into_iter().flat_map(|limits| limits.named());
+    let limits = limits.filter_map(|(name, value)| match value {
+        Part::Count(value) | Part::Bytes(value) => Some((name.to_owned(), value)),
+        Part::Words(_) | Part::Digest(_) => None,
+    });
+    let history = history::newest(conn, HISTORY_LINES_MAX)?.into_iter().map(|line| {
+        let module = format!("{} {}", line.name, line.version).trim().to_owned();
+        BackupLine { index: line.index, time_us: line.time_us, what: line.what, module }
+    });
+    Ok(BackupState {
+        module_digest: active.map(|record| record.digest.to_string()),
+        effect_digest: Digest(meta.effects).to_string(),
+        limits: limits.collect(),
+        remembered_answers: count("_telegraft_sessions")?,
+        history_lines: count("_telegraft_history")?,
+        history: history.collect(),
+    })
 }
 
 /// An entry of a backup.
@@ -122,6 +187,8 @@ pub fn back_up(
         engine: engine_name().to_owned(),
         module: active.map(|record| format!("{} {}", record.name, record.version)).unwrap_or_default(),
         files,
+        // The data is worth saving without it.
+        state: describe(copy.host(), &meta, active).ok(),
     };
     let text = serde_json::to_vec_pretty(&info).map_err(|e| MachineFault::new("no backup can be made").caused_by(e))?;
     let not_written = |e: io::Error| MachineFault::new("the backup cannot be written").caused_by(e);
@@ -335,6 +402,7 @@ mod tests {
             engine: String::new(),
             module: String::new(),
             files: files.collect(),
+            state: None,
         };
         let mut archive = tar::Builder::new(Vec::new());
         let text = serde_json::to_vec(&info).unwrap();

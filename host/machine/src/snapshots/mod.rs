@@ -2,6 +2,7 @@
 
 pub mod backup;
 pub(crate) mod beside;
+pub mod cluster_backup;
 pub mod files;
 pub(crate) mod restore;
 pub mod segment;

@@ -1,0 +1,237 @@
+//! Reads a backup of a machine or of a cluster, and shows what it contains.
+
+use std::{
+    fmt,
+    io::{self, Read},
+    path::{Path, PathBuf},
+};
+
+use comfy_table::Cell;
+use indicatif::HumanBytes;
+use serde_json::json;
+use telegraft_directory::MAIN_NAME;
+use telegraft_machine::{
+    BackupInfo, BackupState, BadBackup, ClusterInfo, SavedMachine, inspect_backup, inspect_cluster_backup,
+    is_cluster_backup, read_backup, verify_cluster_backup,
+};
+use telegraft_ports::chain;
+
+use super::{
+    failure::Failure,
+    machine::time,
+    output::{Output, counted, grouped, number},
+};
+use crate::location::{Content, Location, Reader};
+
+/// What no backup has, because it is in the cluster's directory.
+pub const NOT_SAVED: &str =
+    "a backup has no tokens, roles, grants, signers, webhooks or audit log: a new cluster needs its own";
+/// Maximum number of machines that an error names.
+const NAMES_MAX: usize = 20;
+
+/// What a backup contains.
+pub enum Contents {
+    /// One machine.
+    Machine(Box<BackupInfo>),
+    /// All machines of a cluster.
+    Cluster(ClusterInfo),
+}
+
+impl Contents {
+    /// Reads and checks all of a backup, which is a cluster's or a machine's.
+    pub fn verify(backup: impl Read, of_cluster: bool) -> Result<Self, BadBackup> {
+        match of_cluster {
+            true => verify_cluster_backup(backup).map(Self::Cluster),
+            false => read_backup(backup, None).map(|info| Self::Machine(Box::new(info))),
+        }
+    }
+}
+
+/// An open backup. All that is read through it comes from one file, also if another one takes its name.
+pub struct Backup {
+    /// Its name, for messages.
+    pub file: PathBuf,
+    /// What it contains.
+    pub contents: Contents,
+    content: Content,
+}
+
+impl Backup {
+    /// Opens a backup, and reads its description. With `verify`, reads and checks all of it.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read, or is no usable backup.
+    pub async fn open(file: &Path, verify: bool) -> Result<Self, Failure> {
+        let describe = move |reader: &mut Reader| match is_cluster_backup(reader.peek()?) {
+            of_cluster if verify => Contents::verify(reader, of_cluster),
+            true => inspect_cluster_backup(reader).map(Contents::Cluster),
+            false => inspect_backup(reader).map(|info| Contents::Machine(Box::new(info))),
+        };
+        let read = open(file).await?.read(move |mut reader| (describe(&mut reader), reader.into_content()));
+        let (contents, content) = read.await.map_err(|why| unusable(&why))?;
+        Ok(Self { file: file.to_owned(), contents: contents.map_err(|bad| refused(file, &bad))?, content })
+    }
+
+    /// The backup of a machine in a cluster's backup; without `machine`, the whole file.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read.
+    pub async fn content_of(&self, machine: Option<&SavedMachine>) -> Result<Content, Failure> {
+        let (start, bytes) = machine.map_or((0, self.content.bytes), |machine| (machine.start, machine.bytes));
+        self.content.section(start, bytes).await.map_err(|why| unusable(&why))
+    }
+
+    /// Chooses a machine of a cluster's backup: the one `named` with `--machine`, otherwise the only one, otherwise `usual`.
+    /// `None` for a machine's backup.
+    ///
+    /// # Errors
+    ///
+    /// Lists the names, if none fits.
+    pub fn choose(&self, named: &str, usual: &str) -> Result<Option<&SavedMachine>, Failure> {
+        let Contents::Cluster(ClusterInfo { machines, .. }) = &self.contents else { return Ok(None) };
+        let name = match &machines[..] {
+            [only] if named.is_empty() => &*only.name,
+            _ if named.is_empty() => usual,
+            _ => named,
+        };
+        if let Some(machine) = machines.iter().find(|machine| machine.name == name) {
+            return Ok(Some(machine));
+        }
+        let mut names: Vec<String> = machines.iter().take(NAMES_MAX).map(|machine| plain(&machine.name)).collect();
+        if machines.len() > NAMES_MAX {
+            names.push("and more, which `telegraft backup inspect` lists".to_owned());
+        }
+        let what = if named.is_empty() { "several machines".to_owned() } else { format!("no machine {named}") };
+        let (file, names) = (self.file.display(), names.join(", "));
+        Err(Failure::usage(format!("{file} has {what}\n  what to do: choose one with --machine NAME: {names}")))
+    }
+
+    /// Shows what the backup contains, in detail for one machine: the one `named` with `--machine`, or the only one.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read, or lacks this machine.
+    pub async fn inspect(&self, named: &str, output: Output) -> Result<(), Failure> {
+        let machine = match &self.contents {
+            Contents::Machine(info) => return show_details(info, output),
+            Contents::Cluster(info) if named.is_empty() && (output.json || info.machines.len() > 1) => {
+                return show(&self.contents, "", output);
+            }
+            Contents::Cluster(_) => self.choose(named, "")?,
+        };
+        let info = self.content_of(machine).await?.read(inspect_backup).await.map_err(|why| unusable(&why))?;
+        let mut info = info.map_err(|bad| refused(&self.file, &bad))?;
+        // It may have been renamed during the backup.
+        info.machine = machine.map_or(info.machine, |machine| machine.name.clone());
+        show_details(&info, output)
+    }
+}
+
+async fn open(file: &Path) -> Result<Content, Failure> {
+    let (location, name) = place(file)?;
+    location.read(&name).await.map_err(|why| unusable(&why))
+}
+
+/// The location of a file, and its name there.
+pub fn place(file: &Path) -> Result<(Location, String), Failure> {
+    // A wrong URL may contain a password, so this does not repeat it.
+    Location::of_file(file).map_err(|why| Failure::usage(format!("the backup's place {why:#}")))
+}
+
+/// The failure of reading a backup. The error names it.
+pub fn unusable(why: &anyhow::Error) -> Failure {
+    Failure::usage(format!("{why:#}"))
+}
+
+/// The failure of a file that is no usable backup.
+pub fn refused(file: &Path, bad: &BadBackup) -> Failure {
+    Failure::usage(format!("{} is no usable backup: {}", file.display(), chain(bad)))
+}
+
+/// The failure of writing a backup.
+pub fn not_written(error: io::Error) -> Failure {
+    Failure::refused(format!("the backup cannot be written: {error}"))
+}
+
+/// A text from a file, without characters that control a terminal.
+pub fn plain(text: impl fmt::Display) -> String {
+    text.to_string().replace(char::is_control, " ")
+}
+
+/// A machine's number of replicas, for people.
+pub fn replicas_of(machine: &SavedMachine) -> String {
+    if machine.name == MAIN_NAME { "all hosts".to_owned() } else { machine.replicas.to_string() }
+}
+
+/// Prints a line about a machine's backup, or a table of a cluster's. The text begins with `verdict`.
+pub fn show(contents: &Contents, verdict: &str, output: Output) -> Result<(), Failure> {
+    match contents {
+        Contents::Machine(info) if output.json => return output.json(&json!(info)),
+        Contents::Cluster(info) if output.json => return output.json(&json!(info)),
+        Contents::Machine(info) => output.line(&format!("{verdict}{}", summary(info))),
+        Contents::Cluster(ClusterInfo { cluster, time_us, machines }) => {
+            let bytes = HumanBytes(machines.iter().fold(0, |sum, machine| machine.bytes.saturating_add(sum)));
+            let (count, cluster, began) = (counted(machines.len() as u64, "machine"), plain(cluster), time(*time_us));
+            output.line(&format!("{verdict}{count} of the cluster {cluster} ({bytes}), begun at {began}\n"));
+            let mut table = output.table(&["machine", "replicas", "index", "module", "size"]);
+            for machine in machines {
+                table.add_row([
+                    Cell::new(plain(&machine.name)),
+                    Cell::new(replicas_of(machine)),
+                    number(grouped(machine.index)),
+                    Cell::new(plain(if machine.module.is_empty() { "none" } else { &machine.module })),
+                    number(HumanBytes(machine.bytes)),
+                ]);
+            }
+            output.print_table(&table);
+            output.line(&format!("\neach machine is consistent at its own index\n{NOT_SAVED}"));
+        }
+    }
+    Ok(())
+}
+
+fn summary(BackupInfo { cluster, machine, index, module, files, .. }: &BackupInfo) -> String {
+    let bytes = HumanBytes(files.iter().fold(0, |sum, file| file.bytes.saturating_add(sum)));
+    let (module, index) = (if module.is_empty() { "no module" } else { module }, grouped(*index));
+    plain(format_args!("the machine {machine} of the cluster {cluster} at index {index}, with {module} ({bytes})"))
+}
+
+fn show_details(info: &BackupInfo, output: Output) -> Result<(), Failure> {
+    if output.json {
+        return output.json(&json!(info));
+    }
+    let field = |name: &str, value: &str| output.line(&format!("{name:<15}{}", plain(value)));
+    output.line(&format!("{}\n", summary(info)));
+    field("time", &time(info.time_us));
+    field("engine", &info.engine);
+    match &info.state {
+        None => field("state", "not described by the version that made this backup; restore it to see more"),
+        Some(BackupState { module_digest, effect_digest, limits, remembered_answers, history_lines, history }) => {
+            field("module digest", module_digest.as_deref().unwrap_or("none"));
+            field("effect digest", effect_digest);
+            field("sessions", &counted(*remembered_answers, "remembered answer"));
+            field("history", &counted(*history_lines, "line"));
+            for line in history {
+                let (at, index) = (time(line.time_us), grouped(line.index));
+                field("", format!("{at}, index {index}: {} {}", line.what, line.module).trim_end());
+            }
+            if limits.is_empty() {
+                field("limits", "the defaults");
+            }
+            for (row, (name, value)) in limits.iter().enumerate() {
+                field(if row == 0 { "limits" } else { "" }, &format!("{name:<15}{:>16}", grouped(*value)));
+            }
+        }
+    }
+    let mut table = output.table(&["entry", "size", "SHA-256"]);
+    for file in &info.files {
+        // A module's entry is named after its digest.
+        let name = if file.name.contains(&file.sha256) { "a module" } else { &file.name };
+        table.add_row([Cell::new(plain(name)), number(HumanBytes(file.bytes)), Cell::new(plain(&file.sha256))]);
+    }
+    output.line("");
+    output.print_table(&table);
+    Ok(())
+}
