@@ -293,7 +293,7 @@ async fn a_damaged_entry_quarantines_one_replica_until_the_host_is_repaired() ->
     .await?;
     let refused = at(cluster.client(3)?, &["host", "repair"]).await?;
     ensure!(refused.code == 1 && refused.stderr.contains("host repair --replace"), "{refused:?}");
-    ensure!(refused.stderr.contains("`telegraft backup`. Only then stop"), "{refused:?}");
+    ensure!(refused.stderr.contains("--machine NAME`. Only then stop"), "{refused:?}");
 
     // The damaged host cannot tell how far a drain is, so another one must be asked.
     let begun = at(cluster.client(3)?, &["cluster", "drain", "3", "--timeout", "1s"]).await?;

@@ -11,7 +11,7 @@ use serde_json::Value;
 use telegraft_tests::{
     chat,
     cluster::Cluster,
-    command::telegraft,
+    command::{at, telegraft},
     http,
     polling::{PATIENCE, until},
 };
@@ -188,5 +188,61 @@ async fn a_host_with_an_old_copy_of_its_data_says_so_until_it_is_replaced() -> R
         Ok(())
     })
     .await?;
+    cluster.passed()
+}
+
+/// Runs a command at a host until it exits with this code, and prints all of these texts.
+async fn expect(cluster: &Cluster, id: u64, line: &str, code: i32, texts: &[&str]) -> Result<()> {
+    let arguments: Vec<&str> = line.split(' ').collect();
+    until(line, PATIENCE, async || {
+        let ran = at(cluster.client(id)?, &arguments).await?;
+        let printed = format!("{}{}", ran.stdout, ran.stderr);
+        ensure!(ran.code == code && texts.iter().all(|text| printed.contains(text)), "{ran:?}");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_with_a_quarantined_directory_serves_only_its_rescue_until_it_is_recovered() -> Result<()> {
+    const PUT: &str = r#"call Kv/Put {"key":"a"}"#;
+    let mut cluster = Cluster::start().await?;
+    cluster.install(telegraft_modules::KV).await?;
+    cluster.wait_until_applied().await?;
+    let (data, file) = (cluster.host(3)?.data_dir(), cluster.folder()?.join("backup.tar"));
+    let backup = format!("backup {}", file.display());
+    cluster.kill(3)?;
+    fs::write(data.join("forked-0"), "the directory has lost entries. Replace the host")?;
+    cluster.start_host(3).await?;
+
+    until_it_says(&cluster, 3, "the directory has lost entries").await?;
+    for path in ["/readyz?sync", "/readyz?machine=unknown"] {
+        let ready = http::get(cluster.host(3)?.addresses().http, path).await?;
+        ensure!(ready.status == 503 && ready.body.contains("quarantined"), "{ready:?}");
+    }
+    for refused in [PUT, "machine list", &backup] {
+        expect(&cluster, 3, refused, 1, &["UNAVAILABLE", "directory is quarantined", "--machine NAME"]).await?;
+    }
+    ensure!(!file.exists());
+    expect(&cluster, 3, &format!("{backup} --machine main"), 0, &[]).await?;
+    expect(&cluster, 1, PUT, 0, &[]).await?;
+
+    // The directory has no majority now, but `main` has one. Host 1 cannot know whether it has heard of all machines.
+    cluster.kill(2)?;
+    expect(&cluster, 1, &format!("{backup} --machine main"), 0, &[]).await?;
+    expect(&cluster, 1, "machine list", 0, &["main"]).await?;
+    expect(&cluster, 1, &format!("{backup} --timeout 1s"), 1, &["listing the machines", "needs a majority"]).await?;
+
+    [1, 3].into_iter().try_for_each(|id| cluster.kill(id))?;
+    fs::write(data.join("forked-1"), "main has lost entries. Replace the host")?;
+    let recover = format!("cluster recover --config {}", cluster.host(3)?.config().display());
+    let findings = ["quarantined (the directory has lost entries)", "quarantined (main has lost entries)"];
+    expect(&cluster, 3, &format!("{recover} --dry-run --json"), 0, &findings).await?;
+    ensure!(data.join("forked-0").exists() && data.join("forked-1").exists());
+    expect(&cluster, 3, &format!("{recover} --yes"), 0, &findings[..1]).await?;
+    cluster.start_host(3).await?;
+    for served in [PUT, "token create new --role read", &backup] {
+        expect(&cluster, 3, served, 0, &[]).await?;
+    }
     cluster.passed()
 }

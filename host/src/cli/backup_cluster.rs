@@ -11,6 +11,7 @@ use telegraft_directory::MAIN_NAME;
 use telegraft_machine::{ClusterInfo, ClusterWriter, SavedMachine};
 use telegraft_proto::v1::{BackupMachine, BackupPart, MachineInfo};
 use tonic::{Code, Streaming};
+use tonic_types::StatusExt as _;
 
 use super::{
     backup_file::not_written,
@@ -30,6 +31,11 @@ const PATIENCE: Duration = Duration::from_secs(300);
 /// Pause between two such attempts.
 const PAUSE: Duration = Duration::from_millis(250);
 
+/// The notes of a backup that could not begin, and of one that could not be completed.
+const NEEDS: &str = "a backup of all machines needs a majority of the hosts, and permissions for the whole cluster. \
+                     `--machine NAME` backs up a single machine";
+const INCOMPLETE: &str = "the backup is incomplete and cannot be used. `--machine NAME` backs up a single machine";
+
 /// Receives the backups of all machines, one after the other. The file lists those that exist at the end, under the names
 /// that they have then. A machine is recognized by its group.
 ///
@@ -38,12 +44,10 @@ const PAUSE: Duration = Duration::from_millis(250);
 /// If a machine cannot be saved. What was written is then no usable backup.
 pub async fn receive(connection: &Connection, to: impl Write) -> Result<(), Failure> {
     let began = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    let first = machines::all(connection, "").await?;
-    if first.is_empty() {
-        return Err(Failure::refused("you may not list any machine: name the one to back up with --machine"));
-    }
+    let first = machines::confirmed_list(connection).await.map_err(|failure| failure.after(NEEDS))?;
+    // A host of an earlier version does not refuse such a caller.
     if !first.iter().any(|machine| machine.name == MAIN_NAME) {
-        stderr_line(format_args!("warning: this backup has only the machines that you may list"));
+        return Err(Failure::refused("you may not list all machines").after(NEEDS));
     }
     let bar = ProgressBar::new(0);
     if let Ok(style) = ProgressStyle::with_template("backing up {wide_bar} {pos}/{len} machines, {msg}") {
@@ -59,11 +63,10 @@ pub async fn receive(connection: &Connection, to: impl Write) -> Result<(), Fail
         }
         saving.bar.inc_length(missing.len() as u64);
         for machine in missing {
-            let note = "the backup is incomplete and cannot be used. `--machine NAME` backs up a single machine";
-            saving.save(machine).await.map_err(|failure| failure.after(note))?;
+            saving.save(machine).await.map_err(|failure| failure.after(INCOMPLETE))?;
             saving.bar.inc(1);
         }
-        listed = machines::all(connection, "").await?;
+        listed = machines::confirmed_list(connection).await.map_err(|failure| failure.after(INCOMPLETE))?;
     }
     let Saving { writer, bar, cluster, mut saved, .. } = saving;
     bar.finish_and_clear();
@@ -135,7 +138,9 @@ impl<W: Write> Saving<'_, W> {
             }
             // NOT_FOUND: the host with the replica has not heard of a new machine yet.
             let may_pass = matches!(status.code(), Code::Unavailable | Code::ResourceExhausted | Code::NotFound);
-            if !may_pass || begun.elapsed() >= timeout.or(PATIENCE) {
+            // A halted replica usually waits for an operator.
+            let is_halted = status.get_details_error_info().is_some_and(|info| info.reason == "HALTED");
+            if !may_pass || is_halted || begun.elapsed() >= timeout.or(PATIENCE) {
                 return Err(Failure::of_read(doing, &status));
             }
             if !std::mem::replace(&mut is_reported, true) {

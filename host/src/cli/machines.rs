@@ -19,7 +19,7 @@ use telegraft_proto::v1::{
     TakeSnapshot, TakenSnapshot, Webhook,
 };
 use telegraft_wasm::{check_complexity, check_preamble};
-use tonic::Code;
+use tonic::{Code, metadata::MetadataValue};
 
 use super::{
     connect::{Connection, TIMEOUT, Target},
@@ -155,10 +155,20 @@ pub async fn list(target: &Target, args: &ListArgs, output: Output) -> Result<()
 
 /// The machines whose names begin with `prefix`, and which the caller may see.
 pub(super) async fn all(connection: &Connection, prefix: &str) -> Result<Vec<MachineInfo>, Failure> {
+    pages(connection, prefix, "local").await
+}
+
+/// All machines of the cluster. A majority confirms the list, and a caller that may see only some of them is refused.
+pub(super) async fn confirmed_list(connection: &Connection) -> Result<Vec<MachineInfo>, Failure> {
+    pages(connection, "", "linearizable").await
+}
+
+async fn pages(connection: &Connection, prefix: &str, consistency: &'static str) -> Result<Vec<MachineInfo>, Failure> {
     let (mut machines, mut page_token) = (Vec::new(), String::new());
     loop {
-        let request = ListMachines { prefix: prefix.to_owned(), limit: PAGE, page_token };
-        let page = connection.machines().list(connection.request(request)).await;
+        let mut request = connection.request(ListMachines { prefix: prefix.to_owned(), limit: PAGE, page_token });
+        request.metadata_mut().insert("telegraft-consistency", MetadataValue::from_static(consistency));
+        let page = connection.machines().list(request).await;
         let page = page.map_err(|status| Failure::of_read("listing the machines", &status))?.into_inner();
         machines.extend(page.machines);
         page_token = page.next_page_token;

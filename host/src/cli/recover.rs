@@ -73,6 +73,13 @@ fn print(survivor: &Survivor, output: Output) {
     output.print_table(&table);
     let ids: Vec<String> = survivor.lost_hosts.iter().map(u64::to_string).collect();
     output.line("");
+    if let Some(why) = &survivor.directory.trouble {
+        output.line(&format!("The cluster's directory, with its hosts, machines and tokens: {why}."));
+        output.line(
+            "Machines that were created since would be missing, and tokens that were revoked since would be valid.",
+        );
+        output.line("");
+    }
     output.line(&format!(
         "Host {} would continue alone. These would be removed: {}.",
         survivor.host_id,
@@ -92,5 +99,6 @@ fn as_json(survivor: &Survivor, recovered: bool) -> Value {
     json!({
         "host_id": survivor.host_id, "cluster": survivor.cluster, "lost_hosts": survivor.lost_hosts,
         "machines": survivor.machines.iter().map(machine).collect::<Vec<_>>(), "recovered": recovered,
+        "directory_trouble": survivor.directory.trouble,
     })
 }

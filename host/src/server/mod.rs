@@ -287,7 +287,13 @@ impl Host {
         spawn_task("engines", faults.clone(), engines::follow_versions(machines.clone(), fetches.clone()));
         let own = record(settings, &host.address, host.folder_id);
         let creation = (host.id() == host.member.founder).then(|| create_cluster(&host, own.clone()));
-        spawn_task("known", faults.clone(), hosts.clone().keep_known(own, creation));
+        let (started, known) = (machines.clone(), hosts.clone().keep_known(own, creation));
+        spawn_task("known", faults.clone(), async move {
+            // The founder would take a withheld directory for one that it has yet to create.
+            started.until_directory_is_published().await;
+            drop(started);
+            known.await;
+        });
         let for_others = ForOthers::default();
         let guard = Guard::new(authenticator, host.directory.subscribe());
         let services = Services { host, guard, roster, machines, hosts, directory, compiler, for_others, fetches };

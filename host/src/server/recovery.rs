@@ -2,7 +2,8 @@
 //!
 //! All of the host's logs get an entry that removes the other members. The host then elects itself, and commits everything
 //! that it has: the cluster may have acknowledged any of its entries. Entries that only the lost hosts had are gone. The
-//! cluster gets a new id, so hosts with data of the old one are refused.
+//! cluster gets a new id, so hosts with data of the old one are refused. A log that had forked or lost entries is then the only
+//! one of its group, so its quarantine ends. That of a damaged log does not.
 //!
 //! Also sets aside the data of a host whose log is damaged, so that it can join its cluster as a new host.
 
@@ -55,7 +56,8 @@ pub struct Survivor {
     pub lost_hosts: Vec<NodeId>,
     /// The machines of the cluster.
     pub machines: Vec<Found>,
-    directory: Found,
+    /// The cluster's directory.
+    pub directory: Found,
     state: Arc<State>,
     settings: Settings,
     identity: Identity,
@@ -69,8 +71,9 @@ pub struct Found {
     pub name: String,
     /// Term and index of the last entry in this host's log. `None` if it has no data of the machine.
     pub last: Option<(Term, Index)>,
-    /// Why the machine would not work here.
+    /// Why the machine would not work here, or would lack acknowledged entries.
     pub trouble: Option<String>,
+    has_damaged_log: bool,
     record: Arc<MachineRecord>,
     applied: Index,
     restored_from: Option<SnapshotMeta>,
@@ -133,10 +136,11 @@ impl Survivor {
             }
             // The host may have begun to give it up.
             given_up::forget(&self.settings.data_dir, group);
-            let others = others_in(&log, &self.state, self.host_id)?;
+            let others = others_in(&log, found.has_damaged_log, &self.state, self.host_id)?;
             writes.push(LogWrite { group, ..leave_alone(&log, self.host_id, &others)? });
         }
         self.writer.write(&writes)?;
+        writes.iter().try_for_each(|write| forks::forget(&self.settings.data_dir, write.group))?;
         self.identity.recovery = Some(Recovery { is_prepared: true, ..recovery });
         self.identity.write(&self.settings.data_dir)
     }
@@ -220,6 +224,13 @@ fn read_directory(settings: &Settings, logs: &Store) -> anyhow::Result<(Arc<Stat
         *told.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(state.clone());
     });
     let directory = opened.context("cannot read the list of hosts and machines")?;
+    if let Err(error) = damaged_log::confirm_record(&settings.data_dir, DIRECTORY_GROUP, &log) {
+        bail!(
+            "the log of this host's list of hosts and machines is damaged ({}): recover from another host, or start a new cluster \
+             from backups. Keep this data folder",
+            chain(&error)
+        );
+    }
     let needed = if folder.join(REBUILDING).exists() { log.initial_state()?.0.commit } else { 0 };
     ensure!(
         directory.applied_index() >= needed.max(log.first_index().saturating_sub(1)),
@@ -229,7 +240,7 @@ fn read_directory(settings: &Settings, logs: &Store) -> anyhow::Result<(Arc<Stat
     let state = seen.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let record =
         state.machines.get(&DIRECTORY_GROUP).context("this host has no list of hosts and machines yet")?.clone();
-    let found = found(&log, record, &directory)?;
+    let found = found(&settings.data_dir, &log, record, &directory)?;
     Ok((state, found))
 }
 
@@ -248,14 +259,21 @@ fn look_at(
         }
         let folder = data_dir.join(MACHINES_FOLDER).join(record.group.to_string());
         let (machine, _) = open_machine(compiler, &folder, options.clone())?;
-        let mut found = found(&log, record.clone(), &machine)?;
-        found.trouble = forks::recorded(data_dir, record.group)?.or(found.trouble);
+        let mut found = found(data_dir, &log, record.clone(), &machine)?;
+        if let Err(error) = damaged_log::confirm_record(data_dir, record.group, &log) {
+            found.has_damaged_log = true;
+            found.trouble = Some(format!(
+                "its log is damaged ({}), so it stays halted: afterwards, back it up with --machine, and restore it",
+                chain(&error)
+            ));
+        }
         anyhow::Ok(Some(found))
     };
     let nothing = |trouble| Found {
         name: record.name.clone(),
         last: None,
         trouble,
+        has_damaged_log: false,
         record: record.clone(),
         applied: 0,
         restored_from: None,
@@ -266,25 +284,39 @@ fn look_at(
     }
 }
 
-fn found(log: &RocksReader, record: Arc<MachineRecord>, machine: &dyn Machine) -> anyhow::Result<Found> {
+fn found(
+    data_dir: &Path,
+    log: &RocksReader,
+    record: Arc<MachineRecord>,
+    machine: &dyn Machine,
+) -> anyhow::Result<Found> {
     let last = log.last_index();
+    let forked = forks::recorded(data_dir, record.group)?.map(|why| {
+        // The rest is advice for a cluster that has a majority.
+        let cause = why.split(". ").next().unwrap_or_default();
+        format!(
+            "quarantined ({cause}). It would run again, without acknowledged entries that it lacks: prefer another host"
+        )
+    });
     Ok(Found {
         name: record.name.clone(),
         last: Some((log.term(last)?, last)),
-        trouble: machine.halted(),
+        trouble: machine.halted().into_iter().chain(forked).reduce(|halted, forked| format!("{halted}; {forked}")),
+        has_damaged_log: false,
         record,
         applied: machine.applied_index(),
         restored_from: machine.restored_from(),
     })
 }
 
-/// All hosts that may be members of a group, now or after the entries of its log, without `own`.
-fn others_in(log: &RocksReader, state: &State, own: NodeId) -> anyhow::Result<BTreeSet<NodeId>> {
+/// All hosts that may be members of a group, now or after the entries of its log, without `own`. A damaged log is not
+/// read: its entries are never applied.
+fn others_in(log: &RocksReader, is_damaged: bool, state: &State, own: NodeId) -> anyhow::Result<BTreeSet<NodeId>> {
     let now = log.initial_state()?.1;
     let mut ids: BTreeSet<NodeId> = state.hosts.keys().copied().collect();
     ids.extend([now.voters, now.voters_outgoing, now.learners, now.learners_next].into_iter().flatten());
     let mut next = (log.conf_index() + 1).max(log.first_index());
-    while next <= log.last_index() {
+    while !is_damaged && next <= log.last_index() {
         let entries = log.entries(next, log.last_index() + 1, READ_BYTES)?;
         next = entries.last().context("the log has a gap")?.index + 1;
         let changes = entries.iter().filter_map(|entry| ConfChangeV2::decode(entry).ok());

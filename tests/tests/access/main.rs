@@ -81,6 +81,10 @@ async fn no_method_serves_a_stranger_or_the_admin_of_another_machine() -> Result
         let shown = closed.json(1, &other, shown).await?.to_string();
         ensure!(shown.contains("\"other\"") && !shown.contains("\"main\""), "{shown}");
     }
+    refused(
+        &closed.run(1, &other, "backup FOLDER/all.tar").await?,
+        &["for the whole cluster", "PERMISSION_DENIED", "--machine"],
+    )?;
     for unknown in ["module list --machine others", "machine drop others --yes", "machine rebuild others"] {
         let ran = closed.run(1, &other, unknown).await?;
         ensure!(ran.stderr.contains("no machine others") && !ran.stderr.contains("did you mean"), "{ran:?}");

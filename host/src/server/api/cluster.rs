@@ -227,8 +227,11 @@ impl ClusterService {
     /// Why the directory has halted on this host. It is reported with `main`, which all hosts have.
     fn directory_trouble(&self, with: &GroupState) -> Option<String> {
         let why = self.machines.replica(DIRECTORY_GROUP)?.group.halted()?;
-        (self.host.machine_name(with.id) == MAIN_NAME)
-            .then(|| format!("the cluster's directory has halted here: {why}"))
+        (self.host.machine_name(with.id) == MAIN_NAME).then(|| {
+            self.machines
+                .directory_quarantine()
+                .unwrap_or_else(|| format!("the cluster's directory has halted here: {why}"))
+        })
     }
 
     fn peer_status(&self, group: &GroupState, id: NodeId, role: Role) -> PeerStatus {

@@ -82,10 +82,11 @@ impl Reporter {
         let own = self.own.iter().map(|name| (name.clone(), of_host));
         // Thousands of machines may have the same module.
         let mut modules = BTreeMap::new();
+        let serves = self.machines.check_directory().is_ok();
         for machine in self.machines.all() {
             if let Some(active) = machine.reader.active() {
                 let (_, status) = modules.entry(active.record.digest).or_insert((active, ServingStatus::NotServing));
-                if *status != ServingStatus::Serving {
+                if serves && *status != ServingStatus::Serving {
                     *status = status_of(&machine);
                 }
             }

@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_directory::{ACCESS_LEVEL, Permission, command_by, has_replica};
+use telegraft_directory::{ACCESS_LEVEL, DIRECTORY_GROUP, Permission, command_by, has_replica};
 use telegraft_machine::{HistoryPart, HistoryRecord, Limits, MachineReader, ModuleRecord};
 use telegraft_proto::{
     internal::{
@@ -16,10 +16,10 @@ use telegraft_proto::{
         directory_command::Body as Change,
     },
     v1::{
-        self, ActivateModule, BackupMachine, DetailPart, DroppedMachine, GetHistory, GetLimits, HistoryEntry,
-        ListMachines, MachineHistory, MachineInfo, MachineLimits, MachineList, RebuildMachine, RebuiltMachine,
-        RestoreMachine, SelectRows, SelectedRows, SetMachineLimits, TakeSnapshot, TakenSnapshot, UploadModule,
-        detail_part, machines_client::MachinesClient, machines_server::Machines as MachinesApi,
+        self, ActivateModule, BackupMachine, Consistency, DetailPart, DroppedMachine, GetHistory, GetLimits,
+        HistoryEntry, ListMachines, MachineHistory, MachineInfo, MachineLimits, MachineList, RebuildMachine,
+        RebuiltMachine, RestoreMachine, SelectRows, SelectedRows, SetMachineLimits, TakeSnapshot, TakenSnapshot,
+        UploadModule, detail_part, machines_client::MachinesClient, machines_server::Machines as MachinesApi,
         modules_client::ModulesClient,
     },
 };
@@ -30,12 +30,13 @@ use super::{
     backup::{self, Restored},
     client::Calls,
     modules::store_in_directory,
+    native::consistency,
     replacing,
     request::{read_blocking, timeout},
     select,
 };
 use crate::server::{
-    access::who::Who,
+    access::who::{Scope, Who},
     calls::writes::Writes,
     machines::{Machine, Machines, rebuild, replica::Replica, snapshots},
     peers::{
@@ -86,6 +87,21 @@ impl MachinesService {
     fn permit<T>(&self, request: &Request<T>, permission: Permission, machine: &str) -> Result<Who, Refusal> {
         let who = Who::of(request.extensions());
         who.permit(&self.machines.shared().host, permission, machine).map(|()| who)
+    }
+
+    /// Waits until a list would have all machines of the cluster. Refuses a caller that may see only some.
+    async fn until_complete(&self, who: &Who, timeout: Option<Duration>) -> Result<(), Refusal> {
+        let host = &self.machines.shared().host;
+        if !who.may_everywhere(host, Permission::Inspect) {
+            return Err(who.refusal(Permission::Inspect, Scope::Cluster));
+        }
+        let directory = self.machines.replica(DIRECTORY_GROUP);
+        let directory = directory.ok_or_else(|| Refusal::new(Cause::Stopping, "this host is stopping"))?;
+        if let Some(why) = directory.group.halted() {
+            let message = format!("the cluster's directory has halted on this host; ask another host. {why}");
+            return Err(Refusal::new(Cause::Halted, message));
+        }
+        directory.until_current(host, self.directory.deadline(timeout)).await
     }
 
     /// A request to another host.
@@ -240,6 +256,9 @@ impl MachinesApi for MachinesService {
 
     async fn list(&self, request: Request<ListMachines>) -> Result<Response<MachineList>, Status> {
         let (who, host) = (Who::of(request.extensions()), &self.machines.shared().host);
+        if consistency(request.metadata())?.0 == Consistency::Linearizable {
+            self.until_complete(&who, timeout(request.metadata())).await?;
+        }
         let ListMachines { prefix, limit, page_token } = request.into_inner();
         let limit = match limit as usize {
             0 => PAGE,

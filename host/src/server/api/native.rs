@@ -207,7 +207,8 @@ fn expires_index(metadata: &MetadataMap) -> Result<u64, Refusal> {
     })
 }
 
-fn consistency(metadata: &MetadataMap) -> Result<(Consistency, u64), Refusal> {
+/// The consistency that the metadata of a read asks for, with the index of `at-least`.
+pub(super) fn consistency(metadata: &MetadataMap) -> Result<(Consistency, u64), Refusal> {
     match text(metadata, CONSISTENCY)? {
         None | Some("local") => Ok((Consistency::Local, 0)),
         Some("linearizable") => Ok((Consistency::Linearizable, 0)),

@@ -79,6 +79,14 @@ const OF_MACHINES: &[&str] = &[
     "/telegraft.v1.Monitor/Logs",
     "/telegraft.v1.Monitor/Entries",
 ];
+/// The methods that a host with a quarantined directory still answers, besides those for health: its operator needs them.
+const FOR_RESCUE: [&str; 5] = [
+    "/telegraft.v1.Cluster/Status",
+    "/telegraft.v1.Cluster/Hosts",
+    "/telegraft.v1.Machines/Backup",
+    "/telegraft.v1.Monitor/Activity",
+    "/telegraft.v1.Monitor/Diagnose",
+];
 /// Metadata of a call that was forwarded twice.
 const AGAIN: &str = "telegraft-forwarded-again";
 /// Length of the head of a gRPC message: whether it is compressed, and its length.
@@ -101,12 +109,24 @@ pub async fn forward(
     next: Next,
 ) -> Response {
     let (guard, machines, stopped) = &*state;
+    // Before the guard, which would take a new token for a wrong one, so that its client would not try another host.
+    if let Err(refusal) = machines.check_directory()
+        && !(FOR_RESCUE.contains(&request.uri().path()) || own::is_health(request.uri().path()))
+    {
+        return Status::from(refusal).into_http();
+    }
     let proven = match guard.admit(&mut request).await {
         Ok(proven) => proven,
         Err(refusal) => return Status::from(refusal).into_http(),
     };
     let response = answer(machines, request, next).await;
-    lasting::complete(response, &machines.shared().host, || proven.map(|proven| guard.until_changed(proven)), stopped)
+    let revoked = |proven| {
+        let (changed, quarantined) = (guard.until_changed(proven), machines.until_quarantined());
+        async move {
+            tokio::select! { refusal = changed => refusal, refusal = quarantined => refusal }
+        }
+    };
+    lasting::complete(response, &machines.shared().host, || proven.map(revoked), stopped)
 }
 
 async fn answer(machines: &Machines, request: Request, next: Next) -> Response {

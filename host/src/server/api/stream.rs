@@ -242,6 +242,7 @@ async fn carry_out(
     held.detach(payload);
     let weight = held.account().weight();
     let (Call::Write(WriteCall { machine, .. }) | Call::Read(ReadCall { machine, .. })) = &call;
+    machines.check_directory()?;
     let who = renewal.map_or(Ok(Who::ANONYMOUS), Renewal::who)?;
     let permission = if matches!(call, Call::Write(_)) { Permission::Write } else { Permission::Read };
     let caller = who.calling(&machines.shared().host, permission, machine)?;

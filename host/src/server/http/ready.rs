@@ -96,6 +96,7 @@ async fn sync(machines: &Machines, asked: &Asked) -> Result<(), String> {
             )
         })
     };
+    machines.check_directory().map_err(|refusal| refusal.message)?;
     until_current(DIRECTORY_GROUP, "the directory").await?;
     match machines.running_as(&asked.machine) {
         Some(machine) => until_current(machine.group.id, "the machine").await,

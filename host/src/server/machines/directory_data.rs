@@ -108,11 +108,26 @@ impl Machines {
 
     /// Why this host has no directory yet; `None` unless it is being rebuilt.
     pub fn rebuilds_directory(&self) -> Option<String> {
-        (self.withheld.until() == Some(Until::Confirmed)).then(|| {
+        let group = self.directory_group.get().filter(|_| self.withheld.until() == Some(Until::Confirmed))?;
+        let why = if group.has_forked() {
+            "this host cannot rebuild its copy of the cluster's directory, because that replica is quarantined. Keep its data \
+             folder, and replace the host; docs/operations.md has the steps (\"Replace a host\")"
+        } else if group.waits_for() == Some(WaitsFor::Data) {
+            "this host rebuilds its copy of the cluster's directory, for which it needs a host with an intact one, and a \
+             majority of the hosts: start those that are down. If no host has an intact directory, keep all data folders, and \
+             start a new cluster in other folders from your backups, with `telegraft cluster init --from FILE`"
+        } else {
             "this host rebuilds its copy of the cluster's directory, for which it needs a majority of the hosts: start those \
-             that are down. Its log says why"
-                .to_owned()
-        })
+             that are down"
+        };
+        Some(format!("{why}. This host's log says why"))
+    }
+
+    /// Waits until the directory is no longer withheld.
+    pub async fn until_directory_is_published(&self) {
+        while self.withheld.until().is_some() {
+            tokio::time::sleep(INTERVAL).await;
+        }
     }
 }
 

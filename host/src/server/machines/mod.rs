@@ -7,6 +7,7 @@ pub mod directory_log;
 pub mod elsewhere;
 pub mod engines;
 pub mod follow;
+mod frozen;
 pub mod modules;
 pub mod overview;
 mod place;
@@ -21,7 +22,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError, RwLock, atomic::AtomicBool},
+    sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, atomic::AtomicBool},
     time::{Duration, Instant},
 };
 
@@ -123,6 +124,8 @@ pub struct Machines {
     /// Why machines could not be started on this host, by group.
     failed: Mutex<BTreeMap<u64, String>>,
     withheld: Arc<Withheld>,
+    /// The group of the directory, which each call looks at.
+    directory_group: OnceLock<Arc<GroupState>>,
 }
 
 #[derive(Clone)]
@@ -157,6 +160,7 @@ impl Machines {
             some_are_elsewhere: AtomicBool::new(false),
             failed: Mutex::default(),
             withheld: Arc::default(),
+            directory_group: OnceLock::new(),
         };
         machines.start_directory()?;
         let state = machines.shared.host.directory.current();
@@ -189,6 +193,7 @@ impl Machines {
                 Replica::start(&self.shared, DIRECTORY_GROUP, (&founder, None), log, directory, None)?
             }
         };
+        self.directory_group.get_or_init(|| replica.group.clone());
         self.add(Running { replica: Arc::new(replica), machine: None });
         Ok(())
     }
@@ -484,7 +489,7 @@ impl Machines {
     /// Why this host should not get requests now; `None` if it is ready.
     pub fn not_ready(&self) -> Option<String> {
         match self.main() {
-            Some(main) => main.group.not_ready(&main.host),
+            Some(main) => main.group.not_ready(&main.host).or_else(|| self.directory_quarantine()),
             None => Some(self.main_failed().unwrap_or_else(|| "the machine main is being started".to_owned())),
         }
     }

@@ -97,9 +97,16 @@ impl Machines {
         self.of_group(group)
     }
 
-    /// The checks of a machine on this host; `None` if no machine has this name. If its replicas are on other hosts, this one
-    /// forwards its calls, and only knows whether it reaches them.
+    /// The checks of a machine on this host; `None` if no machine has this name.
     pub fn checks(&self, name: &str) -> Option<Vec<Check>> {
+        let checks = self.checks_of_machine(name);
+        let Some(why) = self.directory_quarantine() else { return checks };
+        // Such a directory does not know which machines exist.
+        Some(checks.into_iter().flatten().chain([("directory", Some(why))]).collect())
+    }
+
+    /// If a machine's replicas are on other hosts, this one forwards its calls, and only knows whether it reaches them.
+    fn checks_of_machine(&self, name: &str) -> Option<Vec<Check>> {
         let host = &self.shared.host;
         let Some(record) = host.directory.current().machine(name).cloned() else {
             return (name == MAIN_NAME).then(|| vec![("started", self.not_ready())]);

@@ -168,9 +168,9 @@ fn check(machines: &Machines, record: &MachineRecord) -> Result<Index, Refusal> 
         Some(wait) => refuse(format!("new data would not help: {wait}")),
         None if group.has_forked() => {
             let why = "the log of this host has forked or is damaged, so its data cannot be rebuilt. While the host \
-                       still runs, save the machines that have no other replica with `telegraft backup`. Only then stop \
-                       the host, and replace it with `telegraft host repair --replace`; docs/operations.md has the steps \
-                       (\"A damaged log\")";
+                       still runs, save the machines that have no other replica with `telegraft backup FILE --machine \
+                       NAME`. Only then stop the host, and replace it with `telegraft host repair --replace`; \
+                       docs/operations.md has the steps (\"A damaged log\")";
             refuse(why.to_owned())
         }
         // A machine that differs from the others may have done so before its newest snapshots.

@@ -58,6 +58,19 @@ pub fn recorded(data_dir: &Path, group: u64) -> anyhow::Result<Option<String>> {
     }
 }
 
+/// Removes the record of a group whose log has become the only one that counts.
+///
+/// # Errors
+///
+/// Fails if the record exists but cannot be removed.
+pub fn forget(data_dir: &Path, group: u64) -> anyhow::Result<()> {
+    let path = record_file(data_dir, group);
+    match fs::remove_file(&path).and_then(|()| File::open(data_dir)?.sync_all()) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.with_context(|| format!("cannot remove {}", path.display())),
+    }
+}
+
 fn record(data_dir: &Path, group: u64, why: &str) -> io::Result<()> {
     let mut file = File::create(record_file(data_dir, group))?;
     file.write_all(why.as_bytes())?;

@@ -7,11 +7,12 @@
 
 use std::{
     fs::{self, File},
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
 
+use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_log::KEEP_DATA;
 use telegraft_ports::chain;
 use telegraft_raft::{Index, Storage, StorageError};
@@ -31,8 +32,8 @@ const PAUSE: Duration = Duration::from_millis(5);
 /// One log is checked at a time.
 static TURN: Semaphore = Semaphore::const_new(1);
 
-fn record_file(host: &HostState, group: &GroupState) -> PathBuf {
-    host.settings.data_dir.join(format!("{RECORD}{}", group.id))
+fn record_file(data_dir: &Path, group: u64) -> PathBuf {
+    data_dir.join(format!("{RECORD}{group}"))
 }
 
 /// Describes a damaged table of the log, which concerns the whole host.
@@ -41,15 +42,15 @@ pub fn trouble(host: &HostState) -> Option<String> {
     Some(format!(
         "a table of this host's log is damaged ({found}). Machines whose entries can be read continue, but the log no longer \
          frees its disk space, and gets slower. While the host still runs, save the machines that have no other replica with \
-         `telegraft backup`. Then replace the host with `telegraft host repair --replace`; docs/operations.md has the steps \
-         (\"A damaged log\")"
+         `telegraft backup FILE --machine NAME`. Then replace the host with `telegraft host repair --replace`; \
+         docs/operations.md has the steps (\"A damaged log\")"
     ))
 }
 
 /// Quarantines a replica whose log cannot be read.
 pub async fn quarantine(host: &HostState, group: &GroupState, error: &StorageError) {
     halt(group, error);
-    let (file, folder) = (record_file(host, group), host.settings.data_dir.clone());
+    let (file, folder) = (record_file(&host.settings.data_dir, group.id), host.settings.data_dir.clone());
     let recorded = spawn_blocking(move || File::create(file).and_then(|_| File::open(folder)?.sync_all())).await;
     if let Err(error) = recorded.unwrap_or_else(|ended| Err(ended.into())) {
         tracing::error!(%error, "damage to the log cannot be recorded: do not start this host again");
@@ -58,26 +59,38 @@ pub async fn quarantine(host: &HostState, group: &GroupState, error: &StorageErr
 
 fn halt(group: &GroupState, error: &StorageError) {
     let found = chain(error);
-    group.halt_forked(format!(
-        "this machine's log is damaged on this host, and is not used any more ({found}). If the machine has no other \
-         replica, save its data with `telegraft backup` first. {KEEP_DATA}"
-    ));
+    group.halt_forked(match group.id {
+        DIRECTORY_GROUP => format!("the directory's log is damaged on this host, and is not used any more ({found})"),
+        _ => format!(
+            "this machine's log is damaged on this host, and is not used any more ({found}). If the machine has no other \
+             replica, save its data with `telegraft backup FILE --machine NAME` first. {KEEP_DATA}"
+        ),
+    });
 }
 
 /// If damage is on record for a replica that starts, reads its whole log, and quarantines it if the damage is still there.
 pub fn check_if_recorded(host: &HostState, group: &GroupState, log: &dyn Storage) {
-    let (file, mut next) = (record_file(host, group), Some(0));
-    if !file.exists() {
-        return;
+    let data_dir = &host.settings.data_dir;
+    match confirm_record(data_dir, group.id, log) {
+        // If this fails, the next start reads the log again.
+        Ok(true) => drop(fs::remove_file(record_file(data_dir, group.id))),
+        Ok(false) => {}
+        Err(error) => halt(group, &error),
     }
+}
+
+/// If damage is on record for a group, reads its whole log. Returns whether it was on record.
+///
+/// # Errors
+///
+/// Fails if the damage is still there.
+pub fn confirm_record(data_dir: &Path, group: u64, log: &dyn Storage) -> Result<bool, StorageError> {
+    let is_recorded = record_file(data_dir, group).exists();
+    let mut next = is_recorded.then_some(0);
     while let Some(from) = next {
-        match check_step(log, from, Index::MAX) {
-            Ok(after) => next = after,
-            Err(error) => return halt(group, &error),
-        }
+        next = check_step(log, from, Index::MAX)?;
     }
-    // If this fails, the next start reads the log again.
-    let _ = fs::remove_file(file);
+    Ok(is_recorded)
 }
 
 /// Reads all entries that a replica has now, slowly, and quarantines it if one is damaged.

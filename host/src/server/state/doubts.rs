@@ -100,7 +100,9 @@ pub fn describe(Contradiction { from, why, by_leader }: &Contradiction) -> Strin
             "host {from}, the leader, knows that this host acknowledged entry {index}, but the log here ends before that: \
              this host has lost entries that it had acknowledged, for example because an old copy of its data folder was put \
              back. This replica no longer votes. If a majority of the hosts is up without this one, stop it, move its data folder \
-             away and keep it, start the host with an empty one, and run `telegraft cluster replace` with its id"
+             away and keep it, start the host with an empty one, and run `telegraft cluster replace` with its id. Otherwise \
+             keep all data folders, and start the hosts that are down; if they are lost for good, see docs/operations.md \
+             (\"Continue after the majority is lost\")"
         ),
         StepError::BeyondLog(index) => format!(
             "this host leads, but host {from} has entry {index}, which is beyond the leader's log: one of the two hosts has \
