@@ -20,7 +20,7 @@ use super::{
     many, measure,
     plan::{Loss, Plan},
     progress,
-    report::{Run, milliseconds, rounded},
+    report::{Run, median, milliseconds, rounded},
     workload::{Api, Data, PUT, Workload, machine_name},
 };
 use crate::cli::{Connection, Failure, Timeout, counted, grouped, stderr_line};
@@ -179,10 +179,4 @@ async fn main_at(address: &str, kept: &mut Option<Connection>) -> Option<Machine
     let status = connection.status(false).await.ok()?;
     *kept = Some(connection);
     status.machines.into_iter().find(|machine| machine.machine == MAIN_NAME)
-}
-
-/// Not a number if there are no values.
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
 }

@@ -156,9 +156,12 @@ pub struct BenchArgs {
     /// Size of the database of the scenario snapshot [default: 1000]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=16_000))]
     pub(super) megabytes: Option<u32>,
-    /// Number of measurements of the scenarios snapshot and restart, whose median counts [default: 3]
+    /// Number of measurements of the scenarios overload, snapshot and restart, whose median counts [default: 3]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=100))]
-    pub(super) rounds: Option<u32>,
+    rounds: Option<u32>,
+    /// Let the clients of the scenario overload run on the hosts' cores, as those of the other scenarios do
+    #[arg(long, requires = "own_cluster")]
+    share_cores: bool,
     /// Number of idle subscribers of the scenario subscribers. A tenth get messages, a hundredth are quiet [default: 10000]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=15_000))]
     pub(super) subscribers: Option<u32>,
@@ -192,6 +195,15 @@ impl BenchArgs {
     /// The number by which the hosts' priority is lowered.
     pub(super) fn nice(&self) -> Option<u8> {
         (self.scenario() == Scenario::Starved).then(|| self.nice.unwrap_or(19))
+    }
+
+    pub(super) fn rounds(&self) -> u32 {
+        self.rounds.unwrap_or(3)
+    }
+
+    /// Whether the clients are to have cores of their own.
+    pub(super) fn divides_cores(&self) -> bool {
+        self.scenario() == Scenario::Overload && self.own_cluster && !self.share_cores
     }
 
     pub(super) fn report(&self) -> Option<PathBuf> {
@@ -230,7 +242,7 @@ impl BenchArgs {
 
     /// Refuses options that contradict each other.
     fn check(&self) -> Result<(), Failure> {
-        use Scenario::{CatchUp, Many, Ramp, Restart, Snapshot, Subscribers, Throttle};
+        use Scenario::{CatchUp, Many, Overload, Ramp, Restart, Snapshot, Subscribers, Throttle};
         let (scenario, loses) = (self.scenario(), self.loss().is_some());
         let has_lists = self.clients.len() > 1 || self.cluster_size.len() > 1;
         let mistakes = [
@@ -238,8 +250,8 @@ impl BenchArgs {
             (!matches!(scenario, Many | Restart) && self.machines.is_some(), "--machines is only for many and restart"),
             (scenario != Snapshot && self.megabytes.is_some(), "--megabytes is only for the scenario snapshot"),
             (
-                !matches!(scenario, Snapshot | Restart) && self.rounds.is_some(),
-                "--rounds is only for snapshot and restart",
+                !matches!(scenario, Overload | Snapshot | Restart) && self.rounds.is_some(),
+                "--rounds is only for overload, snapshot and restart",
             ),
             (
                 matches!(scenario, Snapshot | Restart | CatchUp)
@@ -273,7 +285,7 @@ impl BenchArgs {
             ),
             (scenario != Ramp && self.rate.contains(&0), "this scenario needs a --rate above 0"),
             (
-                scenario == Scenario::Overload && (loses || self.restart),
+                scenario == Overload && (loses || self.restart),
                 "the scenario overload takes no --kill-leader, --stop-leader or --restart",
             ),
             (loses && self.to == To::Leader, "clients need another host when the leader is lost: leave --to out"),

@@ -3,7 +3,7 @@
 //! | file | owns |
 //! |---|---|
 //! | `args`, `plan` | the command line, and the runs that follow from it |
-//! | `cluster`, `install`, `processes` | the hosts, their module, and what they use of the computer |
+//! | `cluster`, `install`, `cores`, `processes` | the hosts, their module, their cores, and what they use of the computer |
 //! | `workload`, `load`, `link` | what the clients call, when, and how |
 //! | `measure`, `tally` | one measurement |
 //! | `report`, `page.html`, `page.js` | the results: JSON, table, plots |
@@ -18,6 +18,7 @@ mod aging;
 mod args;
 mod cluster;
 mod compare;
+mod cores;
 mod etcd;
 mod install;
 mod link;
@@ -43,6 +44,7 @@ pub use self::args::BenchArgs;
 use self::{
     args::{Comparison, Scenario},
     cluster::Cluster,
+    cores::Cores,
     plan::{Plan, name_of},
     report::{Run, merge},
     workload::{Api, Workload},
@@ -83,10 +85,11 @@ async fn scenario(args: &BenchArgs, hosts: &[String], timeout: Timeout, output: 
     {
         return Err(Failure::usage(format!("cannot write the report: {} is not a folder", folder.display())));
     }
-    let mut bench = Bench { args, plans, module, timeout, output, runs: Vec::new(), facts: Value::Null };
+    let cores = args.divides_cores().then(|| Cores::divided(args.site.threads.into())).flatten();
+    let mut bench = Bench { args, plans, module, cores, timeout, output, runs: Vec::new(), facts: Value::Null };
     for size in args.sizes() {
         let mut cluster = match size {
-            Some(size) => Cluster::telegraft_with(&args.site, size, args.nice()).await?,
+            Some(size) => bench.start(size).await?,
             None => Cluster::given(if args.hosts.is_empty() { hosts } else { &args.hosts }),
         };
         let measured = bench.on(&mut cluster).await;
@@ -109,6 +112,8 @@ struct Bench<'a> {
     args: &'a BenchArgs,
     plans: Vec<Plan>,
     module: Option<Bytes>,
+    /// `None` if clients and hosts share all cores.
+    cores: Option<Cores>,
     timeout: Timeout,
     output: Output,
     runs: Vec<Run>,
@@ -117,6 +122,18 @@ struct Bench<'a> {
 }
 
 impl Bench<'_> {
+    /// Starts an own cluster.
+    async fn start(&self, size: usize) -> Result<Cluster, Failure> {
+        let start = Cluster::telegraft_with(&self.args.site, size, self.args.nice());
+        let Some(Cores { hosts, clients }) = &self.cores else { return start.await };
+        stderr_line(format_args!("the hosts run on the cores {hosts:?}, and the clients on {clients:?}"));
+        let failed = |error| Failure::refused(format!("cannot choose the cores: {error}; try --share-cores"));
+        cores::move_to(hosts).map_err(failed)?;
+        let cluster = start.await?;
+        cores::move_to(clients).map_err(failed)?;
+        Ok(cluster)
+    }
+
     /// Runs the scenario on one cluster.
     async fn on(&mut self, cluster: &mut Cluster) -> Result<(), Failure> {
         let args = self.args;
@@ -151,12 +168,10 @@ impl Bench<'_> {
         }
         for plan in &self.plans {
             if args.scenario() == Scenario::Overload {
-                let mut runs = Vec::new();
-                let done = |run: Run| {
-                    self.print(run.figures.clone());
-                    runs.push(run);
-                };
-                overload::run(cluster, &workload, *plan, done).await?;
+                let done = |run: &Run| self.print(run.figures.clone());
+                let (mut results, mut runs) = overload::run(cluster, &workload, (*plan, args.rounds()), done).await?;
+                results["host_cores"] = json!(self.cores.as_ref().map(|cores| cores.hosts.len()));
+                self.print(results);
                 self.runs.append(&mut runs);
                 continue;
             }
@@ -176,7 +191,7 @@ impl Bench<'_> {
     /// Runs the scenario if it is one that creates its data itself. Returns its results, and its runs.
     async fn with_own_data(&self, cluster: &mut Cluster, api: Api) -> Result<Option<(Value, Vec<Run>)>, Failure> {
         let (args, plan, timeout) = (self.args, self.plans[0], self.timeout);
-        let (data, rounds) = (args.data(&self.plans), args.rounds.unwrap_or(3));
+        let (data, rounds) = (args.data(&self.plans), args.rounds());
         Ok(Some(match args.scenario() {
             Scenario::Many if api != Api::Chat => {
                 return Err(Failure::usage("the scenario many needs the chat module"));

@@ -3,45 +3,61 @@
 
 use std::sync::Arc;
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     cluster::Cluster,
     measure,
     plan::{Pace, Plan},
-    report::{Run, rounded},
+    report::{Run, median, rounded},
     workload::Workload,
 };
-use crate::cli::Failure;
+use crate::cli::{Failure, grouped, stderr_line};
 
 /// The runs after the first: the multiple of the capacity, and whether clients pause as long as refusals ask them to.
 const OVERLOADS: [(u32, bool); 3] = [(2, true), (4, true), (4, false)];
 
+/// The key of the calls that are answered in a second.
+const GOODPUT: &str = "operations_per_second";
 /// The key of the CPU time of all hosts for one answered call.
 const HOSTS_CPU: &str = "cpu_us_per_operation";
 
-/// Runs `closed`, whose rate is the capacity, and then the open loops. Passes each run to `done`.
+/// Runs all loads in turns, `rounds` times, and shows each run to `done`. Returns the results, and the runs.
 pub async fn run(
     cluster: &mut Cluster,
     workload: &Arc<Workload>,
+    (closed, rounds): (Plan, u32),
+    done: impl Fn(&Run),
+) -> Result<(Value, Vec<Run>), Failure> {
+    let mut runs = Vec::new();
+    for _ in 0..rounds {
+        runs.append(&mut round(cluster, workload, closed, &done).await?);
+    }
+    Ok((results(&runs), runs))
+}
+
+/// Runs `closed`, whose rate is the capacity, and then the open loops.
+async fn round(
+    cluster: &mut Cluster,
+    workload: &Arc<Workload>,
     closed: Plan,
-    mut done: impl FnMut(Run),
-) -> Result<(), Failure> {
+    done: impl Fn(&Run),
+) -> Result<Vec<Run>, Failure> {
     let mut first = measure::load(cluster, workload, closed).await?;
     add_share(&mut first);
-    let cost = first.figure(HOSTS_CPU);
-    let capacity = first.figure("operations_per_second").unwrap_or_default();
-    done(first);
+    let (cost, capacity) = (first.figure(HOSTS_CPU), first.figure(GOODPUT).unwrap_or_default());
+    done(&first);
     if capacity < 1.0 {
         return Err(Failure::refused("the cluster has answered less than one call a second without overload"));
     }
+    let mut runs = vec![first];
     for (times, pauses) in OVERLOADS {
         let rate = (capacity * f64::from(times)) as u32;
         let mut run =
             measure::load(cluster, workload, Plan { pace: Pace::Overload { rate, pauses }, ..closed }).await?;
-        let goodput = run.figure("operations_per_second").unwrap_or_default();
-        let clients = if pauses { "clients pause" } else { "clients insist" };
-        run.figures["run"] = json!(format!("{}, {times}x, {clients}", run.figures["run"].as_str().unwrap_or_default()));
+        let goodput = run.figure(GOODPUT).unwrap_or_default();
+        let name = format!("{}, {}", run.figures["run"].as_str().unwrap_or_default(), name(times, pauses));
+        run.figures["run"] = json!(name);
         run.figures["times_capacity"] = json!(times);
         run.figures["clients_pause"] = json!(pauses);
         run.figures["goodput_percent"] = json!(rounded(100.0 * goodput / capacity, 1));
@@ -49,9 +65,28 @@ pub async fn run(
         run.figures["goodput_per_host_cpu_percent"] =
             json!(efficiency.map(|(cost, now)| rounded(100.0 * cost / now, 1)));
         add_share(&mut run);
-        done(run);
+        done(&run);
+        runs.push(run);
     }
-    Ok(())
+    Ok(runs)
+}
+
+fn name(times: u32, pauses: bool) -> String {
+    format!("{times}x, {}", if pauses { "clients pause" } else { "clients insist" })
+}
+
+/// The median goodput of each load, and its share of the peak: the highest of these medians.
+fn results(runs: &[Run]) -> Value {
+    let names = ["capacity".to_owned()].into_iter().chain(OVERLOADS.map(|(times, pauses)| name(times, pauses)));
+    let of_load = |load| runs.iter().skip(load).step_by(1 + OVERLOADS.len()).filter_map(|run| run.figure(GOODPUT));
+    let medians: Vec<_> = names.enumerate().map(|(load, name)| (name, median(of_load(load).collect()))).collect();
+    let peak = medians.iter().map(|(_, goodput)| *goodput).fold(0.0, f64::max);
+    let loads = medians.into_iter().map(|(load, goodput)| {
+        let percent = rounded(100.0 * goodput / peak, 1);
+        stderr_line(format_args!("{load}: {} calls a second, {percent:.0}% of the peak", grouped(goodput as u64)));
+        json!({ "load": load, "goodput_per_second": goodput, "percent_of_peak": percent })
+    });
+    json!({ "peak_per_second": peak, "loads": loads.collect::<Vec<_>>() })
 }
 
 /// Adds the clients' share of the CPU time that they and the hosts have used, if both are known.

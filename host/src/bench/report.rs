@@ -72,6 +72,12 @@ pub fn rounded(value: f64, decimals: i32) -> f64 {
     (value * 10_f64.powi(decimals)).round() / 10_f64.powi(decimals)
 }
 
+/// The median. Not a number if there are no values.
+pub fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
+}
+
 /// A time in milliseconds, with three decimals.
 pub fn milliseconds(time: Duration) -> f64 {
     time.as_micros() as f64 / 1_000.0

@@ -37,6 +37,9 @@ use crate::{
 const PAUSE: Duration = Duration::from_millis(100);
 /// Length of the preface of HTTP/2 (RFC 9113, section 3.4). The transport waits for it without a time limit.
 const PREFACE_BYTES: usize = 24;
+/// How long a connection is not read after a refusal was repeated on it. Its next calls are then read and refused together, with
+/// a fraction of the system calls. Those that are admitted wait much longer in the machine's queue anyway.
+const PAUSE_AFTER_REFUSAL: Duration = Duration::from_millis(10);
 
 /// How long a connection may be silent before it is closed and its place is free again.
 #[derive(Clone, Copy, Debug)]
@@ -175,6 +178,8 @@ pub struct Connection {
     heard: usize,
     /// When the connection is closed if nothing more can be written to it.
     stalled: Option<Pin<Box<Sleep>>>,
+    /// When the connection is read again after a refusal.
+    paused: Option<Pin<Box<Sleep>>>,
     _place: Place,
 }
 
@@ -189,6 +194,7 @@ impl Connection {
             end: Some(Box::pin(tokio::time::sleep(most))),
             heard: 0,
             stalled: None,
+            paused: None,
             _place: place,
         }
     }
@@ -200,6 +206,19 @@ impl Connection {
             _ if self.heard + bytes < PREFACE_BYTES => self.heard += bytes,
             _ => self.end = None,
         }
+    }
+
+    /// Whether reading has to wait for [`PAUSE_AFTER_REFUSAL`].
+    fn is_paused(&mut self, cx: &mut Context<'_>) -> bool {
+        if !self.remote.account().was_refused() {
+            return false;
+        }
+        let end = self.paused.get_or_insert_with(|| Box::pin(tokio::time::sleep(PAUSE_AFTER_REFUSAL)));
+        if end.as_mut().poll(cx).is_ready() {
+            self.paused = None;
+            self.remote.account().set_refused(false);
+        }
+        self.paused.is_some()
     }
 
     /// Fails an operation that has to wait if the host has closed the connection.
@@ -245,6 +264,9 @@ impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if let Some(presented) = &mut self.presented {
             presented.check()?;
+        }
+        if self.is_paused(cx) {
+            return Poll::Pending;
         }
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
@@ -320,5 +342,19 @@ mod tests {
         assert_eq!(second.read_u8().await.unwrap(), b'b');
         assert!(second.end.is_none(), "from here on it may be silent");
         assert_eq!(second.read_u8().await.unwrap(), b'b');
+    }
+
+    #[tokio::test]
+    async fn a_connection_is_read_again_only_after_a_pause_if_it_was_refused() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let silence = Silence::AtFirst(Duration::from_secs(60));
+        let (mut connection, _) = Incoming::new(listener, Port::new("client", 2), silence).next().await;
+        client.write_all(b"ab").await.unwrap();
+        let begun = Instant::now();
+        connection.remote.account().set_refused(true);
+        assert_eq!(connection.read_u8().await.unwrap(), b'a');
+        assert!(begun.elapsed() >= PAUSE_AFTER_REFUSAL);
+        assert!(!connection.is_paused(&mut Context::from_waker(std::task::Waker::noop())), "one refusal, one pause");
     }
 }

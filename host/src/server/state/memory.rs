@@ -54,6 +54,8 @@ pub struct Account {
     refusals: Mutex<Option<Refusals>>,
     /// Whether there are `refusals`, so that the usual call takes no lock.
     has_refusals: AtomicBool,
+    /// Whether one of them was repeated since the socket was last read.
+    was_refused: AtomicBool,
     is_closed: AtomicBool,
     /// The task that reads and writes the socket.
     socket: AtomicWaker,
@@ -63,8 +65,8 @@ impl Account {
     /// Creates the account of a new connection. That of a peer carries the calls of many clients, so it has only the bound of
     /// the host, and is never closed.
     pub fn new(bounds: Arc<Bounds>, is_peer: bool) -> Arc<Self> {
-        let (held, calls, refusals, has_refusals, is_closed, socket) = Default::default();
-        Arc::new(Self { bounds, is_peer, held, calls, refusals, has_refusals, is_closed, socket })
+        let (held, calls, refusals, has_refusals, was_refused, is_closed, socket) = Default::default();
+        Arc::new(Self { bounds, is_peer, held, calls, refusals, has_refusals, was_refused, is_closed, socket })
     }
 
     /// An empty account of the same kind, for a call that is not to count with the others of this connection.
@@ -121,6 +123,16 @@ impl Account {
         let mut kept = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
         self.has_refusals.store(refusals.is_some(), Relaxed);
         *kept = refusals;
+    }
+
+    /// Whether a refusal was repeated since the socket was last read.
+    pub fn was_refused(&self) -> bool {
+        self.was_refused.load(Relaxed)
+    }
+
+    /// Sets what [`Self::was_refused`] returns.
+    pub fn set_refused(&self, was_refused: bool) {
+        self.was_refused.store(was_refused, Relaxed);
     }
 
     /// A charge of no bytes, which can grow.
