@@ -281,6 +281,10 @@ fn damage(host: &HostProcess, rng: &mut Rng) -> Result<()> {
 
 /// Removes the machines' databases, and leaves their snapshots.
 pub fn remove_databases(machines: &Path) -> Result<()> {
+    // A host that has just joined has none yet.
+    if !machines.exists() {
+        return Ok(());
+    }
     for machine in fs::read_dir(machines).context("listing the machines")? {
         let machine = machine?.path();
         for file in ["machine.db", "machine.db-wal", "machine.db-shm"] {
