@@ -20,6 +20,8 @@ use crate::{
 
 /// How long a host that may continue runs with a failing disk.
 const FAILING: Duration = Duration::from_millis(300);
+/// After this long, a leader's compaction knows which entries a follower has. The leader publishes that every 100 ms.
+const PROGRESS_IS_KNOWN: Duration = Duration::from_millis(200);
 /// Time limit for a host to reach a failpoint, which may take several starts.
 const REACH: Duration = Duration::from_secs(90);
 
@@ -91,6 +93,9 @@ async fn bring_about(cluster: &mut Cluster, occasion: Occasion, host: u64) -> Re
             }
         }
         applies_more(cluster, host, MAIN).await?;
+        if matches!(occasion, Occasion::Fetch) {
+            tokio::time::sleep(PROGRESS_IS_KNOWN).await;
+        }
     }
 }
 
