@@ -268,8 +268,7 @@ fn keep_newest(folder: &SnapshotFolder, group: &GroupState, kept: usize) -> Resu
     let newest: Vec<Index> = folder.list()?.iter().rev().take(kept).map(|info| info.index).collect();
     let Some(&oldest) = newest.get(kept - 1) else { return Ok(None) };
     // Only the leader's log brings a host up to date after it has restored a snapshot.
-    let (needed, spared) =
-        if group.leads() { group.snapshots.needed(oldest, |to| group.match_index(to)) } else { (Vec::new(), oldest) };
+    let (needed, spared) = group.snapshots.needed(oldest, |to| group.progress(to).filter(|_| group.leads()));
     folder.keep_only(&[newest, needed].concat())?;
     Ok(Some(spared))
 }

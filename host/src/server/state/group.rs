@@ -228,7 +228,12 @@ impl GroupState {
 
     /// The newest index that the leader, if that is this host, knows to be in a peer's log.
     pub fn match_index(&self, peer: NodeId) -> Index {
-        self.match_indexes.lock().unwrap_or_else(PoisonError::into_inner).get(&peer).copied().unwrap_or(0)
+        self.progress(peer).unwrap_or(0)
+    }
+
+    /// Like [`Self::match_index`]; `None` if the host is no member.
+    pub fn progress(&self, peer: NodeId) -> Option<Index> {
+        self.match_indexes.lock().unwrap_or_else(PoisonError::into_inner).get(&peer).copied()
     }
 
     /// Index of the newest applied entry that reads can see.

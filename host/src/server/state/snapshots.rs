@@ -70,11 +70,12 @@ impl Snapshots {
 
     /// What hosts that are fetching a snapshot need: the indexes of these snapshots, and the index up to which the log is not
     /// needed, if `wanted` would be too high. Such a host needs the snapshot until it is restored, and then the entries after
-    /// it. `match_index` returns the newest entry that a host has.
-    pub fn needed(&self, wanted: Index, match_index: impl Fn(NodeId) -> Index) -> (Vec<Index>, Index) {
+    /// it. `match_index` returns the newest entry that a host has; `None` if this host does not send it entries.
+    pub fn needed(&self, wanted: Index, match_index: impl Fn(NodeId) -> Option<Index>) -> (Vec<Index>, Index) {
         let mut sent = self.sent.lock().unwrap_or_else(PoisonError::into_inner);
-        sent.retain(|to, (_, at)| at.elapsed() < USE_LASTS && match_index(*to) < wanted);
-        let spared = sent.iter().map(|(to, (index, _))| match_index(*to).max(*index)).fold(wanted, Index::min);
+        sent.retain(|to, (_, at)| at.elapsed() < USE_LASTS && match_index(*to).is_some_and(|has| has < wanted));
+        let spared =
+            sent.iter().map(|(to, (index, _))| match_index(*to).unwrap_or(0).max(*index)).fold(wanted, Index::min);
         (sent.values().map(|(index, _)| *index).collect(), spared)
     }
 
@@ -138,12 +139,20 @@ mod tests {
     fn a_snapshot_is_needed_until_its_receiver_has_caught_up() {
         let snapshots = Snapshots::default();
         snapshots.sending(10, 2);
-        assert_eq!(snapshots.needed(50, |_| 0), (vec![10], 10), "it is being fetched");
+        assert_eq!(snapshots.needed(50, |_| Some(0)), (vec![10], 10), "it is being fetched");
         assert_eq!(
-            snapshots.needed(50, |_| 30),
+            snapshots.needed(50, |_| Some(30)),
             (vec![10], 30),
             "it was restored, and the log brings the host up to date"
         );
-        assert_eq!(snapshots.needed(50, |_| 50), (vec![], 50));
+        assert_eq!(snapshots.needed(50, |_| Some(50)), (vec![], 50));
+    }
+
+    #[test]
+    fn nothing_is_kept_for_a_receiver_that_has_left_the_group() {
+        let snapshots = Snapshots::default();
+        snapshots.sending(10, 2);
+        assert_eq!(snapshots.needed(50, |_| None), (vec![], 50));
+        assert_eq!(snapshots.needed(50, |_| Some(0)), (vec![], 50), "it is forgotten");
     }
 }
