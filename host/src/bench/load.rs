@@ -217,7 +217,9 @@ impl Client {
         loop {
             let status = match shared.links[self.link % shared.links.len()].call(&call).await {
                 Ok(reply) => {
-                    shared.tally().answered(is_read, begun, Instant::now());
+                    let (mut tally, now) = (shared.tally(), Instant::now());
+                    tally.answered(is_read, begun, now);
+                    tally.under_load += u64::from(now < shared.end);
                     if !is_read {
                         (self.written, self.index) = (reply.payload, reply.index);
                     }

@@ -82,6 +82,7 @@ pub async fn load(cluster: &mut Cluster, workload: &Arc<Workload>, plan: Plan) -
     let (seconds, all) = ((end.at - first.at).as_secs_f64(), tally.all());
     let clients = end.clients.zip(first.clients).map(|(end, first)| end.since(first));
     merge(&mut figures, report::answers(&tally, seconds));
+    figures["goodput_per_second"] = json!(rounded(tally.under_load as f64 / plan.measured.as_secs_f64(), 1));
     merge(&mut figures, report::costs(&between(&first.hosts, &end.hosts), clients, all.len(), seconds));
     cluster.check()?;
     if plan.loss.is_some() {

@@ -17,8 +17,9 @@ use crate::cli::{Failure, grouped, stderr_line};
 /// The runs after the first: the multiple of the capacity, and whether clients pause as long as refusals ask them to.
 const OVERLOADS: [(u32, bool); 3] = [(2, true), (4, true), (4, false)];
 
-/// The key of the calls that are answered in a second.
-const GOODPUT: &str = "operations_per_second";
+/// The key of the calls that are answered in a second of the load. After its end the queues empty faster, because no calls have
+/// to be refused.
+const GOODPUT: &str = "goodput_per_second";
 /// The key of the CPU time of all hosts for one answered call.
 const HOSTS_CPU: &str = "cpu_us_per_operation";
 

@@ -18,6 +18,8 @@ pub struct Tally {
     pub reads: Histogram<u64>,
     /// Writes and reads since the last sample.
     pub recent: Histogram<u64>,
+    /// Number of answers that came while calls were still being sent.
+    pub under_load: u64,
     /// Number of failed attempts by gRPC code.
     pub errors: BTreeMap<&'static str, u64>,
     /// The latest time at which a write began that has been answered.
@@ -32,7 +34,16 @@ impl Tally {
         let empty = Histogram::new_with_bounds(1, LATENCY_US_MAX, DIGITS)
             .unwrap_or_else(|_| unreachable!("bounds and digits are valid constants"));
         let (writes, reads, errors) = (empty.clone(), empty.clone(), BTreeMap::new());
-        Self { writes, reads, recent: empty, errors, newest_begun: now, last_write: now, gap: Duration::ZERO }
+        Self {
+            writes,
+            reads,
+            recent: empty,
+            under_load: 0,
+            errors,
+            newest_begun: now,
+            last_write: now,
+            gap: Duration::ZERO,
+        }
     }
 
     /// Counts an answer.

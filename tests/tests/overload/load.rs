@@ -84,11 +84,11 @@ async fn the_benchmark_offers_a_multiple_of_the_capacity_and_reports_the_goodput
     let runs = ran.stdout.lines().map(serde_json::from_str).collect::<Result<Vec<Value>, _>>()?;
     ensure!(ran.code == 0 && runs.len() == 5, "{ran:?}");
     let figure = |run: usize, key: &str| runs[run][key].as_f64().with_context(|| format!("no {key} in {ran:?}"));
-    let capacity = figure(0, "operations_per_second")?;
+    let capacity = figure(0, "goodput_per_second")?;
     ensure!((figure(3, "rate")? - 4.0 * capacity).abs() <= 1.0, "{ran:?}");
-    let goodput = 100.0 * figure(3, "operations_per_second")? / capacity;
+    let goodput = 100.0 * figure(3, "goodput_per_second")? / capacity;
     ensure!(goodput > 0.0 && (figure(3, "goodput_percent")? - goodput).abs() <= 0.1, "{ran:?}");
-    let peak = (0..4).try_fold(0.0, |peak, run| anyhow::Ok(figure(run, "operations_per_second")?.max(peak)))?;
+    let peak = (0..4).try_fold(0.0, |peak, run| anyhow::Ok(figure(run, "goodput_per_second")?.max(peak)))?;
     let of_peak = runs[4]["loads"][3]["percent_of_peak"].as_f64().unwrap_or_default();
     ensure!(figure(4, "peak_per_second")? == peak && (of_peak - goodput * capacity / peak).abs() <= 0.1, "{ran:?}");
     cluster.passed()
