@@ -10,7 +10,11 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use prost::Message as _;
-use telegraft_proto::{chat::CreateUserRequest, kv::PutRequest, v1::WriteCall};
+use telegraft_proto::{
+    chat::CreateUserRequest,
+    kv::{GetRequest, PutRequest, kv_client::KvClient},
+    v1::WriteCall,
+};
 use telegraft_tests::{
     chat::{self, Member},
     client::HostClient,
@@ -20,6 +24,7 @@ use telegraft_tests::{
     polling::{PATIENCE, until},
 };
 use tokio::task::JoinSet;
+use tonic::Code;
 
 /// Entries after which a snapshot is taken.
 const ENTRIES: u64 = 40;
@@ -345,6 +350,22 @@ async fn compact_beyond(cluster: &Cluster, id: u64, index: u64) -> Result<()> {
     .await
 }
 
+/// Checks that a new host sends clients to the others while its first snapshot arrives.
+async fn is_not_ready_without_data(cluster: &Cluster, id: u64) -> Result<()> {
+    let has_data = async || cluster.machine(id).await.is_ok_and(|machine| machine.applied_index > 0);
+    let incoming = cluster.host(id)?.data_dir().join("machines/1/incoming");
+    until("a part of the snapshot", PATIENCE, async || {
+        ensure!(std::fs::read_dir(&incoming).is_ok_and(|mut files| files.next().is_some()) || has_data().await);
+        Ok(())
+    })
+    .await?;
+    let ready = http::get(cluster.host(id)?.addresses().http, "/readyz").await?;
+    let read = KvClient::new(cluster.client(id)?.channel()).get(GetRequest { key: "a".into() }).await;
+    let is_refused = ready.status == 503 && read.as_ref().is_err_and(|status| status.code() == Code::Unavailable);
+    ensure!(is_refused || has_data().await, "{ready:?}, {read:?}");
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_transfer_is_resumed_and_the_restored_host_sends_its_state_as_a_leader() -> Result<()> {
     let tables = "[snapshots]\nsend_rate_max = \"512KiB\"\n[telemetry]\nlog_level = \"info\"\n".to_owned();
@@ -381,6 +402,7 @@ async fn a_slow_transfer_is_resumed_and_the_restored_host_sends_its_state_as_a_l
     cluster.wait_for_agreement().await?;
     insist(&cluster, 1, &["cluster", "transfer-leader", "--to", "3"]).await?;
     let id = cluster.join(3)?;
+    is_not_ready_without_data(&cluster, id).await?;
     has_snapshot(&cluster, id, seen).await?;
     cluster.wait_for_agreement().await?;
     cluster.passed()

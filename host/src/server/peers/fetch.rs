@@ -73,6 +73,9 @@ impl Fetches {
 
     /// Begins to fetch the snapshot of a message, unless one is being fetched for this group, or too many are.
     pub fn begin(&self, group: u64, message: Message) {
+        if let Some(node) = self.groups.get(group) {
+            node.group().positions.snapshots_announced.fetch_add(1, Relaxed);
+        }
         let Some(running) = self.enter(group) else { return };
         let this = self.clone();
         tokio::spawn(async move {

@@ -1,5 +1,7 @@
 //! The checks that decide whether this host should get the requests of a group. Owns their names and their order.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use telegraft_node::Contradiction;
 
 use super::{doubts, group::GroupState, host::HostState};
@@ -18,6 +20,12 @@ impl GroupState {
         self.waits_for().is_some_and(|wait| wait.is_engine()) && leader != 0 && leader != host.id()
     }
 
+    /// Why a new replica has no data yet; `None` unless it waits for a snapshot. Its commit index does not show that.
+    pub fn awaits_first_state(&self) -> Option<String> {
+        (self.positions.snapshots_announced.load(Relaxed) > 0 && self.applied_index() == 0)
+            .then(|| "this host is still copying the machine's data from another one".to_owned())
+    }
+
     /// All checks that apply now. The first one that fails is the most likely cause of the others' failure.
     pub fn checks(&self, host: &HostState) -> Vec<Check> {
         if self.is_served_elsewhere(host) {
@@ -25,13 +33,14 @@ impl GroupState {
         }
         let (leader, lag) = (self.leader(), self.apply_lag());
         let cannot_follow = |doubt: &Contradiction| doubt.by_leader && (leader == 0 || leader == doubt.from);
+        let lags = (lag > READY_LAG_MAX).then(|| format!("{lag} committed entries are not applied yet"));
         vec![
             ("running", self.halted().map(|why| format!("the machine has halted: {why}"))),
             ("log", self.doubts.current().filter(cannot_follow).as_ref().map(doubts::describe)),
             ("leader", (leader == 0).then(|| host.refused().unwrap_or_else(|| "no leader is known".into()))),
             ("replicas", self.unsettled()),
             ("module", self.lacks_module()),
-            ("lag", (lag > READY_LAG_MAX).then(|| format!("{lag} committed entries are not applied yet"))),
+            ("lag", self.awaits_first_state().or(lags)),
         ]
     }
 

@@ -56,6 +56,8 @@ pub struct Positions {
     pub last: AtomicU64,
     /// Index of the newest committed entry.
     pub commit: AtomicU64,
+    /// Number of snapshots that leaders have announced to this replica since the start.
+    pub snapshots_announced: AtomicU64,
     /// Number of writes that wait for their answers.
     pub pending: AtomicU64,
     /// Number of linearizable reads that wait for confirmation.
