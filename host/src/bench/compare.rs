@@ -15,7 +15,7 @@ use super::{
     measure::{self, PROBE_TIMEOUT},
     plan::{Loss, Plan, To, name_of},
     processes,
-    report::{self, rounded, shown},
+    report::{self, median, rounded, shown},
     workload::{Api, Data, Workload},
 };
 use crate::cli::{Failure, Output, Timeout, read, stderr_line};
@@ -226,11 +226,6 @@ fn take_a_core() -> Arc<()> {
     guard
 }
 
-fn median(mut values: Vec<f64>) -> Option<f64> {
-    values.sort_by(f64::total_cmp);
-    Some(values.get(values.len() / 2)?.midpoint(values[(values.len() - 1) / 2]))
-}
-
 /// By row and figure: each system's median, and its ratio to etcd's. Also the sums of the errors.
 fn medians(results: &Results) -> Value {
     let mut all = json!({});
@@ -240,7 +235,8 @@ fn medians(results: &Results) -> Value {
             let name = name_of(system);
             of_row["errors"][&name] = json!(runs.iter().filter_map(|run| run["errors"].as_u64()).sum::<u64>());
             for (key, _) in row.figures() {
-                let of = |runs: &Vec<Value>| median(runs.iter().filter_map(|run| run[key].as_f64()).collect());
+                let figures = |runs: &Vec<Value>| runs.iter().filter_map(|run| run[key].as_f64()).collect();
+                let of = |runs: &Vec<Value>| Some(median(figures(runs))).filter(|median| !median.is_nan());
                 of_row[key][&name] = json!(of(runs).map(|own| rounded(own, 3)));
                 if let Some((own, etcd)) = of(runs).zip(systems.get(&System::Etcd).and_then(of))
                     && *system != System::Etcd

@@ -75,7 +75,7 @@ pub fn rounded(value: f64, decimals: i32) -> f64 {
 /// The median. Not a number if there are no values.
 pub fn median(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
-    values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
+    values.get(values.len() / 2).map_or(f64::NAN, |upper| upper.midpoint(values[(values.len() - 1) / 2]))
 }
 
 /// A time in milliseconds, with three decimals.
