@@ -236,7 +236,7 @@ async fn a_host_with_a_quarantined_directory_serves_only_its_rescue_until_it_is_
     [1, 3].into_iter().try_for_each(|id| cluster.kill(id))?;
     fs::write(data.join("forked-1"), "main has lost entries. Replace the host")?;
     let recover = format!("cluster recover --config {}", cluster.host(3)?.config().display());
-    let findings = ["quarantined (the directory has lost entries)", "quarantined (main has lost entries)"];
+    let findings = ["quarantined (forked-0)", "quarantined (forked-1)"];
     expect(&cluster, 3, &format!("{recover} --dry-run --json"), 0, &findings).await?;
     ensure!(data.join("forked-0").exists() && data.join("forked-1").exists());
     expect(&cluster, 3, &format!("{recover} --yes"), 0, &findings[..1]).await?;

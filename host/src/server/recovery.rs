@@ -291,11 +291,13 @@ fn found(
     machine: &dyn Machine,
 ) -> anyhow::Result<Found> {
     let last = log.last_index();
-    let forked = forks::recorded(data_dir, record.group)?.map(|why| {
-        // The rest is advice for a cluster that has a majority.
-        let cause = why.split(". ").next().unwrap_or_default();
+    // The record's text has advice for a cluster that has a majority.
+    let forked = forks::recorded(data_dir, record.group)?.map(|_| {
         format!(
-            "quarantined ({cause}). It would run again, without acknowledged entries that it lacks: prefer another host"
+            "quarantined ({}{}): its log has forked or has lost entries. It would run again, without acknowledged entries that \
+             it lacks: prefer another host",
+            forks::RECORD,
+            record.group
         )
     });
     Ok(Found {
