@@ -152,9 +152,8 @@ async fn damaged_and_lost_data_is_rebuilt() -> Result<()> {
     cluster.passed()
 }
 
-/// Writes five values to `main`, stops a host, and flips a bit of the third value in its log.
-async fn write_and_damage_an_entry(cluster: &mut Cluster, host: u64) -> Result<()> {
-    // Each value fills a block of the log's table, and cannot be compressed.
+/// Writes five values to `main`. Each fills a block of the log's table, and cannot be compressed.
+async fn write_large_values(cluster: &mut Cluster) -> Result<Vec<Vec<u8>>> {
     let values: Vec<Vec<u8>> = (0..5).map(|_| (0..40_000).map(|_| fastrand::u8(..)).collect()).collect();
     for value in &values {
         let payload = PutRequest { key: "key".to_owned(), value: value.clone().into() }.encode_to_vec().into();
@@ -162,16 +161,27 @@ async fn write_and_damage_an_entry(cluster: &mut Cluster, host: u64) -> Result<(
         until("a write", PATIENCE, async || Ok(cluster.client(1)?.request(put.clone(), PATIENCE).await?)).await?;
     }
     cluster.wait_until_applied().await?;
+    Ok(values)
+}
+
+/// Flips a bit of a value in the log of a stopped host.
+async fn damage_entry(cluster: &mut Cluster, host: u64, value: &[u8]) -> Result<()> {
     // A start moves the entries into a table.
-    cluster.host_mut(host)?.terminate(PATIENCE)?;
     cluster.start_host(host).await?;
     cluster.host_mut(host)?.terminate(PATIENCE)?;
     let mut is_flipped = false;
     for file in fs::read_dir(cluster.host(host)?.data_dir().join("log"))? {
-        is_flipped |= flip_in(&file?.path(), &values[2][1_000..1_016])?;
+        is_flipped |= flip_in(&file?.path(), &value[1_000..1_016])?;
     }
     ensure!(is_flipped, "the log does not have the value");
     Ok(())
+}
+
+/// Writes five values to `main`, stops a host, and flips a bit of the third value in its log.
+async fn write_and_damage_an_entry(cluster: &mut Cluster, host: u64) -> Result<()> {
+    let values = write_large_values(cluster).await?;
+    cluster.host_mut(host)?.terminate(PATIENCE)?;
+    damage_entry(cluster, host, &values[2]).await
 }
 
 async fn until_quarantined(cluster: &Cluster, host: u64) -> Result<()> {
@@ -462,6 +472,32 @@ async fn the_only_host_does_not_start_with_a_directory_that_cannot_be_rebuilt() 
     fs::write(&file, bytes)?;
     cluster.start_host(1).await?;
     check_accounts(&cluster, 1).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_serves_its_other_machines_if_the_last_entry_of_main_is_damaged() -> Result<()> {
+    // Without checkpoints and elections, no entry follows the last value.
+    let mut cluster = with_accounts(3, "[machine]\ndigest_interval = \"0s\"\n").await?;
+    let values = write_large_values(&mut cluster).await?;
+    [3, 2, 1].into_iter().try_for_each(|id| cluster.kill(id))?;
+    damage_entry(&mut cluster, 3, &values[4]).await?;
+    // The other machines have no majority without this host.
+    cluster.start_host(1).await?;
+    cluster.start_host(3).await?;
+    succeed(&cluster, 3, r#"call Kv/Put {"key":"third"} --machine acct3"#).await?;
+    check_accounts(&cluster, 3).await?;
+    let ready = http::get(cluster.host(3)?.addresses().http, "/readyz").await?.body;
+    ensure!(ready.contains("not ready") && ready.contains("is damaged"), "{ready}");
+
+    cluster.start_host(2).await?;
+    succeed(&cluster, 1, r#"call Kv/Put {"key":"a"}"#).await?;
+    until("the problem", PATIENCE, async || {
+        let status = at(cluster.client(3)?, &["status"]).await?;
+        ensure!(status.code == 1 && status.stdout.contains("cannot start"), "{status:?}");
+        Ok(())
+    })
+    .await?;
     cluster.passed()
 }
 

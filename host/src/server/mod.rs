@@ -316,10 +316,14 @@ impl Host {
         });
     }
 
-    /// Waits until the machine `main` runs on this host, which takes time only on a new host.
+    /// Waits until the machine `main` runs on this host, which takes time only on a new host. If it cannot be started, the host's
+    /// other machines do not wait for it.
     async fn until_main(&self, why: &watch::Sender<String>) {
         while self.services.machines.main().is_none() {
             if let Some(failed) = self.services.machines.main_failed() {
+                if self.services.machines.has_others_than_main() {
+                    return;
+                }
                 why.send_replace(format!("this host cannot start yet, and tries again: {failed}"));
             } else if let Some(rebuilds) = self.services.machines.rebuilds_directory() {
                 why.send_replace(rebuilds);
