@@ -20,6 +20,8 @@ use tokio::{
 use tonic::transport::server::Connected;
 
 use super::{
+    batches::Batches,
+    coalesce::Coalescer,
     handshakes::{Accepted, Handshakes, Presented},
     remote::Remote,
 };
@@ -37,9 +39,6 @@ use crate::{
 const PAUSE: Duration = Duration::from_millis(100);
 /// Length of the preface of HTTP/2 (RFC 9113, section 3.4). The transport waits for it without a time limit.
 const PREFACE_BYTES: usize = 24;
-/// How long a connection is not read after a refusal was repeated on it. Its next calls are then read and refused together, with
-/// a fraction of the system calls. Those that are admitted wait much longer in the machine's queue anyway.
-const PAUSE_AFTER_REFUSAL: Duration = Duration::from_millis(10);
 
 /// How long a connection may be silent before it is closed and its place is free again.
 #[derive(Clone, Copy, Debug)]
@@ -178,8 +177,8 @@ pub struct Connection {
     heard: usize,
     /// When the connection is closed if nothing more can be written to it.
     stalled: Option<Pin<Box<Sleep>>>,
-    /// When the connection is read again after a refusal.
-    paused: Option<Pin<Box<Sleep>>>,
+    batches: Batches,
+    coalescer: Coalescer,
     _place: Place,
 }
 
@@ -194,7 +193,8 @@ impl Connection {
             end: Some(Box::pin(tokio::time::sleep(most))),
             heard: 0,
             stalled: None,
-            paused: None,
+            batches: Batches::default(),
+            coalescer: Coalescer::default(),
             _place: place,
         }
     }
@@ -208,17 +208,20 @@ impl Connection {
         }
     }
 
-    /// Whether reading has to wait for [`PAUSE_AFTER_REFUSAL`].
-    fn is_paused(&mut self, cx: &mut Context<'_>) -> bool {
-        if !self.remote.account().was_refused() {
-            return false;
+    /// Reads, unless the connection has to wait for its next batch.
+    fn read_in_batches(&mut self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.remote.account().take_refusal() {
+            self.batches.refused();
         }
-        let end = self.paused.get_or_insert_with(|| Box::pin(tokio::time::sleep(PAUSE_AFTER_REFUSAL)));
-        if end.as_mut().poll(cx).is_ready() {
-            self.paused = None;
-            self.remote.account().set_refused(false);
+        if self.batches.is_paused(self.stream.socket(), cx) {
+            return Poll::Pending;
         }
-        self.paused.is_some()
+        let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
+        match read {
+            Poll::Ready(_) => self.batches.read(),
+            Poll::Pending => self.batches.drained(self.stream.socket(), cx),
+        }
+        read
     }
 
     /// Fails an operation that has to wait if the host has closed the connection.
@@ -247,6 +250,7 @@ impl Connection {
     fn written(&mut self, cx: &mut Context<'_>, poll: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         if poll.is_ready() {
             self.stalled = None;
+            self.coalescer.written();
         }
         self.unless_stalled(cx, poll)
     }
@@ -265,11 +269,8 @@ impl AsyncRead for Connection {
         if let Some(presented) = &mut self.presented {
             presented.check()?;
         }
-        if self.is_paused(cx) {
-            return Poll::Pending;
-        }
         let before = buffer.filled().len();
-        let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
+        let read = self.read_in_batches(cx, buffer);
         if read.is_ready() {
             self.is_heard(buffer.filled().len() - before);
         } else if self.end.as_mut().is_some_and(|end| end.as_mut().poll(cx).is_ready()) {
@@ -287,6 +288,9 @@ impl AsyncRead for Connection {
 
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        if self.coalescer.defers(bytes.len(), cx) {
+            return Poll::Pending;
+        }
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
         self.written(cx, written)
     }
@@ -296,6 +300,12 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        // A second part is a message that the transport has not copied to its buffer. It adds nothing behind that.
+        if let [bytes] = parts
+            && self.coalescer.defers(bytes.len(), cx)
+        {
+            return Poll::Pending;
+        }
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
         self.written(cx, written)
     }
@@ -316,6 +326,7 @@ impl AsyncWrite for Connection {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
     use tokio::{
         io::{AsyncReadExt as _, AsyncWriteExt as _},
         net::TcpStream,
@@ -345,16 +356,42 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_is_read_again_only_after_a_pause_if_it_was_refused() {
+    async fn what_arrives_after_a_refusal_is_read_after_a_pause() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        client.set_nodelay(true).unwrap();
         let silence = Silence::AtFirst(Duration::from_secs(60));
         let (mut connection, _) = Incoming::new(listener, Port::new("client", 2), silence).next().await;
-        client.write_all(b"ab").await.unwrap();
-        let begun = Instant::now();
-        connection.remote.account().set_refused(true);
-        assert_eq!(connection.read_u8().await.unwrap(), b'a');
-        assert!(begun.elapsed() >= PAUSE_AFTER_REFUSAL);
-        assert!(!connection.is_paused(&mut Context::from_waker(std::task::Waker::noop())), "one refusal, one pause");
+        for is_refused in [false, true] {
+            client.write_all(b"a").await.unwrap();
+            assert_eq!(connection.read_u8().await.unwrap(), b'a');
+            if is_refused {
+                connection.remote.account().note_refusal();
+            }
+            // Timers fire only when this task waits.
+            assert!(connection.read_u8().now_or_never().is_none());
+            let mut cx = Context::from_waker(std::task::Waker::noop());
+            assert_eq!(connection.batches.is_paused(connection.stream.socket(), &mut cx), is_refused);
+            client.write_all(b"b").await.unwrap();
+            let read = tokio::time::timeout(Duration::from_secs(30), connection.read_u8()).await;
+            assert_eq!(read.unwrap().unwrap(), b'b');
+        }
+    }
+
+    #[tokio::test]
+    async fn a_small_write_lets_the_tasks_that_are_ready_run_first() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let silence = Silence::AtFirst(Duration::from_secs(60));
+        let (mut connection, _) = Incoming::new(listener, Port::new("client", 2), silence).next().await;
+        connection.stream.socket().writable().await.unwrap();
+        let writes = async move {
+            for (bytes, waits) in [(1, true), (1, true), (4_096, false)] {
+                let other = tokio::spawn(async {});
+                connection.write_all(&vec![0; bytes]).await.unwrap();
+                assert_eq!(other.is_finished(), waits, "{bytes} bytes");
+            }
+        };
+        tokio::spawn(writes).await.unwrap();
     }
 }

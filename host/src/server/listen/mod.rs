@@ -1,6 +1,8 @@
 //! Binds the host's sockets, before anything else is touched, and serves them until the host stops. Owns the settings
 //! of the transport.
 
+mod batches;
+mod coalesce;
 mod handshakes;
 mod incoming;
 mod remote;

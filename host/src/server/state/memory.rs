@@ -125,14 +125,14 @@ impl Account {
         *kept = refusals;
     }
 
-    /// Whether a refusal was repeated since the socket was last read.
-    pub fn was_refused(&self) -> bool {
-        self.was_refused.load(Relaxed)
+    /// Tells the task that reads the socket that a refusal was repeated.
+    pub fn note_refusal(&self) {
+        self.was_refused.store(true, Relaxed);
     }
 
-    /// Sets what [`Self::was_refused`] returns.
-    pub fn set_refused(&self, was_refused: bool) {
-        self.was_refused.store(was_refused, Relaxed);
+    /// Whether a refusal was repeated since the last call of this function.
+    pub fn take_refusal(&self) -> bool {
+        self.was_refused.load(Relaxed) && self.was_refused.swap(false, Relaxed)
     }
 
     /// A charge of no bytes, which can grow.
