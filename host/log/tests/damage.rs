@@ -242,6 +242,26 @@ fn a_compaction_up_to_a_damaged_entry_does_not_stop_the_logs() {
     assert_eq!(all(&log), [entry_of(LAST, 1, 400)]);
 }
 
+#[test]
+fn a_damaged_last_entry_does_not_concern_an_idle_log_that_follows_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = written_in_tables(folder.path());
+    // The next table has only one entry of `GROUP`, whose keys come before those of `OTHER`.
+    open(&path).1.write(&[write(vec![entry_of(LAST + 1, 1, 40_000)], hard(1, 2, LAST))]).unwrap();
+    drop(open(&path));
+    let file = files(&path, "sst").into_iter().rev().find(|file| {
+        let needle = format!("{}/1 ", LAST + 1);
+        let mut bytes = fs::read(file).unwrap();
+        let position = bytes.windows(needle.len()).position(|window| window == needle.as_bytes());
+        position.inspect(|position| bytes[*position] ^= 1).is_some() && fs::write(file, bytes).is_ok()
+    });
+    assert!(file.is_some(), "no table has the entry");
+    let (store, _writer) = telegraft_log::open(&path, small()).unwrap();
+    let said = damage(store.group_lazily(GROUP).err());
+    assert!(said.contains("checksum mismatch"), "{said}");
+    assert_eq!(store.group_lazily(OTHER).unwrap().last_index(), LAST);
+}
+
 /// RocksDB's checksums do not detect this damage, because the value was written like that. The log's own checksums do.
 #[test]
 fn a_log_that_is_opened_lazily_finds_damage_when_the_entry_is_read() {

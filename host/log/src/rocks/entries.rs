@@ -21,10 +21,6 @@ enum Problem {
     Closed(&'static str),
     #[error("entry {0} cannot be read")]
     Store(Index, #[source] rocksdb::Error),
-    #[error("the last entry cannot be read")]
-    Last(#[source] rocksdb::Error),
-    #[error("the key of the last entry is damaged")]
-    LastKey,
     #[error("entry {0} is missing")]
     Missing(Index),
     #[error("entry {index} is missing: the next one there is {next}")]
@@ -61,19 +57,16 @@ pub(super) fn exist(database: &Database, group: u64) -> Result<bool, ReadError> 
     Ok(items.valid())
 }
 
-/// The index of a group's last entry; `None` if it has none from `low` on.
-pub(super) fn last_index(database: &Database, group: u64, low: Index) -> Result<Option<Index>, ReadError> {
+/// The index of a group's last entry. `None` if it has none from `low` on, or if the search meets damage. That may be another
+/// group's: a backward search reads the preceding block of each table. Only a [`scan`] can tell.
+pub(super) fn last_index(database: &Database, group: u64, low: Index) -> Option<Index> {
     let mut read_options = ReadOptions::default();
     read_options.set_iterate_lower_bound(codec::entry_key(group, low));
     read_options.set_iterate_upper_bound(codec::entries_end_key(group));
     let held = database.hold();
-    let mut items = db_of(&held, group)?.raw_iterator_opt(read_options);
+    let mut items = held.db().ok()?.raw_iterator_opt(read_options);
     items.seek_to_last();
-    let found = match items.key() {
-        Some(key) => codec::parse_entry_key(key).map(|(_, index)| Some(index)).ok_or(Problem::LastKey),
-        None => items.status().map(|()| None).map_err(Problem::Last),
-    };
-    found.map_err(|problem| ReadError { group, problem })
+    codec::parse_entry_key(items.key()?).map(|(_, index)| index)
 }
 
 /// Passes a group's entries from `low` on to `take`, in order, until it returns false. All entries before `high`

@@ -88,10 +88,7 @@ impl Stored<'_> {
         let first = start.index.checked_add(1).ok_or_else(|| self.corrupt("the log starts at the end"))?;
         let first = match checked {
             Checked::All => first,
-            Checked::Last => {
-                let found = entries::last_index(self.database, self.group, first);
-                found.map_err(|error| self.unreadable(error))?.unwrap_or(first)
-            }
+            Checked::Last => entries::last_index(self.database, self.group, first).unwrap_or(first),
         };
         entries::scan(self.database, self.group, first, None, |entry| {
             if entry.term < last.term {
