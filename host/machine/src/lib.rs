@@ -113,7 +113,7 @@ pub use self::{
     options::{IDLE_READERS_MAX, MachineOptions, engine_name, keep_temporary_files_in, rename_engine},
     read::{
         live::OutsideWindow,
-        reader::MachineReader,
+        reader::{MachineReader, check_folder},
         select::{SelectAnswer, SelectError, Selected},
         subscription::{BadPosition, Position, Subscription},
     },

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use telegraft_ports::{Cancellation, Cause, Digest, MachineFault, Opaque, Outcome, Queries};
+use telegraft_ports::{Cancellation, Cause, Digest, MachineFault, ModuleStore, Opaque, Outcome, Queries};
 use telegraft_proto::{
     internal::{Caller, Remove},
     v1::RemovedModules,
@@ -212,17 +212,6 @@ impl MachineReader {
         self.inner.connections.is_awaited()
     }
 
-    /// Checks that a machine of this host could continue with the state in the folder of a backup. Compiles its active module.
-    ///
-    /// # Errors
-    ///
-    /// If it could not.
-    pub fn check_folder(&self, folder: &Path) -> Result<(), MachineFault> {
-        let database = Database::open_reader(&folder.join(DATABASE_FILE))?;
-        self.check(&database)?;
-        database.close()
-    }
-
     /// Checks that this machine could continue with the state in `database`. Compiles its active module.
     pub(crate) fn check(&self, database: &Database) -> Result<(), MachineFault> {
         load(&self.inner.compiler, self.options().modules.as_deref(), database).map(drop)
@@ -242,6 +231,18 @@ impl MachineReader {
         connections.give_back(database);
         Ok(result)
     }
+}
+
+/// Checks that a machine with this compiler and these modules could continue with the state in the folder of a backup. Compiles
+/// its active module.
+///
+/// # Errors
+///
+/// If it could not.
+pub fn check_folder(compiler: &Compiler, modules: &dyn ModuleStore, folder: &Path) -> Result<(), MachineFault> {
+    let database = Database::open_reader(&folder.join(DATABASE_FILE))?;
+    load(compiler, Some(modules), &database)?;
+    database.close()
 }
 
 /// Begins a read transaction, and returns the index and the other values as of which it reads.

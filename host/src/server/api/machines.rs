@@ -439,12 +439,10 @@ impl MachinesService {
             let _ = host.directory.subscribe().wait_for(|state| state.offers_module(digest)).await;
             tokio::fs::remove_file(file).await.map_err(unreadable)?;
         }
-        if let Some(main) = self.machines.main() {
-            let folder = restored.folder().to_owned();
-            let checked = tokio::task::spawn_blocking(move || main.reader.check_folder(&folder)).await;
-            let checked = checked.map_err(|e| Refusal::defect("the check of the backup panicked").caused_by(e))?;
-            checked.map_err(|e| Refusal::bad_call("this host cannot run the machine in the backup").caused_by(e))?;
-        }
+        let (machines, folder) = (self.machines.clone(), restored.folder().to_owned());
+        let checked = tokio::task::spawn_blocking(move || machines.check_backup(&folder)).await;
+        let checked = checked.map_err(|e| Refusal::defect("the check of the backup panicked").caused_by(e))?;
+        checked.map_err(|e| Refusal::bad_call("this host cannot run the machine in the backup").caused_by(e))?;
         let create = CreateMachine { name, replicas, founder: host.id(), restored: restored.name() };
         // Even if this host stops now, the machine may be created, and need the files.
         let folder = restored.keep();

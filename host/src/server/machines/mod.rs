@@ -430,6 +430,15 @@ impl Machines {
         machine.snapshots.accept(&machine.reader, info, files)
     }
 
+    /// Checks that this host could run the machine whose backup was unpacked into a folder.
+    ///
+    /// # Errors
+    ///
+    /// Fails if it could not.
+    pub fn check_backup(&self, folder: &Path) -> Result<(), MachineFault> {
+        telegraft_machine::check_folder(&self.compiler, &*self.modules, folder)
+    }
+
     /// Like [`Self::named_for_calls`], for a caller that uses the machine's reader itself: it sees the writes that this host
     /// has applied.
     ///
