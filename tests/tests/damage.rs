@@ -502,6 +502,26 @@ async fn a_host_serves_its_other_machines_if_the_last_entry_of_main_is_damaged()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_on_which_no_machine_can_start_shows_the_status_of_the_others() -> Result<()> {
+    let mut cluster = with_accounts(3, "").await?;
+    check_accounts(&cluster, 3).await?;
+    cluster.kill(3)?;
+    let promises = cluster.host(3)?.data_dir().join("given-up");
+    fs::create_dir_all(&promises)?;
+    ["1", "2", "3"].into_iter().try_for_each(|group| fs::write(promises.join(group), "{"))?;
+    cluster.start_host(3).await?;
+    until("the leader among the others", PATIENCE, async || {
+        let own = cluster.client(3)?.status(false).await?.machines;
+        ensure!(own.len() == 3 && own.iter().all(|machine| machine.halted.contains("cannot be started")), "{own:?}");
+        let status = at(cluster.client(3)?, &["status"]).await?;
+        ensure!(status.stdout.contains("cannot start") && !status.stdout.contains("no leader"), "{status:?}");
+        Ok(())
+    })
+    .await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_that_cannot_start_is_a_problem() -> Result<()> {
     let mut cluster = with_accounts(3, "").await?;
     cluster.kill(3)?;

@@ -58,12 +58,7 @@ impl Cluster for ClusterService {
             let digest = if request.get_ref().digest { Some(state_digest(&machine).await?) } else { None };
             machines.push(self.machine_status(&machine, digest));
         }
-        let failed = self.machines.all_failed().into_iter().map(|(group, why)| MachineStatus {
-            machine: host.machine_name(group),
-            halted: format!("it cannot be started, and this host tries again: {why}"),
-            engine: telegraft_machine::engine_name().into(),
-            ..MachineStatus::default()
-        });
+        let failed = self.machines.all_failed().into_iter().map(|(group, why)| self.failed_status(group, &why));
         let failed: Vec<_> = failed.filter(|failed| who.may(host, Permission::Inspect, &failed.machine)).collect();
         // One may have started just now.
         machines.retain(|machine| failed.iter().all(|failed| failed.machine != machine.machine));
@@ -196,6 +191,7 @@ impl ClusterService {
             Role::Candidate | Role::PreCandidate => WireRole::Candidate,
         };
         let others = members.voters.iter().chain(&members.learners).filter(|id| **id != self.host.id());
+        let match_index = |id| if leadership.role == Role::Leader { group.match_index(id) } else { 0 };
         MachineStatus {
             machine: self.host.machine_name(group.id),
             role: role.into(),
@@ -206,7 +202,7 @@ impl ClusterService {
             commit_index: group.positions.commit.load(Relaxed),
             applied_index,
             module: reader.active().map(|active| module_info(&active.record, true)),
-            peers: others.map(|id| self.peer_status(group, *id, leadership.role)).collect(),
+            peers: others.map(|id| self.peer_status(*id, match_index(*id))).collect(),
             digest,
             halted: group.halted().map(|why| why.to_string()).unwrap_or_default(),
             changes_engine: group.waits_for().is_some_and(|wait| wait.is_engine()),
@@ -224,6 +220,19 @@ impl ClusterService {
         }
     }
 
+    /// The status of a machine that cannot be started on this host. Its peers tell a client which other hosts to ask.
+    fn failed_status(&self, group: u64, why: &str) -> MachineStatus {
+        let directory = self.host.directory.current();
+        let voters = directory.machines.get(&group).into_iter().flat_map(|record| &record.voters);
+        MachineStatus {
+            machine: self.host.machine_name(group),
+            halted: format!("it cannot be started, and this host tries again: {why}"),
+            engine: telegraft_machine::engine_name().into(),
+            peers: voters.filter(|id| **id != self.host.id()).map(|id| self.peer_status(*id, 0)).collect(),
+            ..MachineStatus::default()
+        }
+    }
+
     /// Why the directory has halted on this host. It is reported with `main`, which all hosts have.
     fn directory_trouble(&self, with: &GroupState) -> Option<String> {
         let why = self.machines.replica(DIRECTORY_GROUP)?.group.halted()?;
@@ -234,14 +243,14 @@ impl ClusterService {
         })
     }
 
-    fn peer_status(&self, group: &GroupState, id: NodeId, role: Role) -> PeerStatus {
+    fn peer_status(&self, id: NodeId, match_index: Index) -> PeerStatus {
         let peer = self.host.peer(id);
         PeerStatus {
             host_id: id,
             client_address: peer.as_ref().map(|peer| peer.address.client.clone()).unwrap_or_default(),
             peer_address: peer.as_ref().map(|peer| peer.address.peer.clone()).unwrap_or_default(),
             connected: peer.is_some_and(|peer| peer.connected()),
-            match_index: if role == Role::Leader { group.match_index(id) } else { 0 },
+            match_index,
         }
     }
 }

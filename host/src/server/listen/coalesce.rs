@@ -16,7 +16,7 @@ pub struct Coalescer {
 
 impl Coalescer {
     /// Whether a write of so many bytes should let the tasks run first that are ready. If so, its own task is queued behind
-    /// them. It waits for no timer, so a single reply is not delayed.
+    /// them. It waits for no timer.
     pub fn defers(&mut self, bytes: usize, cx: &Context<'_>) -> bool {
         let defers = bytes < SMALL_BYTES && !self.has_waited;
         if defers {

@@ -391,6 +391,12 @@ mod tests {
                 connection.write_all(&vec![0; bytes]).await.unwrap();
                 assert_eq!(other.is_finished(), waits, "{bytes} bytes");
             }
+            // HTTP/2 writes like this.
+            for (parts, waits) in [(1, true), (2, false)] {
+                let other = tokio::spawn(async {});
+                assert_eq!(connection.write_vectored(&[io::IoSlice::new(b"a"); 2][..parts]).await.unwrap(), parts);
+                assert_eq!(other.is_finished(), waits, "{parts} parts");
+            }
         };
         tokio::spawn(writes).await.unwrap();
     }

@@ -28,7 +28,7 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use telegraft_directory::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, ModuleFiles, State, has_replica};
-use telegraft_log::{MemoryStore, OpenError, Store};
+use telegraft_log::{MemoryStore, Store};
 use telegraft_machine::{ActiveModule, MachineOptions, MachineReader, SnapshotFolder};
 use telegraft_ports::{LogReader, MachineFault, chain};
 use telegraft_proto::internal::{MachineRecord, SnapshotInfo};
@@ -171,9 +171,8 @@ impl Machines {
         if let Some(main) = state.machine(MAIN_NAME).filter(|_| has_all())
             && let Err(error) = machines.start_one(main)
         {
-            // A damaged module is set aside when it is read. A damaged log of this machine does not concern the others.
-            let is_of_log = error.chain().any(|cause| cause.is::<OpenError>());
-            ensure!(!has_all() || (is_of_log && machines.has_others_than_main()), error);
+            // A damaged module is set aside when it is read, and then fetched.
+            ensure!(!has_all() || machines.has_others_than_main(), error);
             machines.set_failed(main.group, chain(&*error));
         }
         Ok(Arc::new(machines))
