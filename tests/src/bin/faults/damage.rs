@@ -6,11 +6,14 @@ use std::{fs, path::Path};
 use anyhow::{Context, Result, ensure};
 use fastrand::Rng;
 use telegraft_disk::FileKind;
-use telegraft_proto::v1::HostStatus;
+use telegraft_proto::v1::{HostStatus, ListMachines};
 use telegraft_tests::{
+    client::{ATTEMPT, HostClient},
     cluster::Cluster,
     polling::{PATIENCE, until},
 };
+use tokio::time::timeout;
+use tonic::{Request, metadata::MetadataValue};
 
 use crate::{
     checks::{DAMAGE_BEGINS, DAMAGE_ENDS, reports_damage},
@@ -35,8 +38,7 @@ pub async fn inflict(cluster: &mut Cluster, damage: Damage, host: u64, rng: &mut
     // The log alone must not suffice to rebuild the database. Twice, because a compaction ends after its command.
     compact(cluster, host, MAIN).await?;
     compact(cluster, host, MAIN).await?;
-    let HostStatus { host_id, machines: replicas, .. } =
-        until("a status", PATIENCE, async || Ok(cluster.client(host)?.status(false).await?)).await?;
+    let HostStatus { host_id, machines: replicas, .. } = settled(cluster.client(host)?).await?;
     stop(cluster, host)?;
     let process = cluster.host_mut(host)?;
     if damage.file == FileKind::Directory {
@@ -80,6 +82,21 @@ pub async fn inflict(cluster: &mut Cluster, damage: Damage, host: u64, rng: &mut
     let process = cluster.host(host)?;
     ensure!(process.output()?.lines().skip(lines_before).any(reports_damage), "host {host} reports no damage");
     process.note(DAMAGE_ENDS)
+}
+
+/// A host's status, once it has only replicas that stay. It removes one that was moved to another host a moment after the move.
+async fn settled(host: &HostClient) -> Result<HostStatus> {
+    until("the host to remove the replicas that were moved", PATIENCE, async || {
+        let mut list = Request::new(ListMachines::default());
+        list.metadata_mut().insert("telegraft-consistency", MetadataValue::from_static("linearizable"));
+        let machines = timeout(ATTEMPT, host.machines().list(list)).await??.into_inner().machines;
+        let status = host.status(false).await?;
+        for moved in machines.iter().filter(|one| one.name != MAIN && !one.voters.contains(&status.host_id)) {
+            ensure!(status.machines.iter().all(|replica| replica.machine != moved.name), "it still has {}", moved.name);
+        }
+        Ok(status)
+    })
+    .await
 }
 
 /// Flips a bit of a file, or truncates it. Returns where.

@@ -194,6 +194,8 @@ impl Report {
         );
         let Checked { events, streams, alarms } = self.live;
         println!("{events} events received once and in order, in {streams} streams; {alarms} alarms fired once");
+        // Again, for those who see only the end of the output.
+        self.failed.iter().for_each(|(seed, error)| println!("seed {seed} failed: {error}"));
         let seeds: Vec<String> = self.failed.iter().map(|(seed, _)| seed.to_string()).collect();
         println!(
             "{} passed, {} failed{}{} in {:.0} s",
