@@ -41,6 +41,7 @@ const DISK: Figure = ("disk_bytes_per_operation", "disk B/call");
 const GAP: Figure = ("leader_gap_ms", "ms without a write");
 const RESTART: Figure = ("restart_ms", "ms");
 const MEMORY: Figure = ("host_memory_mb_max", "memory MB before it");
+const OWN_MEMORY: Figure = ("own_memory_mb_max", "of which not mapped files");
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 enum Row {
@@ -75,8 +76,13 @@ impl Row {
             Self::Clients64 | Self::Clients256 | Self::Stream => &[RATE, P50, P99, CPU, DISK],
             Self::Linearizable | Self::Local | Self::Busy => &[RATE, P99, CPU],
             Self::Failover => &[GAP],
-            Self::Restart => &[RESTART, MEMORY],
+            Self::Restart => &[RESTART, MEMORY, OWN_MEMORY],
         }
+    }
+
+    /// Whether calls that do nothing say anything about this row.
+    fn has_floor(self) -> bool {
+        !matches!(self, Self::Linearizable | Self::Failover | Self::Restart)
     }
 
     fn plan(self, system: System, args: &CompareArgs) -> Plan {
@@ -109,6 +115,8 @@ enum System {
     Fresh,
     /// Telegraft with reused instances
     Reuse,
+    /// Telegraft with reused instances and calls that do nothing
+    Floor,
 }
 
 /// `telegraft bench etcd`
@@ -127,7 +135,7 @@ pub struct CompareArgs {
     #[arg(long, value_name = "ROW,…", value_delimiter = ',')]
     rows: Vec<Row>,
     /// The systems that take turns
-    #[arg(long, value_name = "SYSTEM,…", value_delimiter = ',', default_value = "etcd,fresh,reuse")]
+    #[arg(long, value_name = "SYSTEM,…", value_delimiter = ',', default_value = "etcd,fresh,reuse,floor")]
     systems: Vec<System>,
     /// Number of runs of each row and system; the median counts
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = value_parser!(u16).range(1..))]
@@ -155,23 +163,24 @@ type Results = BTreeMap<Row, BTreeMap<System, Vec<Value>>>;
 pub async fn run(args: &CompareArgs, timeout: Timeout, output: Output) -> Result<(), Failure> {
     let version = args.systems.contains(&System::Etcd).then(|| etcd::version(&args.etcd)).transpose()?;
     let kv = args.kv_module.clone().unwrap_or_else(|| args.module.with_file_name("kv.wasm"));
-    let mut rows = Vec::new();
+    let mut turns = Vec::new();
     for &row in if args.rows.is_empty() { Row::value_variants() } else { &args.rows } {
-        rows.push((row, read(if matches!(row, Row::Linearizable | Row::Local) { &kv } else { &args.module })?));
+        let mut round = Vec::new();
+        for &system in args.systems.iter().filter(|system| **system != System::Floor || row.has_floor()) {
+            let is_kv = system == System::Floor || matches!(row, Row::Linearizable | Row::Local);
+            round.push((row, system, read(if is_kv { &kv } else { &args.module })?));
+        }
+        // The row failover repeats its runs on one cluster.
+        turns.extend(vec![round; if row == Row::Failover { 1 } else { args.rounds.into() }].concat());
     }
     let mut results = Results::new();
-    for (row, module) in rows {
-        // The row failover repeats its runs on one cluster.
-        for _ in 0..if row == Row::Failover { 1 } else { args.rounds } {
-            for &system in &args.systems {
-                let mut cluster = match system {
-                    System::Etcd => Cluster::etcd(&args.site, HOSTS, &args.etcd).await?,
-                    System::Fresh | System::Reuse => Cluster::telegraft(&args.site, HOSTS).await?,
-                };
-                let runs = turn(args, &mut cluster, (row, system), module.clone(), timeout).await;
-                results.entry(row).or_default().entry(system).or_default().extend(cluster.check().and(runs)?);
-            }
-        }
+    for (row, system, module) in turns {
+        let mut cluster = match system {
+            System::Etcd => Cluster::etcd(&args.site, HOSTS, &args.etcd).await?,
+            _ => Cluster::telegraft(&args.site, HOSTS).await?,
+        };
+        let runs = turn(args, &mut cluster, (row, system), module, timeout).await;
+        results.entry(row).or_default().entry(system).or_default().extend(cluster.check().and(runs)?);
     }
     let medians = medians(&results);
     stderr_line(table(&medians));
@@ -195,7 +204,10 @@ async fn turn(
     let plan = row.plan(system, args);
     let (api, written_bytes) = match system {
         System::Etcd => (Api::Etcd, VALUE_BYTES),
-        _ => (install(&cluster.addresses, Some(module), system == System::Reuse, timeout).await?.1, MESSAGE_BYTES),
+        _ => {
+            let (_, api) = install(&cluster.addresses, Some(module), system != System::Fresh, timeout).await?;
+            if system == System::Floor { (Api::Floor, VALUE_BYTES) } else { (api, MESSAGE_BYTES) }
+        }
     };
     let payload_bytes = if plan.reads_percent > 0 { SMALL_VALUE_BYTES } else { written_bytes };
     let data = Data::new(plan.clients, if row == Row::Restart { args.preload } else { 0 }, payload_bytes);
@@ -204,8 +216,12 @@ async fn turn(
     let mut runs = Vec::new();
     for _ in 0..if row == Row::Failover { args.kills } else { 1 } {
         let run = if row == Row::Restart {
-            let memory = cluster.usage().into_iter().flatten().map(|used| used.memory_mb).max();
-            json!({ MEMORY.0: memory, RESTART.0: measure::restart(cluster, &workload).await?, "errors": 0 })
+            let used: Vec<_> = cluster.usage().into_iter().flatten().collect();
+            json!({
+                MEMORY.0: used.iter().map(|used| used.memory_mb).max(),
+                OWN_MEMORY.0: used.iter().map(|used| used.own_memory_mb).max(),
+                RESTART.0: measure::restart(cluster, &workload).await?, "errors": 0,
+            })
         } else {
             measure::load(cluster, &workload, plan).await?.figures
         };
@@ -256,12 +272,12 @@ fn table(medians: &Value) -> String {
         let title = row.to_possible_value().and_then(|value| Some(value.get_help()?.to_string())).unwrap_or_default();
         let has_errors = of_row["errors"].as_object().is_some_and(|errors| errors.values().any(|count| count != 0));
         for (key, name) in row.figures().iter().chain(has_errors.then_some(&("errors", "failed attempts"))) {
-            let columns = ["etcd", "fresh", "fresh_ratio", "reuse", "reuse_ratio"];
+            let columns = ["etcd", "fresh", "fresh_ratio", "reuse", "reuse_ratio", "floor", "floor_ratio"];
             lines
                 .push((format!("{title}: {name}"), columns.map(|column| shown(of_row[key][column].as_f64())).to_vec()));
         }
     }
-    report::table(&["", "etcd", "fresh", "ratio", "reuse", "ratio"], lines.into_iter())
+    report::table(&["", "etcd", "fresh", "ratio", "reuse", "ratio", "floor", "ratio"], lines.into_iter())
 }
 
 #[cfg(test)]

@@ -16,16 +16,21 @@ pub struct Usage {
     pub disk_bytes: Option<u64>,
     /// Memory that it has in RAM now.
     pub memory_mb: u64,
+    /// The part of it that is not mapped files, such as the program. Processes share those, and the kernel can drop them.
+    pub own_memory_mb: u64,
 }
 
 impl Usage {
     /// What a process has used since its start. `None` if it has ended, or if the system has no /proc.
     pub fn of(pid: u32) -> Option<Self> {
         let read = |name: &str| fs::read_to_string(format!("/proc/{pid}/{name}")).ok();
+        let status = read("status")?;
+        let megabytes = |name| Some(field(&status, name)? * 1024 / 1_000_000);
         Some(Self {
             cpu_seconds: cpu_time(&read("stat")?)?,
             disk_bytes: read("io").and_then(|io| field(&io, "write_bytes:")),
-            memory_mb: field(&read("status")?, "VmRSS:")? * 1024 / 1_000_000,
+            memory_mb: megabytes("VmRSS:")?,
+            own_memory_mb: megabytes("RssAnon:").or_else(|| megabytes("VmRSS:"))?,
         })
     }
 

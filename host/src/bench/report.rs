@@ -245,7 +245,7 @@ mod tests {
 
     #[test]
     fn cpu_time_is_that_of_all_hosts_and_bytes_are_those_of_one() {
-        let host = Some(Usage { cpu_seconds: 1.0, disk_bytes: Some(4_000_000), memory_mb: 50 });
+        let host = Some(Usage { cpu_seconds: 1.0, disk_bytes: Some(4_000_000), memory_mb: 50, own_memory_mb: 20 });
         let figures = costs(&[host; 3], None, 1_000, 2.0);
         assert_eq!([&figures["cpu_us_per_operation"], &figures["disk_bytes_per_operation"]], [3_000.0, 4_000.0]);
         assert_eq!(costs(&[host, None], None, 1_000, 2.0)["cpu_us_per_operation"], Value::Null);

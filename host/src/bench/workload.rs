@@ -9,7 +9,7 @@ use telegraft_proto::{
         CreateChatReply, CreateChatRequest, CreateUserReply, CreateUserRequest, GetMessagesRequest, JoinChatRequest,
         SendMessageReply, SendMessageRequest,
     },
-    kv::{GetRequest, PutRequest},
+    kv::{DeleteRequest, GetRequest, PutRequest},
 };
 
 use super::{
@@ -36,6 +36,8 @@ pub enum Api {
     Chat,
     Kv,
     Etcd,
+    /// The least that a call can do: writes of the key-value module that change nothing, and health checks as reads.
+    Floor,
     /// So many machines with the chat module, in which users are created.
     Machines(usize),
 }
@@ -92,6 +94,7 @@ impl Workload {
         match api {
             Api::Chat => this.create_chats(&links).await?,
             Api::Kv | Api::Etcd => drop(send_all::<()>(&links, "keys", data.users, &|user| this.write(user, 0)).await?),
+            Api::Floor => {}
             Api::Machines(count) => {
                 // Hosts open a machine's database at its first write.
                 send_all::<()>(&links, "machines", count, &write_to_machine).await?;
@@ -158,6 +161,7 @@ impl Workload {
                 self.addressed(Call::new(SEND_MESSAGE, &SendMessageRequest { user_id, chat_id, content }))
             }
             Api::Kv => self.addressed(Call::new(PUT, &PutRequest { key: self.name_of(user), value: content.into() })),
+            Api::Floor => Call::new("/kv.v1.Kv/Delete", &DeleteRequest { key: content }),
             Api::Etcd => etcd::put(self.name_of(user), content),
             Api::Machines(count) => Call { session: None, ..write_to_machine(rand::random_range(0..count)) },
         }
@@ -173,6 +177,7 @@ impl Workload {
                 Call::new("/chat.v1.Chat/GetMessages", &request)
             }
             Api::Kv => Call::new("/kv.v1.Kv/Get", &GetRequest { key: self.name_of(user) }),
+            Api::Floor => Call::new("/grpc.health.v1.Health/Check", &()),
             Api::Etcd => etcd::get(self.name_of(user), consistency.0),
             // These machines have no data to read.
             Api::Machines(_) => return self.write(user, 0),

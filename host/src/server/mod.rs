@@ -341,8 +341,8 @@ impl Host {
     ) -> anyhow::Result<()> {
         let (stop, stopped) = watch::channel(());
         let Services { host, machines, .. } = &self.services;
-        let routes = self.services.for_clients(&self.faults, stopped.clone());
-        let routes = Web::new(routes, &host.settings, Some(machines.clone()));
+        let front = self.services.for_clients(&self.faults, stopped.clone());
+        let routes = Web::new(front, &host.settings, Some(machines.clone()));
         let router = http::router(machines.clone());
         let clients = Incoming::new(client, host.ports.client.clone(), listen::FIRST_BYTE);
         let monitoring = Incoming::new(http, host.ports.http.clone(), listen::BETWEEN_REQUESTS);

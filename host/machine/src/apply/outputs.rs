@@ -22,18 +22,25 @@ use crate::{
 };
 
 impl Core {
-    /// Stores the outputs of an entry that has succeeded so far, within its savepoint, and removes old events. Rejects the entry
+    /// Stores the alarms of an entry that has succeeded so far, within its savepoint, and returns its events. Rejects the entry
     /// if its alarms do not fit into the limit of the data.
-    pub(super) fn store_outputs(&mut self, batch: &mut Batch) -> Result<(), Ended> {
+    pub(super) fn take_outputs(&mut self, batch: &mut Batch) -> Result<Vec<StoredEvent>, Ended> {
+        let Some(Outputs { of_guest, rows, unlisted, .. }) = self.database()?.effects().take_outputs() else {
+            return Ok(Vec::new());
+        };
+        self.create_live_tables(batch)?;
+        let mut events = self.store_alarms(batch, of_guest)?;
+        events.extend(changes(self.conn()?, rows, &unlisted)?);
+        Ok(events)
+    }
+
+    /// Stores the events of an entry that has succeeded, and removes old ones. Called after the entry's savepoint, in which
+    /// SQLite would copy each page before it changes it.
+    pub(super) fn store_events(&mut self, batch: &mut Batch, events: Vec<StoredEvent>) -> Result<(), MachineFault> {
         let (index, time_us) = (batch.meta().applied, batch.meta().time_us);
-        if let Some(Outputs { of_guest, rows, unlisted, .. }) = self.database()?.effects().take_outputs() {
-            self.create_live_tables(batch)?;
-            let mut events = self.store_alarms(batch, of_guest)?;
-            events.extend(changes(self.conn()?, rows, &unlisted)?);
-            if !events.is_empty() {
-                let stored = batch.live_mut().append(self.conn()?, (index, time_us), events)?;
-                self.announce(stored);
-            }
+        if !events.is_empty() {
+            let stored = batch.live_mut().append(self.conn()?, (index, time_us), events)?;
+            self.announce(stored);
         }
         if batch.now().live.bytes_used > 0 {
             let data_bytes = batch.meta().data_bytes.saturating_add_signed(self.database()?.effects().grown());

@@ -119,9 +119,10 @@ impl SqliteMachine {
             Body::SetEvents(set) => self.core.set_events(batch, set),
         };
         let result = result.and_then(|reply| self.check_references().map(|()| reply));
-        match result.and_then(|reply| self.core.store_outputs(batch).map(|()| reply)) {
-            Ok(reply) => {
+        match result.and_then(|reply| Ok((reply, self.core.take_outputs(batch)?))) {
+            Ok((reply, events)) => {
                 self.core.execute("RELEASE _telegraft_entry")?;
+                self.core.store_events(batch, events)?;
                 batch.grow_data(self.core.database()?.effects().grown());
                 Ok(Applied::Done(Ok(reply)))
             }

@@ -19,7 +19,10 @@ use telegraft_proto::internal::{AccessKind, Actor, Identity};
 
 use super::jwt::Keys;
 use crate::{
-    server::state::refusal::{Cause, Refusal},
+    server::state::{
+        beat,
+        refusal::{Cause, Refusal},
+    },
     settings::AccessSettings,
 };
 
@@ -109,7 +112,7 @@ impl<T: Send + Sync + 'static> Watched<T> {
     async fn follow(watched: Weak<Self>) {
         let mut reported = None;
         loop {
-            tokio::time::sleep(RELOAD_INTERVAL).await;
+            beat::wait(RELOAD_INTERVAL).await;
             let Some(watched) = watched.upgrade() else { return };
             let failed = watched.reload().await.err().map(|error| chain(&*error));
             if let Some(error) = &failed

@@ -28,7 +28,7 @@ const ZSTD_WINDOW_LOG_MAX: u32 = 23;
 /// zstd's fastest regular level.
 const ZSTD_LEVEL: i32 = 1;
 
-const GRPC_ENCODING: &str = "grpc-encoding";
+pub const GRPC_ENCODING: &str = "grpc-encoding";
 const GRPC_ACCEPT_ENCODING: &str = "grpc-accept-encoding";
 
 /// A compression of messages.

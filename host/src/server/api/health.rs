@@ -18,7 +18,10 @@ use super::own;
 use crate::server::{
     listen::Stopped,
     machines::{Machine, Machines},
-    state::refusal::{Cause, Refusal},
+    state::{
+        beat,
+        refusal::{Cause, Refusal},
+    },
 };
 
 /// Interval at which the [`Reporter`] updates the health of all services.
@@ -73,7 +76,7 @@ impl Reporter {
                 let Some((mut leadership, mut halted)) = watched else { return std::future::pending().await };
                 tokio::select! { _ = leadership.changed() => {}, _ = halted.changed() => {} }
             };
-            let _ = tokio::time::timeout(HEALTH_INTERVAL, changed).await;
+            let _ = tokio::time::timeout_at(beat::next(HEALTH_INTERVAL), changed).await;
         }
     }
 

@@ -3,6 +3,7 @@
 //!
 //! | file | owns |
 //! |---|---|
+//! | `front` | the steps of every call, in their order |
 //! | `admission` | the bounds that a call meets first: metadata, memory, transfer times, repeated refusals, the size of peers' messages |
 //! | `client`, `telegraft`, `stream`, `native` | calls to a machine: their checks; by method name and bytes, in a stream, and through its module's own service |
 //! | `modules`, `upload`, `trial_report` | modules: upload, activation, rollback, trials |
@@ -13,11 +14,11 @@
 //! | `alarms` | the alarms that modules have set |
 //! | `health`, `reflection` | gRPC's standard services |
 //! | `web` | Connect and gRPC-Web, as gRPC calls |
-//! | `frames`, `compression`, `aside` | messages in bodies, their compression, and the threads for work on large ones |
+//! | `frames`, `unary`, `compression`, `aside` | messages in bodies, their compression, and the threads for work on large ones |
 //! | `monitor`, `entries`, `observed` | guests' lines, activity and debug bundles; log entries for people; the request id, metrics and span of each call |
 //! | `own` | descriptors of the services that every host has |
 //! | `peer`, `peer_certificate`, `forwarded`, `snapshot` | calls from other hosts |
-//! | `relay`, `relayed` | calls to machines that have no replica on this host, and their replies |
+//! | `relay`, `relayed`, `for_others` | calls to machines that have no replica on this host; their replies; such calls from other hosts |
 //! | `request`, `record` | code that several services share to read requests and to write replies |
 //! | `status` | refusals as gRPC statuses |
 //! | `waiting` | the services of a host that does not belong to a cluster yet |
@@ -33,8 +34,10 @@ mod cluster;
 mod compression;
 mod entries;
 mod events;
+mod for_others;
 mod forwarded;
 mod frames;
+mod front;
 pub mod guard;
 mod health;
 mod lasting;
@@ -59,6 +62,7 @@ mod stream;
 mod subscriptions;
 mod telegraft;
 mod trial_report;
+mod unary;
 mod upload;
 pub mod waiting;
 pub mod web;
@@ -78,10 +82,10 @@ use telegraft_wasm::Compiler;
 use tonic::service::Routes;
 use tonic_health::pb::health_server::HealthServer;
 
-pub use self::relay::ForOthers;
+pub use self::for_others::ForOthers;
 use self::{
-    access::AccessService, cluster::ClusterService, events::EventsService, guard::Guard, machines::MachinesService,
-    modules::ModulesService, monitor::MonitorService, native::NativeService, observed::Observe, peer::PeerService,
+    access::AccessService, cluster::ClusterService, events::EventsService, front::Front, guard::Guard,
+    machines::MachinesService, modules::ModulesService, monitor::MonitorService, peer::PeerService,
     reflection::Reflection, request::taking_compressed, telegraft::ClientService, webhooks::WebhooksService,
 };
 use super::{
@@ -119,8 +123,8 @@ pub struct Services {
 }
 
 impl Services {
-    /// Routes for the client port. Also starts the task that updates the health service.
-    pub fn for_clients(&self, faults: &Faults, stopped: Stopped) -> Routes {
+    /// The services for the client port. Also starts the task that updates the health service.
+    pub fn for_clients(&self, faults: &Faults, stopped: Stopped) -> Front {
         let (reporter, health) = health::Reporter::new(self.machines.clone(), stopped.clone());
         spawn_task("health", faults.clone(), reporter.run());
         let machines = &self.machines;
@@ -135,10 +139,10 @@ impl Services {
         let machines_service = MachinesService { machines: machines.clone(), directory: self.directory.clone() };
         let access = AccessService { host: self.host.clone(), directory: self.directory.clone() };
         let events = EventsService { machines: machines.clone(), directory: self.directory.clone() };
-        let edge = Arc::new((self.guard.clone(), machines.clone(), stopped.clone()));
+        let calls = ClientService { machines: machines.clone(), stopped: stopped.clone() };
         let webhooks = WebhooksServer::new(WebhooksService { machines: machines.clone(), access: access.clone() });
         let own = Routes::new(
-            taking_compressed!(TelegraftServer::new(ClientService { machines: machines.clone(), stopped }))
+            taking_compressed!(TelegraftServer::new(calls))
                 .max_decoding_message_size(request::message_bytes_max(&self.host.settings))
                 .max_encoding_message_size(usize::MAX),
         )
@@ -155,14 +159,9 @@ impl Services {
         .add_service(taking_compressed!(webhooks).max_decoding_message_size(access::REQUEST_BYTES_MAX))
         .add_service(Reflection::<false>::new(machines.clone()))
         .add_service(Reflection::<true>::new(machines.clone()));
-        let router = own.into_axum_router().fallback_service(NativeService { machines: machines.clone() });
-        let router = router.layer(axum::middleware::map_response(request::explain_oversize));
-        let forward = axum::middleware::from_fn_with_state(edge, relay::forward);
-        let inflated = request::message_bytes_max(&self.host.settings) as u64;
-        let admit = axum::middleware::from_fn_with_state(inflated, admission::admit);
-        let routes = Routes::from(router.layer(forward).layer(admit).layer(Observe::new(machines.clone()))).prepare();
-        self.for_others.open(routes.clone());
-        routes
+        let front = Front::new(own, self.guard.clone(), machines.clone(), stopped);
+        self.for_others.open(front.clone());
+        front
     }
 
     /// Routes for the peer port.

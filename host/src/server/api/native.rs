@@ -1,17 +1,9 @@
 //! The module's own gRPC service: an unmodified client calls `chat.v1.Chat/SendMessage` on any host. Methods marked
 //! `idempotency_level = NO_SIDE_EFFECTS` are reads, those that stream are subscriptions, and the others are writes.
 
-use std::{
-    convert::Infallible,
-    future::Future,
-    num::ParseIntError,
-    pin::Pin,
-    sync::Arc,
-    task::{Context, Poll},
-    time::Instant,
-};
+use std::{num::ParseIntError, sync::Arc, time::Instant};
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::Bytes;
 use telegraft_directory::Permission;
 use telegraft_proto::{
     MACHINE_METADATA,
@@ -19,10 +11,7 @@ use telegraft_proto::{
 };
 use tonic::{
     Request, Response, Status,
-    body::Body,
-    codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
-    metadata::MetadataMap,
-    server::{Grpc, UnaryService},
+    metadata::{MetadataMap, MetadataValue},
 };
 
 use super::{
@@ -32,8 +21,9 @@ use super::{
     },
     client::Calls,
     compression::{Compression, compress_replies},
-    request::{message_bytes_max, taking_compressed, timeout},
+    request::{message_bytes_max, timeout},
     subscriptions::{OfMethod, POSITION_METADATA, respond},
+    unary,
 };
 use crate::server::{
     access::who::Who,
@@ -57,56 +47,24 @@ pub struct NativeService {
     pub machines: Arc<Machines>,
 }
 
-impl<B> tower::Service<http::Request<B>> for NativeService
-where
-    B: tonic::codegen::Body + Send + 'static,
-    B::Error: Into<tonic::codegen::StdError> + Send + 'static,
-    B::Data: Send,
-{
-    type Response = http::Response<Body>;
-    type Error = Infallible;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, Infallible>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: http::Request<B>) -> Self::Future {
+impl NativeService {
+    /// Answers a call.
+    pub async fn serve(&self, request: axum::extract::Request) -> axum::response::Response {
         let method = request.uri().path().trim_start_matches('/').to_owned();
-        let limit = message_bytes_max(&self.machines.shared().host.settings);
-        let call = NativeCall { service: self.clone(), method };
         let compression = Compression::of_grpc(request.headers())
             .and_then(|compression| Some((compression, account_of(request.extensions()).ok()?.clone())));
-        Box::pin(async move {
-            let mut grpc = taking_compressed!(Grpc::new(BytesCodec))
-                .max_decoding_message_size(limit)
-                .max_encoding_message_size(usize::MAX);
-            let response = grpc.unary(call, request).await;
-            Ok(match compression.filter(|_| !response.headers().contains_key(POSITION_METADATA)) {
-                Some((compression, account)) => compress_replies(response, compression, account),
-                None => response,
-            })
-        })
+        let request = match unary::read(request, message_bytes_max(&self.machines.shared().host.settings)).await {
+            Ok(request) => request,
+            Err(failed) => return failed,
+        };
+        let response = self.answer(method, request).await.map_or_else(Status::into_http, unary::response);
+        let response = match compression.filter(|_| !response.headers().contains_key(POSITION_METADATA)) {
+            Some((compression, account)) => compress_replies(response, compression, account),
+            None => response,
+        };
+        response.map(axum::body::Body::new)
     }
-}
 
-struct NativeCall {
-    service: NativeService,
-    method: String,
-}
-
-impl UnaryService<Bytes> for NativeCall {
-    type Response = Bytes;
-    type Future = Pin<Box<dyn Future<Output = Result<Response<Bytes>, Status>> + Send>>;
-
-    fn call(&mut self, request: Request<Bytes>) -> Self::Future {
-        let service = self.service.clone();
-        let method = std::mem::take(&mut self.method);
-        Box::pin(async move { service.answer(method, request).await })
-    }
-}
-
-impl NativeService {
     async fn answer(&self, method: String, mut request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
         let weight = arrived(&mut request, |payload| payload)?;
         let timeout = timeout(request.metadata());
@@ -143,7 +101,10 @@ impl NativeService {
             calls.write(call, caller, timeout, weight).await?
         };
         let mut response = Response::new(reply.payload);
-        response.metadata_mut().insert(INDEX, reply.index.into());
+        let mut index = MetadataValue::from(reply.index);
+        // Keeps it out of the connection's table of headers, which every reply would search for a value that is always new.
+        index.set_sensitive(true);
+        response.metadata_mut().insert(INDEX, index);
         Ok(response)
     }
 }
@@ -221,56 +182,6 @@ pub(super) fn consistency(metadata: &MetadataMap) -> Result<(Consistency, u64), 
                 "the metadata `{CONSISTENCY}` must be `local`, `linearizable` or `at-least:INDEX`, not `{other}`"
             ))),
         },
-    }
-}
-
-/// A codec that passes messages as bytes: the host does not decode the messages of a module's clients.
-struct BytesCodec;
-
-/// Buffers for one small message. They grow for a larger one.
-fn small_buffers() -> BufferSettings {
-    BufferSettings::new(512, 32 << 10)
-}
-
-impl Codec for BytesCodec {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> Self {
-        Self
-    }
-}
-
-impl Encoder for BytesCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, item: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.put(item);
-        Ok(())
-    }
-
-    fn buffer_settings(&self) -> BufferSettings {
-        small_buffers()
-    }
-}
-
-impl Decoder for BytesCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
-    }
-
-    fn buffer_settings(&self) -> BufferSettings {
-        small_buffers()
     }
 }
 

@@ -1,22 +1,20 @@
-//! The layer around all calls on the client port that gives each a request id and a span, and records it in the metrics
-//! `grpc_server_*` and in the log.
+//! Gives each call on the client port a request id and a span, and records it in the metrics `grpc_server_*` and in the log.
 //!
 //! A reply that is not a stream has its error in its head, so such a call ends with the head, and its body is left alone.
 
 use std::{
+    future::poll_fn,
     pin::Pin,
     sync::{Arc, atomic::Ordering::Relaxed},
-    task::{self, Poll, ready},
     time::Instant,
 };
 
-use axum::{body::Body, response::Response};
-use http::{HeaderMap, Request};
+use axum::{body::Body, extract::Request, response::Response};
+use http::HeaderMap;
 use http_body_util::BodyExt as _;
 use opentelemetry::trace::SpanKind;
 use telegraft_proto::MACHINE_METADATA;
 use tonic::{Code, Status};
-use tower::{Layer, Service};
 
 use super::own;
 use crate::server::{
@@ -32,77 +30,15 @@ use crate::server::{
 /// The target of the log's line for each call.
 const TARGET: &str = "telegraft::calls";
 
-/// The layer.
-#[derive(Clone)]
-pub struct Observe(Arc<Machines>);
-
-impl Observe {
-    /// Creates the layer. The host's own methods get their meters now, so that those of modules cannot take their place.
-    pub fn new(machines: Arc<Machines>) -> Self {
-        for (name, method) in own::methods() {
-            METHODS
-                .get(&name, || Some(Streams { client: method.client_streaming(), server: method.server_streaming() }));
-        }
-        Self(machines)
-    }
-}
-
-impl<S> Layer<S> for Observe {
-    type Service = Observed<S>;
-
-    fn layer(&self, inner: S) -> Observed<S> {
-        Observed { inner, machines: self.0.clone() }
-    }
-}
-
-/// A service whose calls are recorded.
-#[derive(Clone)]
-pub struct Observed<S> {
-    inner: S,
-    machines: Arc<Machines>,
-}
-
-impl<S, B> Service<Request<B>> for Observed<S>
-where
-    S: Service<Request<B>, Response = Response, Future: Unpin>,
-{
-    type Response = Response;
-    type Error = S::Error;
-    type Future = Answering<S::Future>;
-
-    fn poll_ready(&mut self, task: &mut task::Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.inner.poll_ready(task)
-    }
-
-    fn call(&mut self, request: Request<B>) -> Self::Future {
-        let call = Call::begin(&self.machines, request.uri().path().trim_start_matches('/'), request.headers());
-        Answering { call: Some(call), inner: self.inner.call(request) }
-    }
-}
-
-/// The future of a recorded call.
-pub struct Answering<F> {
-    inner: F,
-    /// `None` once the head of the reply is there.
-    call: Option<Call>,
-}
-
-impl<F: Future<Output = Result<Response, E>> + Unpin, E> Future for Answering<F> {
-    type Output = F::Output;
-
-    fn poll(mut self: Pin<&mut Self>, task: &mut task::Context<'_>) -> Poll<F::Output> {
-        let Self { inner, call } = &mut *self;
-        let Some(Call { context, in_log, .. }) = call else { return Pin::new(inner).poll(task) };
-        let response = ready!(in_log.in_scope(|| context.during(|| Pin::new(inner).poll(task))))?;
-        Poll::Ready(Ok(match call.take() {
-            Some(call) => call.answered(response),
-            None => response,
-        }))
+/// Gives the host's own methods their meters, so that those of modules cannot take their place.
+pub fn add_own_methods() {
+    for (name, method) in own::methods() {
+        METHODS.get(&name, || Some(Streams { client: method.client_streaming(), server: method.server_streaming() }));
     }
 }
 
 /// A call under way. It is recorded when this is dropped.
-struct Call {
+pub struct Call {
     method: Arc<Method>,
     begun: Instant,
     context: Context,
@@ -113,7 +49,9 @@ struct Call {
 }
 
 impl Call {
-    fn begin(machines: &Machines, name: &str, headers: &HeaderMap) -> Self {
+    /// Begins to record the call of a request.
+    pub fn begin(machines: &Machines, request: &Request) -> Self {
+        let (name, headers) = (request.uri().path().trim_start_matches('/'), request.headers());
         let method = METHODS.get(name, || {
             let machine = headers.get(MACHINE_METADATA).and_then(|name| name.to_str().ok()).unwrap_or_default();
             let active = machines.running_as(machine)?.reader.active()?;
@@ -138,6 +76,13 @@ impl Call {
         let in_log = if is_operation { tracing::info_span!("call", request_id = %id) } else { tracing::Span::none() };
         let context = Context { id: Some(id), trace };
         Self { method, begun: Instant::now(), context, span, in_log, code: Code::Cancelled }
+    }
+
+    /// Runs `answer` with the call's request id and span.
+    pub async fn around(self, mut answer: Pin<&mut impl Future<Output = Response>>) -> Response {
+        let Self { context, in_log, .. } = &self;
+        let response = poll_fn(|task| in_log.in_scope(|| context.during(|| answer.as_mut().poll(task)))).await;
+        self.answered(response)
     }
 
     fn answered(mut self, mut response: Response) -> Response {

@@ -1,22 +1,14 @@
 //! Calls to machines that have no replica on this host. They are forwarded as they are, over the connections between hosts,
-//! to a host that has one, and so are the answers. Owns both ends.
+//! to a host that has one, and so are the answers. Owns this host's end; `for_others` has the other one.
 //!
 //! A call of the host's own services names its machine in the first field of its message, and a call of a module's service in
 //! the metadata `telegraft-machine`.
 
-use std::{
-    error::Error,
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
-    time::Duration,
-};
+use std::{error::Error, sync::Arc};
 
 use axum::{
     body::{Body, BodyDataStream},
-    extract::{Request, State},
-    middleware::Next,
+    extract::Request,
     response::Response,
 };
 use bytes::{Bytes, BytesMut};
@@ -26,10 +18,9 @@ use futures::{
     stream,
 };
 use http::HeaderValue;
-use http_body_util::BodyExt as _;
 use telegraft_ports::Root;
 use telegraft_proto::MACHINE_METADATA;
-use tonic::{ConnectError, Status, TimeoutExpired, metadata::MetadataMap, service::Routes};
+use tonic::{ConnectError, Status, TimeoutExpired, metadata::MetadataMap};
 use tower::Service as _;
 
 use super::{
@@ -44,7 +35,7 @@ use crate::server::{
     machines::Machines,
     peers::{
         dial::Callee,
-        identity::{add_identity, identify, is_introduced, relay_channel},
+        identity::{add_identity, is_introduced, relay_channel},
     },
     state::{
         host::{HostState, PeerState},
@@ -98,17 +89,14 @@ const NAME_BYTES_MAX: usize = 127;
 
 /// Bytes of a body that may be needed to find the name.
 const FIRST_BYTES_MAX: usize = HEAD_BYTES + 2 + NAME_BYTES_MAX;
-/// How long a forwarded call waits until this host knows the directory as the other one does.
-const DIRECTORY_PATIENCE: Duration = Duration::from_secs(2);
 
 /// Forwards a call that the guard admits, if this host does not answer those of its machine. A call that another host has
 /// forwarded is forwarded at most once more, to the leader.
-pub async fn forward(
-    State(state): State<Arc<(Guard, Arc<Machines>, Stopped)>>,
+pub async fn forward<F: Future<Output = Response>>(
+    (guard, machines, stopped): (&Guard, &Arc<Machines>, &Stopped),
     mut request: Request,
-    next: Next,
+    next: impl FnOnce(Request) -> F,
 ) -> Response {
-    let (guard, machines, stopped) = &*state;
     // Before the guard, which would take a new token for a wrong one, so that its client would not try another host.
     if let Err(refusal) = machines.check_directory()
         && !(FOR_RESCUE.contains(&request.uri().path()) || own::is_health(request.uri().path()))
@@ -119,7 +107,9 @@ pub async fn forward(
         Ok(proven) => proven,
         Err(refusal) => return Status::from(refusal).into_http(),
     };
-    let response = answer(machines, request, next).await;
+    let headers = request.headers();
+    let stays = !machines.some_are_elsewhere() && !is_introduced(headers) || headers.contains_key(AGAIN);
+    let response = if stays { next(request).await } else { Box::pin(answer(machines, request, next)).await };
     let revoked = |proven| {
         let (changed, quarantined) = (guard.until_changed(proven), machines.until_quarantined());
         async move {
@@ -129,15 +119,15 @@ pub async fn forward(
     lasting::complete(response, &machines.shared().host, || proven.map(revoked), stopped)
 }
 
-async fn answer(machines: &Machines, request: Request, next: Next) -> Response {
-    let headers = request.headers();
-    if !machines.some_are_elsewhere() && !is_introduced(headers) || headers.contains_key(AGAIN) {
-        return next.run(request).await;
-    }
-    let comes_from_host = is_introduced(headers);
+async fn answer<F: Future<Output = Response>>(
+    machines: &Machines,
+    request: Request,
+    next: impl FnOnce(Request) -> F,
+) -> Response {
+    let comes_from_host = is_introduced(request.headers());
     let (name, mut request) = machine_of(request).await;
     let Some(peer) = name.and_then(|name| machines.elsewhere(&name, comes_from_host)) else {
-        return next.run(request).await;
+        return next(request).await;
     };
     if comes_from_host {
         request.headers_mut().insert(AGAIN, HeaderValue::from_static("1"));
@@ -274,70 +264,6 @@ fn first_field(bytes: &[u8]) -> First {
             length => String::from_utf8(text[..length].to_vec()).map_or(First::Unreadable, First::Is),
         },
         _ => First::Is(String::new()),
-    }
-}
-
-/// The services for clients, once this host has them. Other hosts forward their clients' calls to them.
-#[derive(Clone, Default)]
-pub struct ForOthers(Arc<Inner>);
-
-#[derive(Default)]
-struct Inner {
-    clients: OnceLock<Routes>,
-    /// Number of calls that are being answered.
-    under_way: AtomicUsize,
-}
-
-/// Counts a call until it is dropped.
-struct UnderWay(ForOthers);
-
-impl Drop for UnderWay {
-    fn drop(&mut self) {
-        self.0.0.under_way.fetch_sub(1, Relaxed);
-    }
-}
-
-impl ForOthers {
-    /// Begins to serve.
-    pub fn open(&self, clients: Routes) {
-        let _ = self.0.clients.set(clients);
-    }
-
-    /// Whether no call is being answered.
-    pub fn is_idle(&self) -> bool {
-        self.0.under_way.load(Relaxed) == 0
-    }
-
-    /// Answers a call that another host has forwarded.
-    pub async fn answer(self, host: Arc<HostState>, mut request: Request) -> Response {
-        self.0.under_way.fetch_add(1, Relaxed);
-        let under_way = UnderWay(self.clone());
-        let metadata = MetadataMap::from_headers(request.headers().clone());
-        let caller = identify(&metadata, &host);
-        request.extensions_mut().insert(Who::forwarded(&metadata));
-        if let Ok(caller) = &caller {
-            // The caller may know of a machine that was just created.
-            let mut directory = host.directory.subscribe();
-            let knows = directory.wait_for(|state| state.index >= caller.as_of);
-            let _ = tokio::time::timeout(DIRECTORY_PATIENCE, knows).await;
-        }
-        let answered = match (caller, self.0.clients.get()) {
-            (Err(refusal), _) => Err(refusal),
-            (_, None) => Err(Refusal::new(Cause::Stopping, "this host is starting: try again")),
-            (_, Some(routes)) => Ok(routes.clone().call(request.map(tonic::body::Body::new)).await),
-        };
-        match answered {
-            Ok(Ok(response)) => response.map(|body| {
-                // The call ends with its body.
-                let counted = move |frame| {
-                    let _ = &under_way;
-                    frame
-                };
-                Body::new(body.map_frame(counted))
-            }),
-            Ok(Err(never)) => match never {},
-            Err(refusal) => Status::from(refusal).into_http(),
-        }
     }
 }
 

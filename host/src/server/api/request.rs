@@ -33,7 +33,7 @@ pub fn message_bytes_max(settings: &Settings) -> usize {
 /// Replaces the transport's error for an oversized message. The transport reports OUT_OF_RANGE, or RESOURCE_EXHAUSTED
 /// for a compressed message; clients of Telegraft expect INVALID_ARGUMENT. Also explains its error for an unknown method,
 /// which has no message.
-pub async fn explain_oversize(response: axum::response::Response) -> axum::response::Response {
+pub fn explain_oversize(response: axum::response::Response) -> axum::response::Response {
     // The host's own refusals have details, and need not be decoded.
     let is_own = response.headers().contains_key(Status::GRPC_STATUS_DETAILS);
     let Some(status) = (!is_own).then(|| Status::from_header_map(response.headers())).flatten() else {

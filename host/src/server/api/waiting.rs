@@ -28,7 +28,7 @@ use tokio::{
 };
 use tonic::{Request, Response, Status, Streaming, body::Body, service::Routes};
 
-use super::{guard, web::Web};
+use super::{front::Front, guard, web::Web};
 use crate::{
     server::{
         access::credentials::Authenticator,
@@ -136,7 +136,7 @@ impl Waiting {
         let tasks = vec![
             tokio::spawn(listen::serve_clients(
                 clients,
-                Web::new(Routes::from(router).prepare(), settings, None),
+                Web::new(Front::of(Routes::from(router)), settings, None),
                 stopped.clone(),
             )),
             tokio::spawn(listen::serve_http(monitoring, health, stopped)),

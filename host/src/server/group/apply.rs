@@ -47,6 +47,11 @@ const VERIFICATION_BYTES_MAX: usize = 128;
 /// apply its entries again.
 const AHEAD_MAX: Duration = Duration::from_millis(250);
 
+/// Number of entries in the open transaction from which it stays open for [`BUSY_AHEAD_MAX`] instead. The longer it is open,
+/// the more entries share the pages that its commit writes.
+const BUSY_ENTRIES: u64 = 256;
+const BUSY_AHEAD_MAX: Duration = Duration::from_secs(1);
+
 /// Pause before a machine that lacks a module tries the next entry again. The directory, which has the modules, is applied
 /// independently of the machine's group.
 const MODULE_PAUSE: Duration = Duration::from_millis(10);
@@ -85,8 +90,8 @@ pub async fn apply_loop(
                     applier.show()?;
                     continue;
                 }
-                Some(()) = OptionFuture::from(applier.commit_due.as_mut()) => {
-                    applier.show()?;
+                Some(()) = OptionFuture::from(applier.commit_due.as_mut().map(|due| &mut due.timer)) => {
+                    applier.show_unless_busy()?;
                     continue;
                 }
                 () = tokio::time::sleep(MODULE_PAUSE), if applier.machine.missing().is_some() => {
@@ -134,8 +139,20 @@ struct Applier {
     place: Option<Place>,
     /// Entries that the machine cannot apply before it has a module, or what it waits for.
     backlog: Backlog,
-    /// Ends when the open transaction is to be committed, although no read needs it. `None` if none is open.
-    commit_due: Option<Pin<Box<Sleep>>>,
+    /// `None` if no transaction is open.
+    commit_due: Option<CommitDue>,
+}
+
+/// When the open transaction is to be committed, although no read needs it.
+struct CommitDue {
+    timer: Pin<Box<Sleep>>,
+    was_postponed: bool,
+}
+
+impl CommitDue {
+    fn new() -> Self {
+        Self { timer: Box::pin(tokio::time::sleep(AHEAD_MAX)), was_postponed: false }
+    }
 }
 
 impl Applier {
@@ -200,7 +217,7 @@ impl Applier {
         }
         let is_open = visible < self.machine.applied_index();
         let due = self.commit_due.take();
-        self.commit_due = is_open.then(|| due.unwrap_or_else(|| Box::pin(tokio::time::sleep(AHEAD_MAX))));
+        self.commit_due = is_open.then(|| due.unwrap_or_else(CommitDue::new));
         // If the queue has no room for all proposals, the newest are sent: only the last answer to a checkpoint counts. If
         // that one is lost too, the next checkpoint asks for it again.
         let asked = self.machine.take_proposals();
@@ -216,6 +233,18 @@ impl Applier {
             self.machine.make_visible()?;
             self.publish();
         }
+        Ok(())
+    }
+
+    /// Commits a transaction that is due, or postpones that once if it has many entries.
+    fn show_unless_busy(&mut self) -> Result<(), Fault> {
+        let is_busy = self.machine.applied_index().saturating_sub(self.machine.visible_index()) >= BUSY_ENTRIES;
+        let Some(due) = self.commit_due.as_mut().filter(|due| is_busy && !due.was_postponed) else {
+            return self.show();
+        };
+        let later = due.timer.deadline() + (BUSY_AHEAD_MAX - AHEAD_MAX);
+        due.timer.as_mut().reset(later);
+        due.was_postponed = true;
         Ok(())
     }
 

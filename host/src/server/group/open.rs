@@ -12,7 +12,7 @@ use std::{
 
 use tokio::sync::oneshot;
 
-use crate::server::state::group::GroupState;
+use crate::server::state::{beat, group::GroupState};
 
 /// Idle machines are closed only if more than this many are open: a host with few machines never waits for their files.
 const KEPT_OPEN: usize = 64;
@@ -90,7 +90,7 @@ impl OpenMachines {
     /// Closes idle machines, as long as the host lives.
     pub async fn close_idle(self) {
         loop {
-            tokio::time::sleep(INTERVAL).await;
+            beat::wait(INTERVAL).await;
             if self.0.closed.load(Relaxed) >= CLOSED_MIN {
                 self.0.closed.store(0, Relaxed);
                 drop(tokio::task::spawn_blocking(telegraft_machine::return_free_memory).await);

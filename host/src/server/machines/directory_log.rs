@@ -13,6 +13,7 @@ use telegraft_proto::internal::DirectoryState;
 use telegraft_raft::Snapshot;
 
 use super::Machines;
+use crate::server::state::beat;
 
 /// Interval at which the log's length is examined.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -24,7 +25,7 @@ const BYTES_MAX: u64 = 32 << 20;
 /// Compacts the directory's log, as long as the host runs.
 pub async fn keep_short(machines: Arc<Machines>) {
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        beat::wait(INTERVAL).await;
         compact(&machines).await;
     }
 }

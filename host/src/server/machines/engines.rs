@@ -27,7 +27,7 @@ use tonic::{Request, transport::Channel};
 use super::{Machine, Machines};
 use crate::server::{
     peers::{fetch::Fetches, identity::introduce},
-    state::{engines::engine_of_most, host::PeerState},
+    state::{beat, engines::engine_of_most, host::PeerState},
 };
 
 /// Interval at which the machines are checked.
@@ -40,7 +40,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Moves the machines of this host, as long as the host runs.
 pub async fn follow_versions(machines: Arc<Machines>, fetches: Fetches) {
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        beat::wait(INTERVAL).await;
         let has_another =
             |(peer, _): &(Arc<PeerState>, _)| peer.engine().is_some_and(|engine| *engine != *engine_name());
         let differ = machines.shared.host.peers().values().any(has_another);

@@ -17,6 +17,7 @@ use tokio::task::spawn_blocking;
 
 use super::{Machine, Machines};
 use crate::server::state::{
+    beat,
     group::GroupState,
     refusal::{Cause, Refusal},
     space::Level,
@@ -43,7 +44,7 @@ const KEPT: usize = 2;
 pub async fn keep_logs_short(machines: Arc<Machines>) {
     let (mut failed, mut published) = (BTreeMap::<u64, Instant>::new(), BTreeMap::new());
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        beat::wait(INTERVAL).await;
         failed.retain(|_, at| at.elapsed() < RETRY_PAUSE);
         for machine in machines.all() {
             let group = machine.group.id;

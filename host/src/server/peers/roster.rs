@@ -23,6 +23,7 @@ use crate::{
     server::{
         group::groups::Groups,
         state::{
+            beat,
             faults::{Faults, spawn_task},
             host::{HostState, PeerState},
             refusal::{Cause, Refusal},
@@ -96,7 +97,7 @@ impl Roster {
         let addresses: Vec<&String> =
             settings.join.iter().chain(listed).filter(|address| **address != self.host.address.peer).collect();
         loop {
-            tokio::time::sleep(SEEK_INTERVAL).await;
+            beat::wait(SEEK_INTERVAL).await;
             let peers = self.host.peers();
             if peers.values().all(|(peer, _)| peer.connected()) {
                 continue;

@@ -12,6 +12,7 @@ use tonic::Request;
 
 use super::identity::introduce;
 use crate::server::state::{
+    beat,
     host::{HostState, PeerState},
     telemetry::meters::METERS,
 };
@@ -24,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Measures as long as the host runs.
 pub async fn measure(host: Arc<HostState>) {
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        beat::wait(INTERVAL).await;
         let peers = host.peers();
         METERS.round_trips().retain(|id, _| peers.contains_key(id));
         join_all(peers.values().filter(|(peer, _)| peer.connected()).map(|(peer, _)| measure_one(&host, peer))).await;

@@ -6,14 +6,17 @@ use std::{collections::BTreeSet, sync::Arc};
 use telegraft_node::Input;
 use telegraft_raft::NodeId;
 
-use crate::server::{group::groups::Groups, state::host::HostState};
+use crate::server::{
+    group::groups::Groups,
+    state::{beat, host::HostState},
+};
 
 /// Informs all nodes whenever another host has not been heard from for the shortest election timeout.
 pub async fn watch(host: Arc<HostState>, groups: Groups) {
     let raft = &host.settings.raft;
     let mut silent: BTreeSet<NodeId> = BTreeSet::new();
     loop {
-        tokio::time::sleep(raft.heartbeat).await;
+        beat::wait(raft.heartbeat).await;
         for (id, (peer, _)) in host.peers().iter() {
             if host.silence(peer) < raft.election_min {
                 silent.remove(id);

@@ -27,7 +27,7 @@ use crate::{
     server::{
         group::groups::Groups,
         state::{
-            condition,
+            beat, condition,
             host::{HostState, Outgoing, PeerState},
             refusal::{Cause, Refusal},
             telemetry::entries,
@@ -100,7 +100,8 @@ impl Sender {
         let _ = frames.try_send(self.in_frames(std::iter::empty()));
         let mut call = std::pin::pin!(client.raft(request));
         let mut messages = Vec::with_capacity(FRAME_MESSAGES_MAX);
-        let (mut signs_of_life, mut spoke) = (tokio::time::interval(self.host.settings.raft.heartbeat), true);
+        let heartbeat = self.host.settings.raft.heartbeat;
+        let (mut signs_of_life, mut spoke) = (tokio::time::interval_at(beat::next(heartbeat), heartbeat), true);
         loop {
             let count = tokio::select! {
                 biased;

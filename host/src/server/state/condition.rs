@@ -9,6 +9,7 @@ use telegraft_proto::internal::HostCondition;
 use telegraft_raft::{ConfState, NodeId};
 
 use super::{
+    beat,
     clock::Origin,
     group::GroupState,
     host::{HostState, PeerState},
@@ -33,7 +34,7 @@ pub async fn watch(host: Arc<HostState>) {
         let (examined, simulated) = (host.clone(), simulated.clone());
         // A failing disk may take long to answer.
         let _ = tokio::task::spawn_blocking(move || examine(&examined, &simulated)).await;
-        tokio::time::sleep(INTERVAL).await;
+        beat::wait(INTERVAL).await;
     }
 }
 

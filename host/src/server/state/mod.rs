@@ -3,6 +3,7 @@
 
 pub mod archive;
 pub mod backups;
+pub mod beat;
 pub mod bounds;
 pub mod certificate_names;
 pub mod checks;

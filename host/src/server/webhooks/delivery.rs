@@ -113,6 +113,7 @@ impl Delivery {
         let mut applied = machine.group.applied.subscribe();
         loop {
             let after = self.position();
+            machine.group.refresh().await;
             // The sender lives as long as the machine that this value holds.
             let _ = applied.wait_for(|index| *index > after.complete_through()).await.map(drop);
             match self.read(after).await {

@@ -8,12 +8,7 @@ mod request;
 
 use std::sync::Arc;
 
-use axum::{
-    body::Body,
-    extract::{Request, State},
-    middleware::Next,
-    response::Response,
-};
+use axum::{body::Body, extract::Request, response::Response};
 use bytes::Bytes;
 use futures::{FutureExt as _, TryFutureExt as _, future::BoxFuture};
 use http::{HeaderMap, header::CONTENT_TYPE};
@@ -111,7 +106,11 @@ pub fn account_of(extensions: &http::Extensions) -> Result<&Arc<Account>, Refusa
 }
 
 /// Runs a call within the bounds, or refuses it. `message_bytes_max` is the size to which a message may be inflated.
-pub async fn admit(State(message_bytes_max): State<u64>, mut request: Request, next: Next) -> Response {
+pub async fn admit<F: Future<Output = Response>>(
+    message_bytes_max: u64,
+    mut request: Request,
+    next: impl FnOnce(Request) -> F,
+) -> Response {
     let held = match count(&request) {
         Ok(held) => held,
         Err(refusal) => return Status::from(refusal).into_http(),
@@ -123,7 +122,7 @@ pub async fn admit(State(message_bytes_max): State<u64>, mut request: Request, n
     request.extensions_mut().insert(held.clone());
     let request =
         request.map(|body| Body::new(Arriving::new(body, held.charge.clone(), Some(message_bytes_max), may_last)));
-    let response = next.run(request).await;
+    let response = next(request).await;
     response.map(|body| Body::new(Leaving::new(body, held.charge.clone(), !carries_calls)))
 }
 

@@ -6,11 +6,13 @@ use futures::stream;
 use http::{HeaderValue, Method, Request, Response, Version, header, request::Parts};
 use http_body_util::{BodyExt as _, StreamBody};
 use tokio::time::{Instant, timeout_at};
-use tonic::{Status, body::Body, metadata::GRPC_CONTENT_TYPE, service::Routes};
-use tower::Service as _;
+use tonic::{Status, body::Body, metadata::GRPC_CONTENT_TYPE};
 
 use crate::{
-    server::state::refusal::{Applied, Cause, Refusal},
+    server::{
+        api::front::Front,
+        state::refusal::{Applied, Cause, Refusal},
+    },
     settings::format_duration,
 };
 
@@ -35,8 +37,8 @@ const TIMEOUT_MAX: u128 = 99_999_999;
 /// The gRPC services, for one request.
 #[derive(Clone)]
 pub struct Inside {
-    /// The services with all their layers.
-    pub routes: Routes,
+    /// Answers the call.
+    pub front: Front,
     /// When the request's head arrived.
     pub arrived: Instant,
     /// The client's time limit.
@@ -47,7 +49,7 @@ pub struct Inside {
 
 impl Inside {
     /// Makes the gRPC call, with the request's headers and extensions. `body` has gRPC's messages.
-    pub async fn call(mut self, mut head: Parts, body: Body) -> Response<Body> {
+    pub async fn call(self, mut head: Parts, body: Body) -> Response<Body> {
         (head.method, head.version) = (Method::POST, Version::HTTP_2);
         head.uri = head.uri.path().parse().unwrap_or_default();
         for name in NOT_PASSED {
@@ -58,7 +60,7 @@ impl Inside {
         if let Some(left) = self.timeout.and_then(|all| grpc_timeout(all.saturating_sub(self.arrived.elapsed()))) {
             head.headers.insert("grpc-timeout", left);
         }
-        let call = self.routes.call(Request::from_parts(head, body));
+        let call = self.front.call(Request::from_parts(head, body));
         match until(self.deadline(), call).await {
             Ok(Ok(response)) => response,
             Ok(Err(never)) => match never {},

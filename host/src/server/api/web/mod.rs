@@ -28,19 +28,17 @@ use std::{
     time::Duration,
 };
 
-use futures::{
-    FutureExt as _,
-    future::{BoxFuture, Either},
-};
+use futures::FutureExt as _;
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use tokio::time::Instant;
-use tonic::{body::Body, metadata::MetadataMap, service::Routes};
+use tonic::{body::Body, metadata::MetadataMap};
 use tonic_web::GrpcWebLayer;
 use tower::{Layer as _, Service, service_fn};
 
 use self::{browsers::Browsers, failure::Failure, inside::Inside, methods::Methods};
 use super::{
     admission::{self, account_of, header_bytes},
+    front::{Answer, Front},
     request::{message_bytes_max, timeout},
 };
 use crate::{
@@ -56,12 +54,10 @@ const GRPC_WEB: [&str; 4] = [
     "application/grpc-web-text+proto",
 ];
 
-type Answer = BoxFuture<'static, Result<Response<Body>, Infallible>>;
-
 /// The services of the client port, in all protocols.
 #[derive(Clone)]
 pub struct Web {
-    routes: Routes,
+    front: Front,
     shared: Arc<Shared>,
 }
 
@@ -75,15 +71,15 @@ struct Shared {
 }
 
 impl Web {
-    /// Serves gRPC's `routes` in all protocols. `machines` is `None` on a host that does not belong to a cluster yet.
-    pub fn new(routes: Routes, settings: &Settings, machines: Option<Arc<Machines>>) -> Self {
+    /// Serves the calls of `front` in all protocols. `machines` is `None` on a host that does not belong to a cluster yet.
+    pub fn new(front: Front, settings: &Settings, machines: Option<Arc<Machines>>) -> Self {
         let shared = Shared {
             browsers: Browsers::new(settings, machines.as_ref().map(|machines| machines.shared().host.clone())),
             methods: Arc::new(Methods::new(machines, message_bytes_max(settings))),
             body_time_max: settings.requests.timeout_max,
             header_bytes_max: settings.overload.metadata_bytes_max,
         };
-        Self { routes, shared: Arc::new(shared) }
+        Self { front, shared: Arc::new(shared) }
     }
 
     /// Answers a request that is not gRPC.
@@ -103,7 +99,7 @@ impl Web {
 
     fn translate(&self, mut request: Request<Body>) -> Answer {
         let inside = Inside {
-            routes: self.routes.clone(),
+            front: self.front.clone(),
             arrived: Instant::now(),
             timeout: None,
             body_time_max: self.shared.body_time_max,
@@ -128,7 +124,7 @@ impl Web {
 impl Service<Request<Body>> for Web {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = Either<<Routes as Service<Request<Body>>>::Future, Answer>;
+    type Future = Answer;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Poll::Ready(Ok(()))
@@ -136,10 +132,9 @@ impl Service<Request<Body>> for Web {
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         if is_grpc(&request) {
-            admission::early::refuse(&mut request)
-                .map_or_else(|| Either::Left(self.routes.call(request)), Either::Right)
+            admission::early::refuse(&mut request).unwrap_or_else(|| self.front.call(request))
         } else {
-            Either::Right(admission::translated(request, |request| self.answer(request)))
+            admission::translated(request, |request| self.answer(request))
         }
     }
 }
