@@ -1,10 +1,9 @@
-//! The `telegraft` program: gRPC services, peer streams, settings, command line, load generator. No other room uses
-//! sockets or tokio; ARCHITECTURE.md describes all rooms.
+//! A host: the library crates, connected to sockets, threads and timers. [`server`] runs it, with the [`settings`] that the
+//! program (`telegraft-program`) has read. [`tls`], [`location`] and [`signature`] serve the program's commands too.
+//! ARCHITECTURE.md describes all rooms.
 
 #![deny(unsafe_code)]
 
-pub mod bench;
-pub mod cli;
 pub mod location;
 pub mod server;
 pub mod settings;

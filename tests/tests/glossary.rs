@@ -303,7 +303,7 @@ fn the_right_files_are_checked() {
         "Makefile",
         "wit/machine.wit",
         "proto/telegraft/v1/telegraft.proto",
-        "host/src/main.rs",
+        "host/program/src/main.rs",
         "host/author/templates/python/README.md.template",
     ] {
         assert!(is_checked(name), "{name}");

@@ -28,8 +28,14 @@ const RAFT_MAY_USE: &[&str] = &["bytes", "fastrand", "thiserror", "(proptest)"];
 
 /// Rooms that may use gRPC and the async runtime. `telegraft-proto` has only types, unless its feature with tonic is
 /// enabled.
-const ASYNC_ROOMS: &[&str] =
-    &["telegraft", "telegraft-client", "telegraft-tests", "telegraft-buckets", "telegraft-benches"];
+const ASYNC_ROOMS: &[&str] = &[
+    "telegraft",
+    "telegraft-program",
+    "telegraft-client",
+    "telegraft-tests",
+    "telegraft-buckets",
+    "telegraft-benches",
+];
 
 #[test]
 fn every_rust_file_begins_with_what_it_owns() -> Result<()> {

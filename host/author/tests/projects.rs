@@ -144,10 +144,10 @@ fn a_rust_project_builds_repeatedly_outside_this_repository() -> Result<()> {
     ensure!(error.is_usage() && chain(&error).contains("crate-type"), "{error:?}");
     fs::write(&manifest, text)?;
 
-    // The project's own tests run natively. This profile's build scripts are compiled already. SQLite is compiled
-    // without optimization, which takes a fraction of the time.
+    // The project's own tests run natively. SQLite is compiled without optimization, which takes a fraction of
+    // the time.
     let arguments = ["test", "--release", "--target-dir", "target"];
-    let fast = [("CARGO_PROFILE_RELEASE_LTO", "off"), ("CARGO_PROFILE_RELEASE_OPT_LEVEL", "0")];
+    let fast = [("CARGO_PROFILE_RELEASE_OPT_LEVEL", "0")];
     let tested = Command::new("cargo").args(arguments).envs(fast).current_dir(&project.folder).output()?;
     let printed = String::from_utf8_lossy(&tested.stdout);
     ensure!(

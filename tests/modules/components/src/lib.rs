@@ -124,8 +124,8 @@ fn require_target() -> Result<()> {
 /// The target folder for the guests, inside the outer target folder. It outlives this crate's fingerprint, and the
 /// nested cargo need not wait for a lock of the outer one.
 fn guests_target_folder(out: &Path) -> PathBuf {
-    // Cargo marks the root of a target folder with this file, unless the folder existed before.
-    out.ancestors().find(|folder| folder.join("CACHEDIR.TAG").is_file()).unwrap_or(out).join("guests")
+    // `out` is TARGET/PROFILE/build/PACKAGE/out.
+    out.ancestors().nth(4).unwrap_or(out).join("guests")
 }
 
 fn compile(root: &Path, target_folder: &Path, profile: &str, what: &[&str]) -> Result<()> {

@@ -2,6 +2,7 @@
 
 use clap::{Args, Subcommand};
 use serde_json::json;
+use telegraft::server::recovery::OldData;
 use telegraft_ports::chain;
 use telegraft_proto::v1::{MachineStatus, RebuildMachine, change_host::Change};
 
@@ -13,7 +14,6 @@ use super::{
     output::{Output, grouped},
     serve::SettingArgs,
 };
-use crate::server::recovery::OldData;
 
 /// `telegraft host`
 #[derive(Subcommand, Debug)]

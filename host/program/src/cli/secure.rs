@@ -9,16 +9,16 @@ use std::{
 
 use clap::Args;
 use rustls::{AlertDescription, CertificateError, ClientConfig};
-use telegraft_ports::chain;
-use tonic::transport::{Channel, Endpoint};
-
-use super::{failure::Failure, output::quoted};
-use crate::tls::{
+use telegraft::tls::{
     credentials,
     dial::{self, DialError, HandshakeError},
     pem::Pem,
     stream::Stream,
 };
+use telegraft_ports::chain;
+use tonic::transport::{Channel, Endpoint};
+
+use super::{failure::Failure, output::quoted};
 
 /// Time limit for connecting if the caller has none.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

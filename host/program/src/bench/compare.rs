@@ -125,7 +125,7 @@ pub struct CompareArgs {
     /// The chat module, for writes
     #[arg(long, value_name = "FILE")]
     module: PathBuf,
-    /// The key-value module, for reads [default: kv.wasm next to the chat module]
+    /// The key-value module, for reads and for the floor [default: kv.wasm next to the chat module]
     #[arg(long, value_name = "FILE")]
     kv_module: Option<PathBuf>,
     /// The etcd program

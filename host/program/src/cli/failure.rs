@@ -4,12 +4,12 @@
 use std::{error::Error, fmt, iter::successors, process::ExitCode};
 
 use serde_json::{Value, json};
+use telegraft::settings::Mistakes;
 use telegraft_ports::chain;
 use tonic::{Code, Status, TimeoutExpired};
 use tonic_types::StatusExt;
 
 use super::streams::stderr_line;
-use crate::settings::Mistakes;
 
 /// The kinds of failure. Each has an exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -394,7 +394,8 @@ mod tests {
 
     #[test]
     fn configuration_mistakes_are_usage_errors_with_their_keys() {
-        let mistakes = Mistakes(vec![crate::settings::Mistake { key: "raft.tick".into(), message: "is odd".into() }]);
+        let mistakes =
+            Mistakes(vec![telegraft::settings::Mistake { key: "raft.tick".into(), message: "is odd".into() }]);
         let failure = Failure::from(mistakes);
         assert_eq!(failure.kind, Kind::Usage);
         assert_eq!(failure.details["mistakes"][0]["key"], "raft.tick");

@@ -15,6 +15,7 @@ use comfy_table::Cell;
 use futures::StreamExt as _;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
+use telegraft::location::Content;
 use telegraft_directory::MAIN_NAME;
 use telegraft_machine::SavedMachine;
 use telegraft_ports::chain;
@@ -32,7 +33,6 @@ use super::{
     points::{self, Moment, Point},
     replay::Replay,
 };
-use crate::location::Content;
 
 /// Number of replicas of a restored machine, unless the backup or the user names one. `main` gets more by itself.
 const REPLICAS: u32 = 3;

@@ -8,6 +8,7 @@ use std::{
 
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
+use telegraft::settings::{format_size, parse_size};
 use telegraft_proto::v1::{
     DetailPart, GetHistory, GetLimits, HistoryEntry, Limits, MachineLimits, SetMachineLimits, detail_part::Part,
 };
@@ -20,7 +21,6 @@ use super::{
     machines::{self, CreateArgs, DropArgs, ListArgs, RebuildArgs, RenameArgs, SnapshotArgs},
     output::{Output, grouped, number, short_digest},
 };
-use crate::settings::{format_size, parse_size};
 
 /// `telegraft machine`
 #[derive(Subcommand, Debug)]

@@ -3,6 +3,7 @@
 use clap::Args;
 use comfy_table::Cell;
 use serde_json::{Value, json};
+use telegraft::server::recovery::{Found, Survivor};
 use telegraft_ports::chain;
 
 use super::{
@@ -11,7 +12,6 @@ use super::{
     output::{Output, number},
     serve::SettingArgs,
 };
-use crate::server::recovery::{Found, Survivor};
 
 /// `telegraft cluster recover`
 #[derive(Args, Debug)]

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, anyhow, ensure};
 use indicatif::{ProgressBar, ProgressStyle};
+use telegraft::location::names::{Archived, Kept, archive_in};
 use telegraft_machine::{BadBackup, Segment, read_backup, trial::RollForward};
 use telegraft_raft::Index;
 use telegraft_wasm::Compiler;
@@ -13,7 +14,6 @@ use super::{
     failure::Failure,
     points::{Past, Point},
 };
-use crate::location::names::{Archived, Kept, archive_in};
 
 /// The files from which a point is restored.
 pub struct Replay {

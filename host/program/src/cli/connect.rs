@@ -3,6 +3,7 @@
 use std::{error::Error, io, time::Duration};
 
 use nix::errno::Errno;
+use telegraft::tls::dial::HandshakeError;
 use telegraft_proto::{
     MACHINE_METADATA,
     v1::{
@@ -20,7 +21,6 @@ use super::{
     failure::{Failure, Kind, PORT_MAY_BE_FULL},
     secure, token,
 };
-use crate::tls::dial::HandshakeError;
 
 /// How long to wait for one address before the next one is tried.
 const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(2);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
+use telegraft::settings::{format_duration, format_size, parse_duration, parse_size};
 use telegraft_proto::v1::{ConfigureEvents, EventSettings, GetEventSettings};
 
 use super::{
@@ -12,7 +13,6 @@ use super::{
     output::{Output, grouped},
     sql::printable,
 };
-use crate::settings::{format_duration, format_size, parse_duration, parse_size};
 
 /// `telegraft machine events`
 #[derive(Args, Debug)]

@@ -9,6 +9,7 @@ use std::{
 use comfy_table::Cell;
 use indicatif::HumanBytes;
 use serde_json::json;
+use telegraft::location::{Content, Location, Reader};
 use telegraft_directory::MAIN_NAME;
 use telegraft_machine::{
     BackupInfo, BackupState, BadBackup, ClusterInfo, SavedMachine, inspect_backup, inspect_cluster_backup,
@@ -21,7 +22,6 @@ use super::{
     machine::time,
     output::{Output, counted, grouped, number},
 };
-use crate::location::{Content, Location, Reader};
 
 /// What no backup has, because it is in the cluster's directory.
 pub const NOT_SAVED: &str =

@@ -10,6 +10,7 @@ use std::{
 
 use clap::Args;
 use serde_json::json;
+use telegraft::settings::parse_duration;
 use telegraft_proto::v1::{GetActivity, HostActivity};
 
 use self::{
@@ -23,7 +24,6 @@ use super::{
     failure::Failure,
     output::Output,
 };
-use crate::settings::parse_duration;
 
 /// Default time limit of a question. A host that hangs delays the table this long.
 const TIMEOUT: Duration = Duration::from_secs(2);

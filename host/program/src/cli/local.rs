@@ -18,6 +18,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use telegraft::settings::{HostAddress, KEYS, Settings, Sources, load};
 use telegraft_proto::v1::Role;
 
 use super::{
@@ -27,7 +28,6 @@ use super::{
     secure::ClientFiles,
     token,
 };
-use crate::settings::{HostAddress, KEYS, Settings, Sources, load};
 
 /// Interval at which the hosts are polled.
 const POLL: Duration = Duration::from_millis(50);

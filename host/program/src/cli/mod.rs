@@ -49,6 +49,7 @@ mod webhook;
 use std::{ffi::OsString, future::Future, path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
+use telegraft::settings::parse_duration;
 use telegraft_wasm::CompilerProcess;
 
 pub(crate) use connect::{Connection, Timeout, endpoint};
@@ -66,7 +67,7 @@ use self::{
     failure::Kind,
     streams::{check_stdout, stdout_error},
 };
-use crate::{bench, settings::parse_duration};
+use crate::bench;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -364,7 +365,7 @@ mod tests {
     fn every_setting_is_a_flag_of_serve() {
         let command = Cli::command();
         let serve = command.find_subcommand("serve").unwrap();
-        for key in crate::settings::KEYS {
+        for key in telegraft::settings::KEYS {
             let flag = key.flag();
             let argument = serve.get_arguments().find(|argument| argument.get_long() == Some(flag.as_str()));
             let help = argument.unwrap_or_else(|| panic!("serve has no --{flag}")).get_help().unwrap().to_string();

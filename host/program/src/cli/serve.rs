@@ -5,15 +5,15 @@ use std::{io::IsTerminal, path::PathBuf, sync::LazyLock};
 
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use serde_json::json;
+use telegraft::{
+    server::{RecentLines, stderr_for_log},
+    settings::{KEYS, Key, Loaded, LogFormat, Settings, Sources, TelemetrySettings, load},
+};
 use telegraft_ports::chain;
 use tracing_appender::non_blocking::WorkerGuard;
 use tracing_subscriber::{EnvFilter, fmt::writer::MakeWriterExt as _};
 
 use super::{failure::Failure, output::Output, streams::stderr_line};
-use crate::{
-    server::{RecentLines, stderr_for_log},
-    settings::{KEYS, Key, Loaded, LogFormat, Settings, Sources, TelemetrySettings, load},
-};
 
 /// The flags of all settings.
 #[derive(Clone, Debug, Default)]
@@ -114,7 +114,7 @@ pub fn serve(args: &ServeArgs) -> Result<(), Failure> {
     }
     let loaded = args.settings.load()?;
     let _queue = start_log(&loaded.settings.telemetry)?;
-    crate::server::serve(loaded.settings)
+    telegraft::server::serve(loaded.settings)
         .map_err(|error| Failure::refused(format!("the host stopped: {}", chain(&*error))))
 }
 

@@ -9,7 +9,7 @@ use nix::sys::signal::{SigHandler, Signal, signal};
 
 fn main() -> ExitCode {
     hear_of_children();
-    telegraft::cli::run()
+    telegraft_program::cli::run()
 }
 
 /// Restores the default action for SIGCHLD, so that this process learns how its child processes end. A parent that

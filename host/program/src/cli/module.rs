@@ -11,6 +11,7 @@ use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
+use telegraft::settings::Settings;
 use telegraft_ports::chain;
 use telegraft_proto::v1::{
     ActivateModule, ActivatedModule, ListModules, ModuleInfo, RollbackModule, RolledBack, UploadModule, UploadedModule,
@@ -26,7 +27,6 @@ use super::{
     module_trial::{self, RehearseArgs},
     output::{Output, counted, grouped, number, short_digest},
 };
-use crate::settings::Settings;
 
 /// Size of the chunks of an upload, in bytes: far below gRPC's default limit of 4 MiB.
 pub const UPLOAD_CHUNK_BYTES: usize = 256 * 1024;

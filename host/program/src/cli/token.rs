@@ -9,10 +9,10 @@ use std::{
     sync::{LazyLock, OnceLock},
 };
 
+use telegraft::settings::AccessSettings;
 use tonic::{Request, metadata::AsciiMetadataValue};
 
 use super::{failure::Failure, output::quoted};
-use crate::settings::AccessSettings;
 
 /// The variable with the token.
 const VARIABLE: &str = "TELEGRAFT_TOKEN";

@@ -20,18 +20,18 @@ use clap::{Args, Subcommand};
 use comfy_table::Cell;
 use rustls::pki_types::ServerName;
 use serde_json::{Value, json};
-
-use super::{
-    failure::Failure,
-    output::{Output, quoted},
-    secure::ClientFiles,
-};
-use crate::{
+use telegraft::{
     settings::{host_files, parse_duration},
     tls::{
         authority::{Authority, CA_LIFE, Issued, Usage},
         pem::{Pem, date},
     },
+};
+
+use super::{
+    failure::Failure,
+    output::{Output, quoted},
+    secure::ClientFiles,
 };
 
 /// The files of a client's certificate and key.
