@@ -60,6 +60,19 @@ fn no_file_is_too_long_without_a_reason() -> Result<()> {
 }
 
 #[test]
+fn only_the_api_makes_statuses() -> Result<()> {
+    let makes_one = |text: &str| {
+        let code = text.split("#[cfg(test)]").next().unwrap_or_default();
+        let makers =
+            ["new(", "with_details(", "from(", "internal(", "unavailable(", "invalid_argument(", "unimplemented("];
+        makers.iter().any(|maker| code.contains(&format!("Status::{maker}")))
+    };
+    let is_outside = |name: &str| name.starts_with("host/src/server/") && !name.starts_with("host/src/server/api/");
+    let outside = rust_files()?.into_iter().filter(|(name, text)| is_outside(name) && makes_one(text));
+    ensure_none("files outside `api` that make a gRPC status", &outside.map(|(name, _)| name).collect::<Vec<_>>())
+}
+
+#[test]
 fn the_consensus_core_uses_nothing_but_small_data_crates() -> Result<()> {
     let packages = packages()?;
     let raft = packages.iter().find(|package| package.name == "telegraft-raft").context("no telegraft-raft")?;

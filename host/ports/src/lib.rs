@@ -9,6 +9,7 @@
 //!   failure of this host, and stops it.
 //! - [`mod@chain`]: an error with all its causes, as text for people.
 //! - [`cause`]: the reason for a rejection, its text, and which of its values are results.
+//! - [`code`]: the gRPC code of a rejection.
 //! - [`cancel`]: a read may be [canceled](Cancellation); an entry never.
 //! - [`digest`]: the SHA-256 that names a module.
 //! - [`opaque`]: a shared value that keeps builds short.

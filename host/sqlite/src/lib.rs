@@ -28,6 +28,7 @@
 //! | `cost` | the cost of a statement: its compilation, steps by the length of values, temporary files, keys |
 //! | `errors` | SQLite's errors: whether the statement or the host caused them |
 //! | `stamp`, `call` | the entry's time and randomness; the state that one call shares with SQL functions |
+//! | `outputs` | the events and alarms of a call, and its changes of watched tables |
 //! | `effects` | the rows that an entry has changed, as the pre-update hook sees them |
 //! | `functions` | the SQL functions that a guest may call, and who computes each |
 //! | `policy` | the statements that a guest may run: the authorizer and the other hooks |

@@ -443,7 +443,7 @@ impl Reader {
         if self.part.is_empty() {
             let next = self.runtime.block_on(self.content.next(READ_BYTES));
             // By this kind, readers tell a failure of the location from a damaged file.
-            self.part = next.map_err(|error| io::Error::new(io::ErrorKind::ConnectionAborted, format!("{error:#}")))?;
+            self.part = next.map_err(|error| io::Error::new(io::ErrorKind::ConnectionAborted, error))?;
         }
         Ok(&self.part)
     }

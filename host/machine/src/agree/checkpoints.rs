@@ -33,7 +33,7 @@ pub const IGNORE_FILE: &str = "ignore-differences";
 
 /// The consequences of a replica's report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Judgement {
+pub(crate) struct Judgment {
     /// Describes the first disagreement at this checkpoint; `None` if there is none or it was described before.
     pub alarm: Option<String>,
     /// Whether this replica's digest is that of the majority.
@@ -62,18 +62,18 @@ pub(crate) fn note(conn: &Connection, at: Index, voters: u32, own: &EffectDigest
 
 /// Records a replica's report of the checkpoint at index `at`, and judges all reports of it. Has no effect if the
 /// checkpoint is no longer remembered, or the replica has reported already.
-pub(crate) fn take(conn: &Connection, at: Index, host: u64, digest: &EffectDigest) -> Result<Judgement, MachineFault> {
+pub(crate) fn take(conn: &Connection, at: Index, host: u64, digest: &EffectDigest) -> Result<Judgment, MachineFault> {
     let known = sql("a checkpoint", || {
         conn.prepare_cached("SELECT voters, own FROM _telegraft_checkpoints WHERE at = ?1")?
             .query_row([at as i64], |row| Ok((row.get::<_, u32>(0)?, row.get::<_, EffectDigest>(1)?)))
             .optional()
     })?;
     let Some((voters, own)) = known else {
-        return Ok(Judgement::default());
+        return Ok(Judgment::default());
     };
     let before = reports(conn, at)?;
     if before.contains_key(&host) {
-        return Ok(Judgement::default());
+        return Ok(Judgment::default());
     }
     sql("a report", || {
         conn.prepare_cached("INSERT INTO _telegraft_reports VALUES (?1, ?2, ?3)")?.execute(params![
@@ -101,7 +101,7 @@ fn judge(
     own: &EffectDigest,
     before: &BTreeMap<u64, EffectDigest>,
     after: &BTreeMap<u64, EffectDigest>,
-) -> Judgement {
+) -> Judgment {
     let differ = |reports: &BTreeMap<u64, EffectDigest>| {
         let first = reports.values().next();
         reports.values().any(|digest| Some(digest) != first)
@@ -128,7 +128,7 @@ fn judge(
         )),
         None => None,
     };
-    Judgement { alarm, verified: majority == Some(own), unsettled: majority.is_none() && differ(after), halt }
+    Judgment { alarm, verified: majority == Some(own), unsettled: majority.is_none() && differ(after), halt }
 }
 
 /// Index of the newest unsettled checkpoint, or 0. A later checkpoint may have settled it.
@@ -141,11 +141,11 @@ pub(crate) fn unsettled(conn: &Connection) -> Result<Index, MachineFault> {
     })?;
     for (at, voters, own) in checkpoints {
         let reports = reports(conn, at as u64)?;
-        let judgement = judge(at as u64, voters as usize, &own, &BTreeMap::new(), &reports);
-        if judgement.unsettled {
+        let judgment = judge(at as u64, voters as usize, &own, &BTreeMap::new(), &reports);
+        if judgment.unsettled {
             return Ok(at as u64);
         }
-        if judgement.verified {
+        if judgment.verified {
             break;
         }
     }
@@ -188,16 +188,16 @@ mod tests {
     const C: EffectDigest = [3; 32];
 
     /// Judges `reports` in their order, from the view of a replica whose own digest is `own`.
-    fn judged(voters: usize, own: EffectDigest, reports: &[(u64, EffectDigest)]) -> Vec<Judgement> {
+    fn judged(voters: usize, own: EffectDigest, reports: &[(u64, EffectDigest)]) -> Vec<Judgment> {
         let mut before = BTreeMap::new();
         reports
             .iter()
             .map(|(host, digest)| {
                 let mut after = before.clone();
                 after.insert(*host, *digest);
-                let judgement = judge(7, voters, &own, &before, &after);
+                let judgment = judge(7, voters, &own, &before, &after);
                 before = after;
-                judgement
+                judgment
             })
             .collect()
     }
@@ -221,7 +221,7 @@ mod tests {
     #[test]
     fn a_difference_is_unsettled_until_a_digest_has_a_majority() {
         let unsettled = |voters, reports: &[(u64, EffectDigest)]| -> Vec<bool> {
-            judged(voters, A, reports).iter().map(|judgement| judgement.unsettled).collect()
+            judged(voters, A, reports).iter().map(|judgment| judgment.unsettled).collect()
         };
         assert_eq!(unsettled(3, &[(1, A), (2, B), (3, A)]), [false, true, false]);
         assert_eq!(unsettled(3, &[(1, A), (2, A), (3, B)]), [false; 3]);

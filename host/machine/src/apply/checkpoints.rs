@@ -38,8 +38,8 @@ impl Core {
             return Err(Cause::ReportDigestLength.into());
         };
         let conn = self.conn()?;
-        let judgement = checkpoints::take(conn, report.index, report.host_id, &digest)?;
-        if let Some(alarm) = &judgement.alarm {
+        let judgment = checkpoints::take(conn, report.index, report.host_id, &digest)?;
+        if let Some(alarm) = &judgment.alarm {
             let active = batch.active().cloned();
             let record = active.as_ref().map(|active| &active.record);
             history::add(conn, batch.meta(), Happened::ReplicasDiffer, record, alarm.as_str())?;
@@ -52,13 +52,13 @@ impl Core {
                 self.without_reuse(batch, &active, "reuse is ended, since replicas differ")?;
             }
         }
-        if judgement.verified {
+        if judgment.verified {
             batch.verify(report.index);
         }
-        if judgement.unsettled && !checkpoints::is_ignored(self.dir()) {
+        if judgment.unsettled && !checkpoints::is_ignored(self.dir()) {
             batch.unsettle(report.index);
         }
-        if let Some(why) = judgement.halt
+        if let Some(why) = judgment.halt
             && !checkpoints::is_ignored(self.dir())
         {
             checkpoints::halt(self.conn()?, &why)?;

@@ -335,9 +335,9 @@ fn a_limit_that_was_raised_since_is_the_candidate_s_too() {
     logged.one(limits(60)).unwrap();
     logged.insert(1);
     logged.one(limits(1_000_000)).unwrap();
-    let dear =
+    let expensive =
         "INSERT INTO noted WITH RECURSIVE n(i) AS (SELECT ?1 UNION ALL SELECT i + 1 FROM n LIMIT 100) SELECT i FROM n";
-    let (report, seen) = logged.rehearse_seen(&noting("1.1.0", 2, dear), 1).unwrap();
+    let (report, seen) = logged.rehearse_seen(&noting("1.1.0", 2, expensive), 1).unwrap();
     assert_eq!((report.commands, report.differing, &report.activation.activation.refused), (1, 0, &None), "{seen:?}");
     // A write that exceeded its limits does so again.
     logged.one(limits(60)).unwrap();
@@ -348,6 +348,6 @@ fn a_limit_that_was_raised_since_is_the_candidate_s_too() {
         ))
         .unwrap_err();
     logged.one(limits(1_000_000)).unwrap();
-    let (report, _) = logged.rehearse_seen(&noting("1.1.0", 2, dear), 1).unwrap();
+    let (report, _) = logged.rehearse_seen(&noting("1.1.0", 2, expensive), 1).unwrap();
     assert_eq!((report.commands, report.differing, report.cost_after.exhausted), (1, 0, 1));
 }

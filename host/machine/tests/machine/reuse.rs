@@ -75,7 +75,7 @@ fn rig(module: &[u8], reuse: bool) -> Rig {
 }
 
 /// The requests to end reuse that the machine proposes.
-fn wishes(rig: &mut Rig) -> Vec<EndReuse> {
+fn proposals(rig: &mut Rig) -> Vec<EndReuse> {
     let asked = rig.machine.take_proposals().into_iter().map(|bytes| Command::decode(bytes).unwrap().body.unwrap());
     asked
         .map(|body| match body {
@@ -113,15 +113,15 @@ fn a_batch_is_not_replayed_as_often_as_it_has_entries() {
 
     let mut reused = rig(&module, true);
     apply(&mut reused, &warm, &[150]);
-    wishes(&mut reused);
+    proposals(&mut reused);
     let (outcomes, calls) = apply(&mut reused, &batch, &[batch.len()]);
     assert!(calls <= 5 * batch.len(), "{calls} calls for {} entries", batch.len());
     let failed: Vec<usize> = (0..).zip(&outcomes).filter(|(_, outcome)| outcome.is_err()).map(|(i, _)| i).collect();
     assert_eq!(failed, [200]);
     assert!(message(&outcomes[200]).contains("rolled back the transaction"), "{:?}", outcomes[200]);
-    let wish = EndReuse { digest: Digest::of(&module).0.to_vec().into(), index: reused.next() - 1 };
-    let found = wishes(&mut reused);
-    assert!(found.iter().all(|found| found.digest == wish.digest && found.index <= wish.index), "{found:?}");
+    let proposal = EndReuse { digest: Digest::of(&module).0.to_vec().into(), index: reused.next() - 1 };
+    let found = proposals(&mut reused);
+    assert!(found.iter().all(|found| found.digest == proposal.digest && found.index <= proposal.index), "{found:?}");
     assert_eq!(found.len(), 1, "{found:?}");
 }
 
@@ -136,7 +136,7 @@ fn audits_that_cost_the_transaction_do_not_replay_all_of_a_batch_each() {
     let (outcomes, calls) = apply(&mut reused, &batch, &[batch.len()]);
     assert!(outcomes.iter().all(Result::is_ok));
     assert!(calls <= 3 * batch.len(), "{calls} calls for {} entries", batch.len());
-    assert!(wishes(&mut reused).iter().all(|end| is_audited(end.index)));
+    assert!(proposals(&mut reused).iter().all(|end| is_audited(end.index)));
 }
 
 /// A reused instance alone never decides that a transaction is aborted. So a module that is dishonest only in this
@@ -155,7 +155,7 @@ fn only_a_fresh_instance_s_word_counts_where_a_transaction_is_lost() {
         let mut never = rig(&module, false);
         let (expected, _) = apply(&mut never, &bodies, &[1]);
         assert_eq!(expected.iter().filter(|outcome| outcome.is_err()).count(), 3);
-        assert!(wishes(&mut never).is_empty());
+        assert!(proposals(&mut never).is_empty());
         let mut digests = Vec::new();
         for cuts in [&[1][..], &[400], &[7, 130, 1, 60], &[3]] {
             let mut reused = rig(&module, true);
@@ -167,7 +167,7 @@ fn only_a_fresh_instance_s_word_counts_where_a_transaction_is_lost() {
                 reused.text("SELECT group_concat(k, ' ') FROM t"),
                 never.text("SELECT group_concat(k, ' ') FROM t")
             );
-            assert!(!wishes(&mut reused).is_empty(), "{cuts:?}");
+            assert!(!proposals(&mut reused).is_empty(), "{cuts:?}");
             digests.push(reused.digest());
         }
         assert!(digests.iter().all(|digest| *digest == digests[0]), "{digests:?}");
@@ -191,20 +191,20 @@ fn up_to_audit(rig: &mut Rig, last: Body) -> (Index, Outcome) {
 }
 
 #[test]
-fn the_wish_to_end_reuse_outlives_the_transaction_that_the_fresh_run_costs() {
+fn the_proposal_to_end_reuse_outlives_the_transaction_that_the_fresh_run_costs() {
     let module = lying(WHERE_IT_IS_FRESH);
     let mut rig = rig(&module, true);
     let (at, outcome) = up_to_audit(&mut rig, call("z", CONFLICT));
     assert_eq!(code(&outcome), Some(Code::Aborted), "the fresh instance's word: {outcome:?}");
     let digest = Digest::of(&module).0.to_vec().into();
-    let wishes = wishes(&mut rig);
-    assert_eq!(wishes, [EndReuse { digest, index: at }]);
-    rig.one(Body::EndReuse(wishes[0].clone())).unwrap();
+    let proposals = proposals(&mut rig);
+    assert_eq!(proposals, [EndReuse { digest, index: at }]);
+    rig.one(Body::EndReuse(proposals[0].clone())).unwrap();
     assert!(!rig.reader.active().unwrap().reuse);
 }
 
 #[test]
-fn a_wish_outlives_a_later_entry_that_costs_the_transaction() {
+fn a_proposal_outlives_a_later_entry_that_costs_the_transaction() {
     // The reply is the number of the instance's calls.
     let module = PROBE.build();
     let mut rig = rig(&module, true);
@@ -215,7 +215,7 @@ fn a_wish_outlives_a_later_entry_that_costs_the_transaction() {
     // In the replay the audited entry is the first, so there is no instance to compare.
     let outcomes = rig.batch([call("memory", ""), call("exec", CONFLICT)]);
     assert!(outcomes[0].is_ok() && outcomes[1].is_err(), "{outcomes:?}");
-    assert_eq!(wishes(&mut rig).iter().map(|end| end.index).collect::<Vec<_>>(), [at]);
+    assert_eq!(proposals(&mut rig).iter().map(|end| end.index).collect::<Vec<_>>(), [at]);
 }
 
 #[test]
@@ -231,7 +231,7 @@ fn an_honest_module_is_not_suspected_for_costing_the_transaction() {
         let outcomes = rig.batch([call("i", "SELECT 1"), call("exec", sql), call("i", "SELECT 1")]);
         assert!(outcomes[1].is_err(), "{outcomes:?}");
     }
-    assert_eq!(wishes(&mut rig), []);
+    assert_eq!(proposals(&mut rig), []);
 }
 
 /// How old a replica's instance is depends on when its process began, so it must not decide results.
@@ -265,7 +265,7 @@ fn a_reused_instance_that_dies_or_comes_near_its_limit_does_not_decide() {
             assert_eq!(code(&one), ends, "{one:?}");
         }
         assert_eq!(warm.reader.effect_digest(), cold.reader.effect_digest());
-        assert!(wishes(&mut warm).is_empty(), "an honest module is not suspected");
+        assert!(proposals(&mut warm).is_empty(), "an honest module is not suspected");
     }
 }
 
@@ -279,11 +279,11 @@ fn a_module_that_stores_the_order_of_a_hash_map_is_found_and_reuse_ends() {
     rig.install(module, true);
     let first = rig.one(order());
     assert!(first.as_ref().is_ok_and(|keys| keys.len() == 100), "{first:?}");
-    assert_eq!(wishes(&mut rig), [], "there was no instance to compare");
+    assert_eq!(proposals(&mut rig), [], "there was no instance to compare");
     assert_eq!(rig.one(order()), first, "the entry is audited, so the order is that of a fresh instance");
-    let wishes = wishes(&mut rig);
-    assert_eq!(wishes, [EndReuse { digest: Digest::of(module).0.to_vec().into(), index: rig.next() - 1 }]);
-    rig.one(Body::EndReuse(wishes[0].clone())).unwrap();
+    let proposals = proposals(&mut rig);
+    assert_eq!(proposals, [EndReuse { digest: Digest::of(module).0.to_vec().into(), index: rig.next() - 1 }]);
+    rig.one(Body::EndReuse(proposals[0].clone())).unwrap();
     assert!(!rig.reader.active().unwrap().reuse);
     assert!(rig.reader.alarms()[0].contains("a HashMap of Rust's standard library"), "{:?}", rig.reader.alarms());
     assert_eq!([order(), order()].map(|body| rig.one(body)), [first.clone(), first]);
@@ -313,10 +313,10 @@ fn a_host_that_was_restarted_compares_its_first_calls_and_they_decide_nothing() 
     let mut rig = rig.reopen();
     // The reply is the number of the instance's calls.
     assert_eq!(number(&rig.one(call("memory", ""))), 1);
-    assert_eq!(wishes(&mut rig), []);
+    assert_eq!(proposals(&mut rig), []);
     assert_eq!(number(&rig.one(call("memory", ""))), 2, "the reused instance's effects count");
     let digest = Digest::of(&PROBE.build()).0.to_vec().into();
-    assert_eq!(wishes(&mut rig), [EndReuse { digest, index: rig.next() - 1 }]);
+    assert_eq!(proposals(&mut rig), [EndReuse { digest, index: rig.next() - 1 }]);
 }
 
 /// An engine has 128 instances. This test has an engine of its own, because it uses up those that may be kept.

@@ -14,7 +14,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use axum::{body::Body, response::IntoResponse as _};
+use axum::response::IntoResponse as _;
 use http::{StatusCode, header::CONTENT_TYPE};
 use hyper_util::{
     rt::{TokioExecutor, TokioIo},
@@ -220,7 +220,9 @@ async fn refuse_plaintext(socket: TcpStream) {
     let answer = hyper::service::service_fn(|request: http::Request<hyper::body::Incoming>| {
         let kind = request.headers().get(CONTENT_TYPE);
         let answer = if kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
-            tonic::Status::unavailable(NEEDS_TLS).into_http::<Body>()
+            let unavailable =
+                [("content-type", "application/grpc"), ("grpc-status", "14"), ("grpc-message", NEEDS_TLS)];
+            (unavailable, ()).into_response()
         } else {
             (StatusCode::BAD_REQUEST, format!("{NEEDS_TLS}\n")).into_response()
         };

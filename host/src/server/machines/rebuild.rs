@@ -151,7 +151,7 @@ pub async fn rebuild_now(machines: &Arc<Machines>, name: &str, deadline: Instant
 fn check(machines: &Machines, record: &MachineRecord) -> Result<Index, Refusal> {
     let refuse = |message: String| Err(Refusal::new(Cause::NotChanged, message));
     let failed = |error: anyhow::Error| {
-        Refusal::new(Cause::ReadFailed, format!("the log and the snapshots cannot be read: {}", chain(&*error)))
+        Refusal::new(Cause::ReadFailed, "the log and the snapshots cannot be read").caused_by(error)
     };
     let snapshots = SnapshotFolder::of(&machines.machine_folder(record.group));
     let first_index = machines.first_index(record.group).map_err(failed)?;
