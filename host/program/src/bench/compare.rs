@@ -80,7 +80,7 @@ impl Row {
         }
     }
 
-    /// Whether calls that do nothing say anything about this row.
+    /// Whether the floor is measured for this row.
     fn has_floor(self) -> bool {
         !matches!(self, Self::Linearizable | Self::Failover | Self::Restart)
     }
@@ -115,7 +115,7 @@ enum System {
     Fresh,
     /// Telegraft with reused instances
     Reuse,
-    /// Telegraft with reused instances and calls that do nothing
+    /// Telegraft with reused instances and calls that change nothing
     Floor,
 }
 

@@ -1,7 +1,7 @@
 //! The steps that every gRPC call of a client takes, in their order: it is recorded (`observed`), counted against the bounds
 //! (`admission`), checked and perhaps forwarded (`relay`), and answered by the host's own services or by a module's.
 //!
-//! They are functions that call each other. As layers of a router, each would clone and box all later ones for every call.
+//! The steps are plain functions instead of axum middleware, which clones and allocates at each layer for every call.
 
 use std::{convert::Infallible, pin::pin, sync::Arc};
 
