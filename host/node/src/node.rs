@@ -356,7 +356,7 @@ impl<S: Storage, R: Responder> Node<S, R> {
         self.raft.commit_index() == self.raft.last_index() && self.pending.len() == 0 && self.reads.len() == 0
     }
 
-    /// Makes the whole group quiescent, if a quorum responds and all responding nodes and learners have the whole log.
+    /// Makes the whole group quiescent, if a quorum responds, and each member has the whole log or may be left out.
     fn quiesce_the_group(&mut self, ports: &mut impl Ports) {
         let (me, last) = (self.raft.id(), self.raft.last_index());
         if !self.is_idle() || self.raft.applied_index() < last || self.raft.configuration().is_joint() {
@@ -365,14 +365,15 @@ impl<S: Storage, R: Responder> Node<S, R> {
         let status = self.raft.status();
         let is_there = |id: NodeId| id == me || status.progress.get(&id).is_some_and(|peer| peer.recent_active);
         let others = || status.progress.iter().filter(|(id, peer)| **id != me && peer.recent_active);
-        let learners = status.progress.iter().filter(|(_, peer)| peer.is_learner);
-        let all_have_it = others().chain(learners).all(|(_, peer)| peer.match_index == last);
+        let conf_index = self.configurations.newest_index();
+        let mut behind = status.progress.iter().filter(|(id, peer)| **id != me && peer.match_index < last);
+        let is_ready = behind.all(|(_, peer)| quiescence::may_leave_out(peer, conf_index));
         // All live nodes have responded within two election timeouts: the core restarts its count after each.
         let may_be_gone = self.quiescence.is_due(2 * self.config.election_ticks);
         if !may_be_gone && (self.quiescence.has_lost_peer() || others().count() + 1 < status.progress.len()) {
             return;
         }
-        if status.lead_transferee != 0 || !all_have_it || !self.raft.configuration().has_quorum(is_there) {
+        if status.lead_transferee != 0 || !is_ready || !self.raft.configuration().has_quorum(is_there) {
             return;
         }
         for (id, _) in others() {

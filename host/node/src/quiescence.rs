@@ -9,9 +9,13 @@
 //! ignores them refuses its vote for longer (see `lease.rs`). A node that is awake while the others are quiescent,
 //! because it missed the heartbeat or was restarted, soon campaigns, which wakes the leader. A quiescent node cannot
 //! notice that its leader is gone: the runner must report it ([`Input::Unreachable`](crate::Input::Unreachable)).
-//! A learner never campaigns, so the leader stays awake while one lacks entries, even if it does not respond.
+//! A member that does not know that it votes never campaigns, so the leader stays awake while it lacks entries
+//! ([`may_leave_out`]).
 
-use telegraft_raft::{Message, MessageKind};
+use telegraft_raft::{
+    Index, Message, MessageKind, PeerProgress,
+    defects::{self, Defect},
+};
 
 /// The `context` of a leader's last heartbeat. Nodes that do not know it respond as usual.
 const QUIESCE: &[u8] = b"quiesce";
@@ -66,6 +70,19 @@ impl Quiescence {
     pub(crate) fn is_due(&self, more_ticks: u32) -> bool {
         !self.quiescent && self.after_ticks.is_some_and(|after| self.idle_ticks >= after.saturating_add(more_ticks))
     }
+}
+
+/// Whether a group may become quiescent although `member` lacks entries: it is silent, and will campaign when it is back.
+/// `conf_index` is the index of the newest configuration.
+pub(crate) fn may_leave_out(member: &PeerProgress, conf_index: Index) -> bool {
+    // Class 106: a member counts as silent as soon as a check-quorum interval begins, and as a voter in its own view.
+    if defects::active(Defect::QuiescentWithoutMember) {
+        return !member.recent_active && !member.is_learner;
+    }
+    // A member that has acknowledged nothing in this term may have any log. Waiting for it would keep all groups of a
+    // stopped host awake.
+    let lacks_configuration = (1..conf_index).contains(&member.match_index);
+    !member.recent_active && !member.active_before && !member.is_learner && !lacks_configuration
 }
 
 /// Marks a heartbeat as the last one, after which its receiver may become quiescent.

@@ -55,6 +55,7 @@ pub enum Defect {
     AloneReadsEarly,
     SnapshotOfStaleTerm,
     ArrivedSnapshotRemoved,
+    QuiescentWithoutMember,
 }
 
 #[cfg(feature = "defects")]

@@ -68,6 +68,7 @@ impl<S: Storage> Raft<S> {
             return;
         }
         for (id, progress) in &mut self.tracker.progress {
+            progress.begin_interval();
             progress.set_recently_active(*id == me);
         }
     }

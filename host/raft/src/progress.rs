@@ -39,6 +39,8 @@ pub struct Progress {
     /// Whether to send no further append until the member is heard from.
     held_back: bool,
     recent_active: bool,
+    /// What `recent_active` was at the last check-quorum.
+    active_before: bool,
     is_learner: bool,
     inflights: Inflights,
 }
@@ -55,6 +57,7 @@ impl Progress {
             snapshot_age: 0,
             held_back: false,
             recent_active: true,
+            active_before: false,
             is_learner,
             inflights: Inflights::default(),
         }
@@ -91,6 +94,11 @@ impl Progress {
         self.recent_active
     }
 
+    /// Whether the member was heard from between the last two check-quorums.
+    pub fn was_active_before(&self) -> bool {
+        self.active_before
+    }
+
     /// Whether the member is a learner.
     pub fn is_learner(&self) -> bool {
         self.is_learner
@@ -123,6 +131,11 @@ impl Progress {
 
     pub(crate) fn set_recently_active(&mut self, active: bool) {
         self.recent_active = active;
+    }
+
+    /// Begins a check-quorum interval, in which the member has not been heard from yet.
+    pub(crate) fn begin_interval(&mut self) {
+        self.active_before = std::mem::take(&mut self.recent_active);
     }
 
     /// Allows one more message.

@@ -325,6 +325,7 @@ impl<S: Storage> Raft<S> {
             state: progress.state(),
             pending_snapshot: progress.pending_snapshot(),
             recent_active: progress.is_recently_active(),
+            active_before: progress.was_active_before(),
             is_learner: progress.is_learner(),
             paused: progress.is_paused(),
             inflights: progress.inflights().count(),

@@ -132,6 +132,8 @@ pub struct PeerProgress {
     pub pending_snapshot: Index,
     /// Whether the member was heard from in the current check-quorum interval.
     pub recent_active: bool,
+    /// Whether the member was heard from in the interval before that.
+    pub active_before: bool,
     /// Whether the member is a learner.
     pub is_learner: bool,
     /// Whether sending is held back until the member answers.

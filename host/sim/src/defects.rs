@@ -62,6 +62,11 @@ pub const FOUND_HERE: &[Class] = &[
         "a snapshot that arrives removes the files of one whose restoration is waiting",
         Defect::ArrivedSnapshotRemoved,
     )),
+    wasm(class(
+        106,
+        "a group becomes quiescent without a member that is behind, and does not know that it votes",
+        Defect::QuiescentWithoutMember,
+    )),
 ];
 
 /// Finds the class whose defect has this name.

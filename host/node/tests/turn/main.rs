@@ -120,6 +120,7 @@ struct World {
     /// Whether the log of each node completes its writes.
     disks_work: BTreeMap<NodeId, bool>,
     cut_off: Option<NodeId>,
+    gets_no_appends: Option<NodeId>,
     answers: Answers,
 }
 
@@ -150,6 +151,7 @@ impl World {
             nodes: (1..=3).map(node).collect(),
             disks_work: (1..=3).map(|id| (id, true)).collect(),
             cut_off: None,
+            gets_no_appends: None,
             answers: Answers::default(),
         }
     }
@@ -191,7 +193,8 @@ impl World {
             }
             for message in std::mem::take(&mut asked.messages) {
                 worked = true;
-                let lost = [message.from, message.to].iter().any(|id| self.cut_off == Some(*id));
+                let lost = [message.from, message.to].iter().any(|id| self.cut_off == Some(*id))
+                    || (message.kind == MessageKind::Append && self.gets_no_appends == Some(message.to));
                 if !lost && self.nodes.contains_key(&message.to) {
                     self.give(message.to, Input::Peer(message));
                 }

@@ -89,3 +89,38 @@ fn a_leader_stays_awake_until_a_silent_learner_has_the_log() {
     world.tick(60);
     assert_eq!(world.quiescent(), [1, 2, 3]);
 }
+
+#[test]
+fn a_leader_stays_awake_until_a_silent_voter_has_the_entry_that_promotes_it() {
+    let mut world = World::new(100);
+    let leader = world.elect(&[1, 2, 3]);
+    let member = leader % 3 + 1;
+    for (kind, cut_off) in [(ConfChangeKind::AddLearnerNode, None), (ConfChangeKind::AddNode, Some(member))] {
+        world.cut_off = cut_off;
+        let change = ConfChangeV2 { changes: vec![ConfChangeSingle { kind, node: member }], ..ConfChangeV2::default() };
+        world.give(leader, Input::ChangeMembers { change, responder: Client(1, world.answers.clone()) });
+        world.tick(60);
+    }
+    assert!(!world.quiescent().contains(&leader));
+    world.cut_off = None;
+    world.tick(60);
+    assert_eq!(world.quiescent(), [1, 2, 3]);
+    assert_eq!(world.nodes[&member].0.raft().conf_state().voters, [1, 2, 3]);
+}
+
+#[test]
+fn a_leader_stays_awake_for_a_follower_that_responds_and_is_behind() {
+    let mut world = World::new(100);
+    let leader = world.elect(&[1, 2, 3]);
+    // In each round, the responses of the first follower arrive before those of the last one.
+    let last = if leader == 3 { 2 } else { 3 };
+    world.gets_no_appends = Some(last);
+    world.write(leader, 7);
+    for _ in 0..100 {
+        world.tick(1);
+        assert_eq!(world.quiescent(), []);
+    }
+    world.gets_no_appends = None;
+    world.tick(20);
+    assert_eq!(world.quiescent(), [1, 2, 3]);
+}
