@@ -1,6 +1,6 @@
 //! Writes `.cargo/config.toml` in the workspace's root. In every cargo command, with or without `make`, it tells the
-//! build script of `librocksdb-sys` where the library is. It is not committed, because it contains a path of this
-//! machine.
+//! build script of `librocksdb-sys` where the library is, and has test programs compiled without optimization. It is not
+//! committed, because it contains a path of this computer.
 
 use std::{
     fs, io,
@@ -14,6 +14,9 @@ const OWNED: &str = "# Written by `make`";
 
 /// The rest of the file's first line.
 const WHY: &str = "(tools/build-rocksdb). Without this file cargo compiles RocksDB itself, in a quarter of an hour.";
+
+/// The setting that saves the optimization of test programs. Its path is relative to the workspace's root.
+const WRAPPER: &str = "[build]\nrustc-workspace-wrapper = \"tools/rustc-wrapper\"\n";
 
 /// Writes the file for this library, unless it is up to date.
 ///
@@ -45,7 +48,7 @@ pub fn write(workspace: &Path, library: &Path) -> Result<()> {
 /// Whether this program has written the file, with this library.
 pub fn names(workspace: &Path, library: &Path) -> bool {
     let now = fs::read_to_string(file(workspace)).unwrap_or_default();
-    now.starts_with(OWNED) && library.to_str().is_some_and(|library| now.ends_with(&settings(library)))
+    now.starts_with(OWNED) && library.to_str().is_some_and(|library| now.contains(&settings(library)))
 }
 
 fn file(workspace: &Path) -> PathBuf {
@@ -53,7 +56,7 @@ fn file(workspace: &Path) -> PathBuf {
 }
 
 fn text(library: &str) -> String {
-    format!("{OWNED} {WHY}\n{}", settings(library))
+    format!("{OWNED} {WHY}\n{}\n{WRAPPER}", settings(library))
 }
 
 fn settings(library: &str) -> String {

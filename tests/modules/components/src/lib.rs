@@ -138,6 +138,8 @@ fn compile(root: &Path, target_folder: &Path, profile: &str, what: &[&str]) -> R
             command.env_remove(name);
         }
     }
+    // Overrides .cargo/config.toml. Cargo mixes a wrapper's path into the names of symbols.
+    command.env("RUSTC_WORKSPACE_WRAPPER", "");
     // Paths in panic messages would give the same sources a different digest on each computer.
     let home = env::var("CARGO_HOME").ok().or_else(|| Some(format!("{}/.cargo", env::var("HOME").ok()?)));
     let mut flags = vec![format!("-Clink-arg=-zstack-size={STACK_BYTES}")];
