@@ -1,10 +1,12 @@
 //! Measures the parts of a write's cost: the log's synced write, and the machine's apply with a fresh instance per
 //! entry and with a reused one, each with and without the effect digest, for several batch sizes and numbers of chats.
+//! Also a whole write of one client on three nodes, without a network.
 //! Compare only rows of one run; absolute numbers depend on the computer.
 
 mod chat;
+mod nodes;
 
-use std::cell::RefCell;
+use std::{cell::RefCell, sync::mpsc::channel, thread};
 
 use bytes::Bytes;
 use criterion::{BatchSize, Bencher, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
@@ -99,5 +101,29 @@ fn send(bencher: &mut Bencher<'_>, chat: &RefCell<Chat>, batch: u64, apply: Appl
     );
 }
 
-criterion_group!(benches, log_write, apply, apply_to_chats);
+/// Measures a write of one client from its proposal to its answer. On a follower, a thread passes it to the leader and returns
+/// the answer, as a host does. `make bench-etcd` measures both over gRPC.
+fn one_client(criterion: &mut Criterion) {
+    let message = Chat::new(false, nodes::CHATS).messages(1).remove(0).data;
+    let mut group = criterion.benchmark_group("one_client");
+    let measure = |leader: &nodes::Mailbox| {
+        let write = || {
+            let (answer, answers) = channel();
+            nodes::write(leader, message.clone(), &answer);
+            answers.recv().expect("an answer")
+        };
+        while write().is_none() {}
+        group.bench_function("on_leader", |bencher| bencher.iter(|| write().expect("the same leader")));
+        thread::scope(|scope| {
+            let ((call, calls), (reply, replies)) = (channel(), channel());
+            scope.spawn(move || calls.iter().try_for_each(|()| reply.send(write())));
+            let forwarded = || call.send(()).ok().and_then(|()| replies.recv().ok()?);
+            group.bench_function("on_follower", |bencher| bencher.iter(|| forwarded().expect("the same leader")));
+        });
+    };
+    nodes::run(|_| 0, measure);
+    group.finish();
+}
+
+criterion_group!(benches, log_write, apply, apply_to_chats, one_client);
 criterion_main!(benches);
