@@ -282,5 +282,6 @@ impl fmt::Debug for Client {
 }
 
 fn decoded<R: Message + Default>(reply: CallReply, applied: Applied) -> Result<R, Error> {
-    R::decode(reply.payload).map_err(|error| Error::new(Code::Internal, format!("the reply: {error}"), applied))
+    R::decode(reply.payload)
+        .map_err(|error| Error::new(Code::Internal, "the reply is not the expected message", applied).caused_by(error))
 }

@@ -1,6 +1,6 @@
 //! Why a call failed, whether a write was applied, and whether a retry may succeed.
 
-use std::{collections::HashMap, error::Error as _, fmt, time::Duration};
+use std::{collections::HashMap, error::Error as _, fmt, sync::Arc, time::Duration};
 
 use tonic::{Code, ConnectError, Status};
 use tonic_types::StatusExt as _;
@@ -31,12 +31,25 @@ pub struct Error {
     pub metadata: HashMap<String, String>,
     /// How long the host asks the client to wait.
     pub(crate) retry_delay: Option<Duration>,
+    pub(crate) source: Option<Arc<dyn std::error::Error + Send + Sync>>,
 }
 
 impl Error {
     pub(crate) fn new(code: Code, message: impl Into<String>, applied: Applied) -> Self {
         let message = message.into();
-        Self { code, message, reason: String::new(), applied, metadata: HashMap::new(), retry_delay: None }
+        Self {
+            code,
+            message,
+            reason: String::new(),
+            applied,
+            metadata: HashMap::new(),
+            retry_delay: None,
+            source: None,
+        }
+    }
+
+    pub(crate) fn caused_by(self, source: impl std::error::Error + Send + Sync + 'static) -> Self {
+        Self { source: Some(Arc::new(source)), ..self }
     }
 
     pub(crate) fn of_status(status: &Status) -> Self {
@@ -81,7 +94,11 @@ impl fmt::Display for Error {
     }
 }
 
-impl std::error::Error for Error {}
+impl std::error::Error for Error {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        self.source.as_deref().map(|source| source as _)
+    }
+}
 
 /// Why no client can be created.
 #[derive(Debug, thiserror::Error)]

@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
+#![allow(clippy::result_large_err, reason = "a failed call costs far more than copying its error")]
 
 mod client;
 mod error;

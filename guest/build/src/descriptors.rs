@@ -50,7 +50,7 @@ impl Descriptors {
         let own: Vec<String> =
             compiler.files().filter(|file| !file.is_import()).map(|file| file.name().to_owned()).collect();
 
-        let unreadable = |error: prost::DecodeError| Error::Protobuf { what: format!("the descriptors: {error}") };
+        let unreadable = |error: prost::DecodeError| Error::Generate(error.into());
         let mut set = EncodedSet::default();
         for file in compiler.descriptor_pool().files() {
             let encoded = file.encode_to_vec();

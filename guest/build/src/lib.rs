@@ -149,8 +149,8 @@ impl Builder {
         let services = descriptors.files.file.iter().map(|file| file.service.len()).sum();
         config.service_generator(Box::new(Generator { services, streams: service::streams(&descriptors.files) }));
         packages::order_maps(&mut config, &descriptors.files);
-        let packages = packages::generate(&mut config, descriptors.files)
-            .map_err(|error| Error::Protobuf { what: error.to_string() })?;
+        let packages =
+            packages::generate(&mut config, descriptors.files).map_err(|error| Error::Generate(error.into()))?;
         for (package, code) in packages {
             write(&format!("{package}.rs"), code.as_bytes())?;
         }
@@ -158,7 +158,7 @@ impl Builder {
     }
 }
 
-/// Why no Rust code was generated. `Debug` also shows the message, because cargo shows a build script's error in that
+/// Why no Rust code was generated. `Debug` also shows the message and its causes, because cargo shows a build script's error in that
 /// form.
 #[derive(thiserror::Error)]
 pub enum Error {
@@ -177,6 +177,9 @@ pub enum Error {
         /// The error, with its file and line.
         what: String,
     },
+    /// The files are valid, but a library has failed on them.
+    #[error("no code can be generated")]
+    Generate(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// The file is valid, but a module cannot implement its service.
     #[error("{file}: {what}")]
     Service {
@@ -186,7 +189,7 @@ pub enum Error {
         what: String,
     },
     /// The generated code could not be written.
-    #[error("cannot write {}: {source}", file.display())]
+    #[error("cannot write {}", file.display())]
     Write {
         /// The file or folder.
         file: PathBuf,
@@ -197,6 +200,8 @@ pub enum Error {
 
 impl Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
+        use std::error::Error as _;
+        fmt::Display::fmt(self, f)?;
+        std::iter::successors(self.source(), |&cause| cause.source()).try_for_each(|cause| write!(f, ": {cause}"))
     }
 }

@@ -39,6 +39,9 @@ pub enum BuildError {
     /// The arguments are invalid.
     #[error("{0}")]
     Usage(String),
+    /// A module's descriptors cannot be turned into a client.
+    #[error("no stubs can be generated for this module")]
+    Stubs(#[source] Box<dyn Error + Send + Sync>),
     /// The build produced a file that hosts do not accept as a module.
     #[error("{} is not a valid module", file.display())]
     Component {
@@ -61,7 +64,7 @@ impl BuildError {
     /// Whether the user must fix the command line, the project's manifest or the installed tools, not the module's
     /// code.
     pub fn is_usage(&self) -> bool {
-        matches!(self, Self::MissingTool { .. } | Self::Project { .. } | Self::Usage(_))
+        matches!(self, Self::MissingTool { .. } | Self::Project { .. } | Self::Usage(_) | Self::Stubs(_))
     }
 
     /// Creates the error for a tool that did not start.

@@ -6,11 +6,10 @@ use std::{fs::File, io, path::Path, thread, time::Duration};
 use rusqlite::{
     Connection, OpenFlags,
     backup::{Backup, StepResult},
-    ffi,
 };
 use telegraft_ports::MachineFault;
 
-use crate::{background::Background, checksums, connection::Database, errors::fault};
+use crate::{background::Background, checksums, connection::Database, errors::fault, files::file_fault};
 
 /// Options of a copy.
 pub struct CopyOptions<'a> {
@@ -46,7 +45,8 @@ impl<'a> CopyOptions<'a> {
 /// If a page cannot be read or written, or the database is busy.
 pub fn copy(from: &Database, path: &Path, options: &CopyOptions<'_>) -> Result<bool, MachineFault> {
     let CopyOptions { purpose, pages_per_step, pause, in_background, stop } = *options;
-    let copy = || -> rusqlite::Result<Option<StepResult>> {
+    // The outer error is SQLite's, the inner one that of the file.
+    let copy = || -> rusqlite::Result<io::Result<Option<StepResult>>> {
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let mut to = Connection::open_with_flags(path, flags)?;
         // The copy does not have to survive a crash.
@@ -68,7 +68,9 @@ pub fn copy(from: &Database, path: &Path, options: &CopyOptions<'_>) -> Result<b
                     StepResult::More => {
                         if let Some(background) = &mut background {
                             // No other connection uses the file, so it needs none of the locks that closing this descriptor releases.
-                            File::open(path).and_then(|file| Background::write_back(&file)).map_err(unsynced)?;
+                            if let Err(error) = File::open(path).and_then(|file| Background::write_back(&file)) {
+                                return Ok(Err(error));
+                            }
                             background.pause();
                         }
                         thread::sleep(pause);
@@ -78,18 +80,14 @@ pub fn copy(from: &Database, path: &Path, options: &CopyOptions<'_>) -> Result<b
             }
         };
         to.close().map_err(|(_, e)| e)?;
-        Ok(last)
+        Ok(Ok(last))
     };
-    match copy() {
-        Ok(None) => Ok(false),
-        Ok(Some(StepResult::Done)) => Ok(true),
-        Ok(Some(step)) => {
+    let copied = copy().map_err(|error| fault(&format!("cannot copy the database for {purpose}"), error))?;
+    match copied.map_err(|error| file_fault("write", path, error))? {
+        None => Ok(false),
+        Some(StepResult::Done) => Ok(true),
+        Some(step) => {
             Err(MachineFault::new(format!("the database could not be copied for {purpose}: it is busy ({step:?})")))
         }
-        Err(error) => Err(fault(&format!("cannot copy the database for {purpose}"), error)),
     }
-}
-
-fn unsynced(error: io::Error) -> rusqlite::Error {
-    rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_IOERR_FSYNC), Some(error.to_string()))
 }

@@ -22,7 +22,7 @@ use tokio_rustls::TlsConnector;
 use tonic::transport::Endpoint;
 
 use super::{
-    pem::{Facts, date},
+    pem::{Facts, NotAHost, date},
     stream::Stream,
 };
 
@@ -50,6 +50,9 @@ pub enum HandshakeError {
     /// The host does not accept this side.
     #[error("it {}", refused(*.0))]
     Refused(AlertDescription),
+    /// The certificate is valid, but cannot be that of a host.
+    #[error(transparent)]
+    NotAHost(NotAHost),
     /// The certificate is valid, but not that of the member that was called.
     #[error("{0}")]
     OtherHost(String),

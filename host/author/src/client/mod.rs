@@ -63,8 +63,8 @@ pub fn generate(descriptors: &[u8], language: Language, out: &Path) -> Result<Ve
     generated.into_iter().map(write).collect()
 }
 
-fn unusable(why: impl std::fmt::Display) -> BuildError {
-    BuildError::Usage(format!("no stubs can be generated for this module: {why}"))
+fn unusable(why: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> BuildError {
+    BuildError::Stubs(why.into())
 }
 
 /// The files that need generated code. Each language's protobuf library has the others.
@@ -87,7 +87,7 @@ fn check_file(file: &FileDescriptorProto) -> Result<(), BuildError> {
         !part.is_empty() && !part.starts_with(['.', '-']) && part.chars().all(allowed)
     };
     if !file.name().split('/').all(is_plain) {
-        return Err(unusable(format_args!("{:?} is not a plain relative path", file.name())));
+        return Err(unusable(format!("{:?} is not a plain relative path", file.name())));
     }
     let mut names: Vec<&str> = file.package().split('.').filter(|_| !file.package().is_empty()).collect();
     for service in &file.service {
@@ -100,7 +100,7 @@ fn check_file(file: &FileDescriptorProto) -> Result<(), BuildError> {
             && name.chars().all(|letter| letter.is_ascii_alphanumeric() || letter == '_')
     };
     match names.into_iter().find(|name| !is_name(name)) {
-        Some(name) => Err(unusable(format_args!("{name:?} in {} is not a name of protobuf", file.name()))),
+        Some(name) => Err(unusable(format!("{name:?} in {} is not a name of protobuf", file.name()))),
         None => Ok(()),
     }
 }

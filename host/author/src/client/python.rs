@@ -54,7 +54,7 @@ fn messages(descriptors: &[u8], files: &[FileDescriptorProto]) -> Result<Files, 
 fn services(file: &FileDescriptorProto, files: &[FileDescriptorProto]) -> Result<String, BuildError> {
     let mut imports = BTreeMap::new();
     let mut class_of = |name: &str| {
-        let (file, class) = find(files, name).ok_or_else(|| unusable(format_args!("it has no message {name:?}")))?;
+        let (file, class) = find(files, name).ok_or_else(|| unusable(format!("it has no message {name:?}")))?;
         let module = format!("{}_pb2", stem(file).replace('/', "."));
         let alias = format!("_{}", module.replace('.', "_"));
         imports.insert(module, alias.clone());

@@ -49,7 +49,7 @@ pub(super) fn generate(descriptors: &[u8], files: &[FileDescriptorProto]) -> Res
     if !ran.status.success() {
         return Err(failed(String::from_utf8_lossy(&ran.stderr).into_owned()));
     }
-    let response = CodeGeneratorResponse::decode(ran.stdout.as_slice()).map_err(|error| failed(error.to_string()))?;
+    let response = CodeGeneratorResponse::decode(ran.stdout.as_slice()).map_err(unusable)?;
     if let Some(error) = response.error {
         return Err(failed(error));
     }

@@ -18,7 +18,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
-use telegraft_ports::{Digest, chain};
+use telegraft_ports::Digest;
 use telegraft_raft::Index;
 
 use super::backup::{BackupInfo, BadBackup, INFO_BYTES_MAX, inspect, read_backup};
@@ -119,7 +119,7 @@ impl<W: Write> ClusterWriter<W> {
             return Ok(());
         }
         let head = std::mem::take(&mut self.head);
-        let info = inspect(&*head).map_err(|bad| io::Error::other(format!("the host's answer: {}", chain(&bad))))?;
+        let info = inspect(&*head).map_err(|bad| io::Error::new(io::ErrorKind::InvalidData, bad))?;
         let blocks = |bytes: u64| 1 + bytes.div_ceil(BLOCK as u64);
         let all = info.files.iter().fold(blocks(described) + 2, |sum, file| sum.saturating_add(blocks(file.bytes)));
         let bytes = all.saturating_mul(BLOCK as u64);

@@ -152,7 +152,7 @@ pub fn refused(file: &Path, bad: &BadBackup) -> Failure {
 
 /// The failure of writing a backup.
 pub fn not_written(error: io::Error) -> Failure {
-    Failure::refused(format!("the backup cannot be written: {error}"))
+    Failure::refused(format!("the backup cannot be written: {}", telegraft_ports::chain(&error)))
 }
 
 /// A text from a file, without characters that control a terminal.

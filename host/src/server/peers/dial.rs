@@ -52,7 +52,7 @@ impl Callee {
         let answered = dial::handshake(socket, &address, config, HANDSHAKE_TIMEOUT).await;
         let checked = answered.and_then(|(stream, facts)| {
             let name = facts.map_or(Err(NotAHost::Nameless), |facts| facts.host_name());
-            let name = name.map_err(|why| HandshakeError::OtherHost(why.to_string()))?;
+            let name = name.map_err(HandshakeError::NotAHost)?;
             if let Some((id, names)) = &self.member {
                 names.check(*id, &name, |_| false).map_err(HandshakeError::OtherHost)?;
             }
