@@ -64,9 +64,7 @@ impl Core {
         let (mut guest, answer) = loop {
             let guest = match reused.take() {
                 Some(guest) => guest,
-                None => {
-                    Guest::instantiate(&active.prepared, active.limits.instance(), Arc::clone(&active.label), None)?
-                }
+                None => active.instantiate()?,
             };
             let asked = self.ask(batch.meta(), guest, &limits, ask, restart_reach)?;
             restart_reach = asked.restart_reach;
@@ -79,7 +77,7 @@ impl Core {
         if let Some(begun) = begun {
             self.costs().set_time(begun.elapsed());
         }
-        let worn = was_reused && (guest.fuel_used() > limits.fuel / 2 || guest.was_refused_growth());
+        let worn = was_reused && guest.is_worn();
         let died = was_reused && guest.is_dead();
         if kept && !guest.is_dead() && self.compiler().may_keep(&mut guest) {
             batch.keep_instance(guest);

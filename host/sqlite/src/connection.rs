@@ -37,7 +37,7 @@ const CACHE_KIB_WRITER: i32 = 64 << 10;
 
 /// Size of the writer's page cache above which it is emptied after a commit, in bytes. The operating system caches the file
 /// too, and a host may have many machines.
-const CACHE_BYTES_KEPT: i32 = 8 << 20;
+const CACHE_BYTES_KEPT: i32 = 4 << 20;
 
 /// Page cache of each reading connection, in KiB.
 const CACHE_KIB_READER: i32 = 8 << 10;
@@ -317,6 +317,16 @@ impl Database {
             self.transact("ROLLBACK -- _telegraft_")?;
         }
         self.load_schema()
+    }
+
+    /// Begins a transaction that only reads. It sees the newest commit at the time of its first statement.
+    pub fn begin_read(&self) -> Result<(), MachineFault> {
+        self.transact("BEGIN -- _telegraft_")
+    }
+
+    /// Ends the transaction of [`Database::begin_read`].
+    pub fn end_read(&self) -> Result<(), MachineFault> {
+        self.transact("COMMIT -- _telegraft_")
     }
 
     fn transact(&self, sql: &str) -> Result<(), MachineFault> {

@@ -12,6 +12,26 @@ pub fn stop_counting_memory() {
     unsafe { ffi::sqlite3_config(ffi::SQLITE_CONFIG_MEMSTATUS, 0) };
 }
 
+/// Makes the C library's allocator keep less freed memory. Must be called before the process starts threads.
+///
+/// By default it has up to eight pools for each core, and after a large block was freed, each pool keeps blocks of that size
+/// (mallopt(3)). The log's memtables and SQLite's page cache are freed all the time.
+pub fn keep_less_memory() {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    {
+        const POOLS_PER_CORE: usize = 2;
+        /// The library's initial value, which it no longer raises once it is set.
+        const MAPPED_BYTES_MIN: i32 = 128 << 10;
+        let pools = std::thread::available_parallelism().map_or(1, usize::from) * POOLS_PER_CORE;
+        #[allow(unsafe_code, reason = "the standard library has no form of it")]
+        // SAFETY: the calls take only numbers, and no other thread allocates yet.
+        unsafe {
+            libc::mallopt(libc::M_ARENA_MAX, i32::try_from(pools).unwrap_or(i32::MAX));
+            libc::mallopt(libc::M_MMAP_THRESHOLD, MAPPED_BYTES_MIN);
+        }
+    }
+}
+
 /// Returns freed memory to the operating system. Takes a few milliseconds for each hundred megabytes.
 pub fn return_free_memory() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]

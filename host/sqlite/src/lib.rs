@@ -74,7 +74,7 @@ pub use copy::{CopyOptions, copy};
 pub use cost::{offsets::copy_offsets, temporary::keep_in as keep_temporary_files_in};
 pub use effects::{Effects, TableChanges};
 pub use errors::{REBUILD, SqlEnd, database_lost, fault, is_guests};
-pub use heap::{return_free_memory, stop_counting_memory};
+pub use heap::{keep_less_memory, return_free_memory, stop_counting_memory};
 pub use limits::SqlLimits;
 pub use names::quote;
 pub use outputs::{CHANGES_PREFIX, ChangedRow, NAME_BYTES_MAX, Output, Outputs};

@@ -26,11 +26,12 @@ use crate::{
     stack::THREAD_STACK_BYTES,
 };
 
-/// Number of new pages (of 4 KiB) in the WAL at which a thread copies them.
-const PAGES: i32 = 4_000;
+/// Number of new pages (of 4 KiB) in the WAL at which a thread copies them. A page that several commits have
+/// changed is copied once.
+const PAGES: i32 = 8_000;
 
 /// Number of new pages at which the writer waits until they are copied.
-const PAGES_MAX: i32 = 12_000;
+const PAGES_MAX: i32 = 16_000;
 
 /// Number of commits after which the writer copies its pages again if reads have kept the WAL from beginning at its start.
 const RETRIES: u32 = 32;

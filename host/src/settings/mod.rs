@@ -210,6 +210,12 @@ impl RaftSettings {
         ticks(self.election_min, self.tick)
     }
 
+    /// Interval at which a host tells each other host that it is up, even if its groups are quiescent. A host counts as silent
+    /// after `election_min`.
+    pub fn host_heartbeat(&self) -> Duration {
+        self.heartbeat.max(self.election_min * 2 / 3)
+    }
+
     /// How long a leader may rely on a majority's reply, counted from its request. `None` if it asks before each read.
     ///
     /// Each voter in that majority has received the leader's request, and refuses to vote for others for at least

@@ -8,7 +8,7 @@ use telegraft_proto::internal::{Caller, caller::Kind};
 use telegraft_sqlite::{Database, Stamp};
 use wasmtime::{
     PoolConcurrencyLimitError, Store, Trap,
-    component::{Instance, Lower, TypedFunc},
+    component::{ComponentExportIndex, Func, Instance, Lower, TypedFunc},
 };
 
 use crate::{
@@ -73,6 +73,8 @@ type Migrated = Result<(), types::Failure>;
 struct Exports {
     instance: Instance,
     functions: Arc<Functions>,
+    /// `apply` or `query`, whichever was called last. Its type was checked then.
+    checked: Option<(ComponentExportIndex, Func)>,
 }
 
 impl Exports {
@@ -98,7 +100,7 @@ impl Exports {
     }
 
     /// Calls the function for `ask`, with the context of the module's contract.
-    fn ask(&self, store: &mut Store<GuestState>, context: Context, ask: &Ask<'_>) -> wasmtime::Result<Answer> {
+    fn ask(&mut self, store: &mut Store<GuestState>, context: Context, ask: &Ask<'_>) -> wasmtime::Result<Answer> {
         let Context { index, time_us, entropy } = context;
         match self.functions.contract {
             Contract::V0_1 => self.call(store, ContextV0_1 { index, time_us, entropy }, ask),
@@ -112,8 +114,8 @@ impl Exports {
         }
     }
 
-    fn call<C: Lower>(&self, store: &mut Store<GuestState>, ctx: C, ask: &Ask<'_>) -> wasmtime::Result<Answer> {
-        let Self { instance, functions } = self;
+    fn call<C: Lower>(&mut self, store: &mut Store<GuestState>, ctx: C, ask: &Ask<'_>) -> wasmtime::Result<Answer> {
+        let Self { instance, functions, checked } = self;
         let without_reply = |(migrated,): (Migrated,)| migrated.map(|()| Vec::new());
         let (function, method, payload) = match *ask {
             Ask::Apply { method, payload, .. } => (&functions.apply, method, payload),
@@ -128,8 +130,14 @@ impl Exports {
                 return downgrade.call(store, (ctx, to_schema)).map(without_reply);
             }
         };
-        let function: TypedFunc<_, (Answer,)> = instance.get_typed_func(&mut *store, function)?;
-        function.call(store, (ctx, method, payload)).map(|(answer,)| answer)
+        let typed: TypedFunc<(C, &str, &[u8]), (Answer,)> = match *checked {
+            // SAFETY: the other arm has checked this function against the same types. `C` follows from the module's contract.
+            #[allow(unsafe_code, reason = "a checked function cannot be kept, because its parameters are borrowed")]
+            Some((index, func)) if index == *function => unsafe { TypedFunc::new_unchecked(func) },
+            _ => instance.get_typed_func(&mut *store, function)?,
+        };
+        *checked = Some((*function, *typed.func()));
+        typed.call(store, (ctx, method, payload)).map(|(answer,)| answer)
     }
 }
 
@@ -192,7 +200,7 @@ impl Guest {
         store.set_fuel(fuel.unwrap_or(INSTANTIATION_FUEL)).map_err(engine_fault)?;
         match pre.instantiate(&mut store) {
             Ok(instance) => {
-                let exports = Exports { instance, functions: Arc::clone(functions) };
+                let exports = Exports { instance, functions: Arc::clone(functions), checked: None };
                 Ok(Guest { store, exports, dead: false, refused_growth: false, kept: None })
             }
             Err(error) => Err(match mem::take(&mut store.data_mut().call).ended {
@@ -208,9 +216,9 @@ impl Guest {
         }
     }
 
-    /// Takes one of `slots`, unless the instance has one. Returns whether it has one now.
-    pub(crate) fn take_slot(&mut self, slots: &KeptSlots) -> bool {
-        self.kept = self.kept.take().or_else(|| slots.take());
+    /// Takes one of `slots`, unless the instance has one, or at most `spared` are free. Returns whether it has one now.
+    pub(crate) fn take_slot(&mut self, slots: &KeptSlots, spared: u32) -> bool {
+        self.kept = self.kept.take().or_else(|| slots.take(spared));
         self.kept.is_some()
     }
 
@@ -219,10 +227,10 @@ impl Guest {
         self.dead
     }
 
-    /// Whether memory or a table could not grow in the last call. The guest is told, and its reaction may depend on its
-    /// history.
-    pub fn was_refused_growth(&self) -> bool {
-        self.refused_growth
+    /// Whether the last call used more than half of its fuel, or memory or a table could not grow in it. The end of such a call
+    /// may depend on the instance's history.
+    pub fn is_worn(&self) -> bool {
+        self.refused_growth || self.fuel_used() > self.store.data().limits.fuel / 2
     }
 
     /// The fuel that the last call consumed.
@@ -270,7 +278,7 @@ impl Guest {
     fn call<R>(
         &mut self,
         database: Option<Box<Database>>,
-        run: impl FnOnce(&mut Store<GuestState>, &Exports) -> wasmtime::Result<R>,
+        run: impl FnOnce(&mut Store<GuestState>, &mut Exports) -> wasmtime::Result<R>,
     ) -> (Option<Box<Database>>, Result<R, Ended>) {
         let fuel = self.store.data().limits.fuel;
         // Set the fuel here, after instantiation, whose cost does not count toward the limit.
@@ -278,7 +286,7 @@ impl Guest {
             return (database, Err(engine_fault(error).into()));
         }
         self.store.data_mut().call = Call { database, ..Call::default() };
-        let result = run(&mut self.store, &self.exports);
+        let result = run(&mut self.store, &mut self.exports);
         let Call { database, ended, refused_growth, .. } = mem::take(&mut self.store.data_mut().call);
         self.refused_growth = refused_growth;
         let result = match (result, ended) {

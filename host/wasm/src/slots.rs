@@ -66,9 +66,12 @@ impl KeptSlots {
         KeptSlots(Arc::new(AtomicU32::new(free)))
     }
 
-    /// Takes a slot; `None` if none is free.
-    pub(crate) fn take(&self) -> Option<KeptSlot> {
-        self.0.fetch_update(SeqCst, SeqCst, |free| free.checked_sub(1)).ok().map(|_| KeptSlot(Arc::clone(&self.0)))
+    /// Takes a slot; `None` if at most `spared` are free.
+    pub(crate) fn take(&self, spared: u32) -> Option<KeptSlot> {
+        self.0
+            .fetch_update(SeqCst, SeqCst, |free| (free > spared).then(|| free - 1))
+            .ok()
+            .map(|_| KeptSlot(Arc::clone(&self.0)))
     }
 }
 

@@ -17,8 +17,8 @@ use crate::{
 pub struct SqliteMachine {
     pub(super) core: Core,
     pub(super) reuse: Reuse,
-    /// The module without which the next entry cannot be applied.
-    pub(super) missing: Option<Digest>,
+    /// The entry at which the last batch has stopped for lack of a module, and that module.
+    pub(super) missing: Option<(Index, Digest)>,
     /// The transaction that is left open for the next entries.
     pub(super) open: Option<Run>,
 }

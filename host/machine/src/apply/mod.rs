@@ -76,7 +76,6 @@ impl Machine for SqliteMachine {
 
     fn restore(&mut self, snapshot: &Snapshot) -> Result<(), MachineFault> {
         self.make_visible()?;
-        self.missing = None;
         on_large_stack(|| self.restore_watched(snapshot, |_, _| ()))
     }
 
@@ -93,7 +92,8 @@ impl Machine for SqliteMachine {
     }
 
     fn missing(&self) -> Option<Digest> {
-        self.missing
+        // A snapshot may have replaced the entry.
+        self.missing.filter(|(index, _)| *index > self.applied_index()).map(|(_, digest)| digest)
     }
 
     fn unsettled(&self) -> Option<Index> {
@@ -118,10 +118,11 @@ impl SqliteMachine {
         let mut run = self.open.take().unwrap_or_default();
         let answered = run.outcomes.len();
         run.entries.extend_from_slice(new);
-        self.missing = None;
-        while run.outcomes.len() < run.entries.len() && self.core.halted().is_none() && self.missing.is_none() {
-            self.apply_transaction(&mut run)?;
+        let mut missing = None;
+        while run.outcomes.len() < run.entries.len() && self.core.halted().is_none() && missing.is_none() {
+            missing = self.apply_transaction(&mut run)?;
         }
+        self.missing = missing;
         let outcomes =
             old.iter().map(|_| Ok(Bytes::new())).chain(run.outcomes_from(answered)?.iter().cloned()).collect();
         let now = run.batch.as_ref().map_or(self.core.committed(), Batch::now);
@@ -132,8 +133,9 @@ impl SqliteMachine {
 
     /// Applies entries in one transaction. It is left open for more if there is no reason to commit: an entry that must
     /// begin a transaction, one that aborted it, a halt, a module that is missing, or the size of the transaction.
-    fn apply_transaction(&mut self, run: &mut Run) -> Result<(), MachineFault> {
-        let mut halting = None;
+    /// Returns the entry that needs a missing module, and that module.
+    fn apply_transaction(&mut self, run: &mut Run) -> Result<Option<(Index, Digest)>, MachineFault> {
+        let (mut halting, mut missing) = (None, None);
         let ends = loop {
             let Some(entry) = run.entries.get(run.outcomes.len()).cloned() else {
                 // The end of reuse is proposed at the commit.
@@ -154,8 +156,8 @@ impl SqliteMachine {
             if let Decoded::Command(command) = &decoded {
                 halting = self.core.halts_at(now, command, &entry.data)?;
                 let body = command.body.as_ref().filter(|_| halting.is_none());
-                self.missing = body.map_or(Ok(None), |body| self.core.missing_for(body))?;
-                if halting.is_some() || self.missing.is_some() {
+                missing = Some(entry.index).zip(body.map_or(Ok(None), |body| self.core.missing_for(body))?);
+                if halting.is_some() || missing.is_some() {
                     break true;
                 }
             }
@@ -193,7 +195,10 @@ impl SqliteMachine {
                 run.batch = Some(batch);
             }
         };
-        if ends { self.end_transaction(run, halting) } else { Ok(()) }
+        if ends {
+            self.end_transaction(run, halting)?;
+        }
+        Ok(missing)
     }
 
     /// Commits the open transaction, if there is one, and halts the machine if it has to.

@@ -23,6 +23,12 @@ pub(super) struct Run {
     pub entries: Vec<Entry>,
     /// The outcomes of those that are applied.
     pub outcomes: Vec<Outcome>,
+    extent: Extent,
+}
+
+/// The part of a [`Run`] that its open transaction has applied. Replaced whole when a transaction begins.
+#[derive(Default)]
+struct Extent {
     /// The position of the open transaction's first entry.
     begun: usize,
     /// Size of the open transaction's entries and their replies, in bytes.
@@ -30,6 +36,13 @@ pub(super) struct Run {
     /// Whether the open transaction must be committed at the end of the batch, because it has an entry that is
     /// not a client's write. The host acts on the effects of these.
     must_commit: bool,
+}
+
+impl Extent {
+    /// That of an empty transaction whose first entry will be at this position.
+    fn at(begun: usize) -> Extent {
+        Extent { begun, ..Extent::default() }
+    }
 }
 
 impl Run {
@@ -41,32 +54,34 @@ impl Run {
     /// Records the outcome of the next entry, which was applied in this transaction.
     pub fn record(&mut self, batch: Batch, entry: &Entry, body: Option<&Body>, outcome: Outcome) {
         self.batch = Some(batch);
-        self.bytes += entry.data.len() + outcome.as_ref().map_or(0, |reply| reply.len());
+        self.extent.bytes += entry.data.len() + outcome.as_ref().map_or(0, |reply| reply.len());
         self.outcomes.push(outcome);
-        self.must_commit |= !matches!(body, Some(Body::Call(_)));
+        self.extent.must_commit |= !matches!(body, Some(Body::Call(_)));
     }
 
     /// Whether the open transaction is to be committed although more entries could join it.
     pub fn is_complete(&self) -> bool {
-        self.must_commit || self.outcomes.len() - self.begun >= OPEN_ENTRIES_MAX || self.bytes >= OPEN_BYTES_MAX
+        self.extent.must_commit
+            || self.outcomes.len() - self.extent.begun >= OPEN_ENTRIES_MAX
+            || self.extent.bytes >= OPEN_BYTES_MAX
     }
 
     /// The entries that the open transaction has applied, and their outcomes.
     pub fn since_begin(&self) -> (&[Entry], &[Outcome]) {
-        let applied = self.begun..self.outcomes.len();
+        let applied = self.extent.begun..self.outcomes.len();
         (self.entries.get(applied.clone()).unwrap_or_default(), self.outcomes.get(applied).unwrap_or_default())
     }
 
     /// Has the transaction's entries applied again in this one, which is empty.
     pub fn begin_again(&mut self, batch: Batch) {
         self.batch = Some(batch);
-        self.outcomes.truncate(self.begun);
-        self.bytes = 0;
+        self.outcomes.truncate(self.extent.begun);
+        self.extent = Extent::at(self.extent.begun);
     }
 
     /// Takes the open transaction to be committed. The next entry begins another one.
     pub fn end(&mut self) -> Option<Batch> {
-        (self.begun, self.bytes, self.must_commit) = (self.outcomes.len(), 0, false);
+        self.extent = Extent::at(self.outcomes.len());
         self.batch.take()
     }
 
@@ -87,7 +102,7 @@ impl Run {
     pub fn left_open(mut self) -> Option<Run> {
         self.batch.as_ref()?;
         self.entries.truncate(self.outcomes.len());
-        self.entries.drain(..mem::take(&mut self.begun));
+        self.entries.drain(..mem::take(&mut self.extent.begun));
         let applied = self.entries.len();
         self.outcomes.drain(..self.outcomes.len() - applied);
         Some(self)

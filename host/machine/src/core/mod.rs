@@ -5,6 +5,7 @@
 //! | [`Core`] | as long as the process |
 //! | [`Loaded`], within it | until a snapshot replaces the database |
 //! | [`Open`], within it | as long as the database is open: until a snapshot replaces it, or a fault |
+//! | [`Untold`], within it | as long as one batch of entries is applied |
 //! | [`Batch`] | as long as one SQLite transaction: dropped whole on rollback, consumed by commit |
 //!
 //! The result of a call is returned by value ([`crate::call`]). The fields are private: other files change them through
@@ -56,10 +57,7 @@ pub(crate) struct Core {
     loaded: Loaded,
     /// Encoded commands of committed transactions that are to be proposed.
     proposals: Vec<Bytes>,
-    /// The events of the current batch of entries, for the listener.
-    announced: Vec<Arc<EntryEvents>>,
-    /// The newest entry of that batch that has emptied the window, or 0.
-    gap: Index,
+    untold: Untold,
     costs: Costs,
     /// Whether the effect digest is left out. Only in benchmarks.
     undigested: bool,
@@ -68,6 +66,14 @@ pub(crate) struct Core {
     connections: Arc<Connections>,
     /// The fault after which the machine refuses all work, because its state in memory may differ from the file.
     fault: Option<MachineFault>,
+}
+
+/// What the listener is told at the end of the current batch of entries.
+#[derive(Default)]
+struct Untold {
+    events: Vec<Arc<EntryEvents>>,
+    /// The newest entry that has emptied the window, or 0.
+    gap: Index,
 }
 
 /// The open database, and what must not outlive it. Empty while the machine is closed, and after a fault.
@@ -140,8 +146,7 @@ impl Core {
             open: Open::new(database),
             loaded,
             proposals: Vec::new(),
-            announced: Vec::new(),
-            gap: 0,
+            untold: Untold::default(),
             costs: Costs::default(),
             undigested: false,
             published,
@@ -288,19 +293,20 @@ impl Core {
 
     /// Keeps the events of an entry for [`Core::tell`].
     pub(crate) fn announce(&mut self, events: EntryEvents) {
-        self.announced.push(Arc::new(events));
+        self.untold.events.push(Arc::new(events));
     }
 
     /// Has [`Core::tell`] leave out the entries up to `index`. Subscribers then look for them in the database, and learn there
     /// that they have left the window.
     pub(crate) fn announce_gap(&mut self, index: Index) {
-        self.gap = index;
+        self.untold.gap = index;
     }
 
     /// Tells the listener of the entries from `after` to `through`. Earlier ones may have been applied again meanwhile.
     pub(crate) fn tell(&mut self, after: Index, through: Index, alarms: AlarmSummary) {
-        let after = mem::take(&mut self.gap).min(through).max(after);
-        let mut range = EventRange { after, through, entries: mem::take(&mut self.announced) };
+        let Untold { events, gap } = mem::take(&mut self.untold);
+        let after = gap.min(through).max(after);
+        let mut range = EventRange { after, through, entries: events };
         range.entries.retain(|entry| entry.index > after && entry.index <= through);
         self.published.tell(&range, alarms);
     }
@@ -330,6 +336,7 @@ impl Core {
 impl Core {
     /// Begins a transaction on the state of the last commit.
     pub(crate) fn begin(&mut self) -> Result<Batch, MachineFault> {
+        self.connections.begin_writing();
         self.database_mut()?.begin()?;
         Ok(Batch::new(self.loaded.committed.clone(), self.open.instance.take()))
     }
@@ -339,7 +346,7 @@ impl Core {
         self.database_mut()?.roll_back()?;
         let committed = self.loaded.committed.meta.applied;
         self.loaded.sessions.forget_from(committed + 1);
-        self.announced.retain(|entry| entry.index <= committed);
+        self.untold.events.retain(|entry| entry.index <= committed);
         self.begin()
     }
 
@@ -372,6 +379,7 @@ impl Core {
         self.published.unsettle(unsettled);
         let committed = &self.loaded.committed;
         self.published.publish(&committed.meta, committed.active.as_ref());
+        self.connections.end_writing();
         self.proposals.extend(asked);
         Ok(Committed { completed, removed, states_left, halting })
     }

@@ -13,8 +13,8 @@ use telegraft_proto::{
     v1::RemovedModules,
 };
 use telegraft_raft::Index;
-use telegraft_sqlite::{Database, database_lost, fault, on_large_stack};
-use telegraft_wasm::{Ask, Compiler, Context, Guest};
+use telegraft_sqlite::{Database, database_lost, on_large_stack};
+use telegraft_wasm::{Ask, Compiler};
 
 use crate::{
     agree::state_digest,
@@ -23,7 +23,7 @@ use crate::{
     options::MachineOptions,
     state::{
         active::{ActiveModule, other_engine},
-        connections::Connections,
+        connections::{Connections, Taken, View},
         history::{self, HistoryRecord},
         limits::{self, Limits},
         published::Published,
@@ -224,11 +224,11 @@ impl MachineReader {
     ) -> Result<T, MachineFault> {
         let connections = &*self.inner.connections;
         let _entered = connections.enter();
-        let mut database = connections.take()?;
-        let meta = begin(&database)?;
+        let Taken { mut database, view, since } = connections.take()?;
+        let meta = view.map_or_else(|| begin(&database), |view| Ok(view.meta))?;
         let result = on(&mut database, meta)?;
-        end(&database)?;
-        connections.give_back(database);
+        database.end_read()?;
+        connections.give_back(Taken { database, view: None, since })?;
         Ok(result)
     }
 }
@@ -247,17 +247,8 @@ pub fn check_folder(compiler: &Compiler, modules: &dyn ModuleStore, folder: &Pat
 
 /// Begins a read transaction, and returns the index and the other values as of which it reads.
 fn begin(database: &Database) -> Result<Meta, MachineFault> {
-    execute(database, "BEGIN -- _telegraft_")?;
+    database.begin_read()?;
     schema::read_meta(database.host())
-}
-
-fn end(database: &Database) -> Result<(), MachineFault> {
-    execute(database, "COMMIT -- _telegraft_")
-}
-
-fn execute(database: &Database, sql: &str) -> Result<(), MachineFault> {
-    let run = || database.host().prepare_cached(sql)?.raw_execute();
-    run().map(drop).map_err(|e| fault(&format!("{sql} failed on a reading connection"), e))
 }
 
 impl Queries for MachineReader {
@@ -282,22 +273,42 @@ impl Queries for MachineReader {
 impl Inner {
     /// Answers a read; `None` if it was canceled before it began. After an error the connection is not used again.
     fn answer(&self, read: &Ask<'_>, cancellation: &Cancellation) -> Result<Option<(Index, Outcome)>, MachineFault> {
-        let mut database = self.connections.take()?;
+        let Taken { mut database, view, since } = self.connections.take()?;
+        let view = match view {
+            Some(view) => Some(view),
+            None => self.begin_view(&mut database, cancellation)?,
+        };
+        let Some(mut view) = view else {
+            return self.connections.give_back(Taken { database, view: None, since }).map(|()| None);
+        };
+        let outcome = match view.active.clone() {
+            None => Err(Cause::NoModuleActive.into()),
+            Some(active) => match other_engine(&active.record, &self.options.engine) {
+                Some(rejection) => Err(rejection),
+                None => {
+                    let (back, outcome) = self.ask(&active, (database, &mut view), read, cancellation)?;
+                    database = back;
+                    outcome
+                }
+            },
+        };
+        let index = view.meta.applied;
+        self.connections.give_back(Taken { database, view: Some(view), since })?;
+        Ok(Some((index, outcome)))
+    }
+
+    /// Begins a read transaction, and finds the module that is active in it; `None` if the read is canceled before that.
+    fn begin_view(&self, database: &mut Database, cancellation: &Cancellation) -> Result<Option<View>, MachineFault> {
         let begun = Instant::now();
-        let (meta, active) = loop {
-            if cancellation.is_canceled() {
-                self.connections.give_back(database);
-                return Ok(None);
-            }
-            let meta = begin(&database)?;
+        while !cancellation.is_canceled() {
+            let meta = begin(database)?;
             database.see_schema()?;
             let active = self.published.active();
-            let published = active.as_ref().map_or(0, |active| active.record.activated_index);
-            if published == meta.activated {
-                break (meta, active);
+            if active.as_ref().map_or(0, |active| active.record.activated_index) == meta.activated {
+                return Ok(Some(View { meta, active, instance: None }));
             }
             // The activation is committed but not yet published: try again.
-            end(&database)?;
+            database.end_read()?;
             if begun.elapsed() > PUBLICATION_WAIT {
                 return Err(MachineFault::new(format!(
                     "the module activated at index {} was not published to readers",
@@ -305,45 +316,43 @@ impl Inner {
                 )));
             }
             std::thread::yield_now();
-        };
-        let outcome = match active {
-            None => Err(Cause::NoModuleActive.into()),
-            Some(active) => match other_engine(&active.record, &self.options.engine) {
-                Some(rejection) => Err(rejection),
-                None => {
-                    let (back, outcome) = ask(&active, database, context(&meta), read, cancellation)?;
-                    database = back;
-                    outcome
-                }
-            },
-        };
-        end(&database)?;
-        self.connections.give_back(database);
-        Ok(Some((meta.applied, outcome)))
+        }
+        Ok(None)
     }
-}
 
-/// Runs a read in a fresh instance.
-fn ask(
-    active: &ActiveModule,
-    mut database: Box<Database>,
-    context: Context,
-    read: &Ask<'_>,
-    cancellation: &Cancellation,
-) -> Result<(Box<Database>, Outcome), MachineFault> {
-    let answer = match Guest::instantiate(&active.prepared, active.limits.instance(), Arc::clone(&active.label), None) {
-        Ok(mut guest) => {
+    /// Runs a read in the view's instance, or in a fresh one. As for an entry, a fresh one decides if the end of the read may
+    /// depend on what the instance did before.
+    fn ask(
+        &self,
+        active: &ActiveModule,
+        (mut database, view): (Box<Database>, &mut View),
+        read: &Ask<'_>,
+        cancellation: &Cancellation,
+    ) -> Result<(Box<Database>, Outcome), MachineFault> {
+        let context = context(&view.meta);
+        loop {
+            let (kept, fresh) = (view.instance.take(), || active.instantiate());
+            let was_kept = kept.is_some();
+            let mut guest = match kept.map_or_else(fresh, Ok) {
+                Ok(guest) => guest,
+                Err(ended) => return Ok((database, Err(ended.rejected()?))),
+            };
             database.enter_query(&active.limits.sql(), &context.stamp(), cancellation);
             let (back, answer) = guest.ask(database, context, read);
             database = back.ok_or_else(database_lost)?;
             database.leave_guest();
-            answer
+            let outcome = match answer {
+                Ok(reply) => Ok(reply),
+                Err(ended) => Err(ended.rejected()?),
+            };
+            let is_sound = !guest.is_dead() && !guest.is_worn();
+            if is_sound && active.reuse && self.compiler.may_keep_for_reads(&mut guest) {
+                view.instance = Some(guest);
+            }
+            if is_sound || !was_kept || cancellation.is_canceled() {
+                return Ok((database, outcome));
+            }
         }
-        Err(ended) => Err(ended),
-    };
-    match answer {
-        Ok(reply) => Ok((database, Ok(reply))),
-        Err(ended) => Ok((database, Err(ended.rejected()?))),
     }
 }
 

@@ -2,8 +2,8 @@
 
 use std::{fmt, sync::Arc};
 
-use telegraft_ports::{Cause, Rejection};
-use telegraft_wasm::{Prepared, Service, label};
+use telegraft_ports::{Cause, Ended, Rejection};
+use telegraft_wasm::{Guest, Prepared, Service, label};
 
 use super::{limits::Limits, record::ModuleRecord};
 
@@ -42,6 +42,11 @@ impl ActiveModule {
             label: label(&record.name, &record.version),
             record,
         }
+    }
+
+    /// Creates a fresh instance.
+    pub(crate) fn instantiate(&self) -> Result<Guest, Ended> {
+        Guest::instantiate(&self.prepared, self.limits.instance(), Arc::clone(&self.label), None)
     }
 
     /// The same module with other limits.

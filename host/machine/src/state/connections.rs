@@ -1,23 +1,63 @@
-//! The database connections of readers.
+//! The database connections of readers, and what they keep from one read to the next.
+//!
+//! As long as nothing is written, a connection keeps its read transaction, and the instance of a module whose activation
+//! allows reuse ([`View`]). The writer ends all views before it begins a transaction. So a view always has the newest state,
+//! and never keeps a WAL checkpoint from copying a commit.
 
 use std::{
     path::{Path, PathBuf},
     sync::{
-        Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
+        Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
 };
 
 use telegraft_ports::MachineFault;
 use telegraft_sqlite::Database;
+use telegraft_wasm::Guest;
+
+use super::{active::ActiveModule, schema::Meta};
+
+/// A read transaction that is open on a connection.
+pub(crate) struct View {
+    pub meta: Meta,
+    pub active: Option<Arc<ActiveModule>>,
+    /// An instance that has answered only reads of this state, so whatever it remembers is still true.
+    pub instance: Option<Guest>,
+}
+
+/// A connection that a read has taken.
+pub(crate) struct Taken {
+    pub database: Box<Database>,
+    pub view: Option<View>,
+    pub since: Quiet,
+}
+
+/// Names a time in which the writer has no transaction; `None` while it has one.
+#[derive(Clone, Copy)]
+pub(crate) struct Quiet(Option<u64>);
+
+#[derive(Default)]
+struct Idle {
+    /// The one that was used last is at the end.
+    connections: Vec<(Box<Database>, Option<View>)>,
+    /// Number of the writer's commits.
+    commits: u64,
+    is_writing: bool,
+}
+
+impl Idle {
+    fn quiet(&self) -> Quiet {
+        Quiet((!self.is_writing).then_some(self.commits))
+    }
+}
 
 /// The connections of readers. The writing half shares them, to close them all when it replaces the database.
 pub(crate) struct Connections {
     path: PathBuf,
     /// Locked for reading by each read while it has a connection.
     gate: RwLock<()>,
-    #[allow(clippy::vec_box, reason = "a guest is lent the box, so the connection never moves")]
-    idle: Mutex<Vec<Box<Database>>>,
+    idle: Mutex<Idle>,
     idle_max: usize,
     /// Whether none are kept open: the machine is closed.
     closed: AtomicBool,
@@ -42,7 +82,7 @@ impl Connections {
         self.waits.store(true, Relaxed);
         let alone = self.gate.write().unwrap_or_else(PoisonError::into_inner);
         self.waits.store(false, Relaxed);
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.idle().connections.clear();
         alone
     }
 
@@ -54,7 +94,7 @@ impl Connections {
     /// Closes the idle connections, and each other one after its read.
     pub(crate) fn keep_none(&self) {
         self.closed.store(true, Relaxed);
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.idle().connections.clear();
     }
 
     /// Keeps idle connections open from here on.
@@ -67,20 +107,48 @@ impl Connections {
         self.gate.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes an idle connection, or opens a new one.
-    pub(crate) fn take(&self) -> Result<Box<Database>, MachineFault> {
-        let idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner).pop();
-        match idle {
-            Some(database) => Ok(database),
-            None => Database::open_reader(&self.path).map(Box::new),
-        }
+    /// Ends all views. Called before the writer begins a transaction.
+    pub(crate) fn begin_writing(&self) {
+        let mut idle = self.idle();
+        idle.is_writing = true;
+        idle.connections.retain_mut(|(database, view)| view.take().is_none() || database.end_read().is_ok());
     }
 
-    /// Returns a connection, for the next read.
-    pub(crate) fn give_back(&self, database: Box<Database>) {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        if idle.len() < self.idle_max && !self.closed.load(Relaxed) {
-            idle.push(database);
+    /// Lets connections keep their views again. Called when a commit is published.
+    pub(crate) fn end_writing(&self) {
+        let mut idle = self.idle();
+        (idle.is_writing, idle.commits) = (false, idle.commits + 1);
+    }
+
+    /// Takes an idle connection, or opens a new one.
+    pub(crate) fn take(&self) -> Result<Taken, MachineFault> {
+        let (found, since) = {
+            let mut idle = self.idle();
+            (idle.connections.pop(), idle.quiet())
+        };
+        let (database, view) = match found {
+            Some(found) => found,
+            None => (Box::new(Database::open_reader(&self.path)?), None),
+        };
+        Ok(Taken { database, view, since })
+    }
+
+    /// Returns a connection, for the next read. Ends its view, unless nothing was written since it was taken.
+    pub(crate) fn give_back(&self, Taken { database, mut view, since }: Taken) -> Result<(), MachineFault> {
+        let mut idle = self.idle();
+        if view.is_some() && (since.0.is_none() || since.0 != idle.quiet().0) {
+            drop(idle);
+            view = None;
+            database.end_read()?;
+            idle = self.idle();
         }
+        if idle.connections.len() < self.idle_max && !self.closed.load(Relaxed) {
+            idle.connections.push((database, view));
+        }
+        Ok(())
+    }
+
+    fn idle(&self) -> MutexGuard<'_, Idle> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -10,11 +10,28 @@ use std::{
 };
 
 use telegraft_machine::{Limits, open};
-use telegraft_ports::{Cancellation, Code, Queries, chain};
+use telegraft_ports::{Cancellation, Code, Machine, Queries, chain};
 use telegraft_proto::internal;
 use telegraft_wasm::CompilerOptions;
 
-use crate::probe::{PROBE, Probe, Rig, call, code, compiler, message, number, set};
+use crate::probe::{PROBE, Probe, Rig, call, code, command, compiler, entry, message, number, set};
+
+#[test]
+fn a_read_sees_the_newest_commit_whenever_the_read_before_it_ran() {
+    let mut rig = Rig::probe();
+    let rows = |rig: &Rig| number(&rig.reader.query("q", b"SELECT count(*) FROM t").unwrap().1);
+    for before in 0..6 {
+        assert_eq!(rows(&rig), before);
+        let index = rig.machine.applied_index() + 1;
+        let insert = call("exec", format!("INSERT INTO t VALUES ({before}, 'a')"));
+        rig.machine.apply_ahead(&[entry(index, command(index, insert))]).unwrap();
+        if before % 2 == 1 {
+            assert_eq!(rows(&rig), before, "the transaction is open");
+        }
+        rig.machine.make_visible().unwrap();
+    }
+    assert_eq!(rows(&rig), 6);
+}
 
 #[test]
 fn a_query_cannot_write() {

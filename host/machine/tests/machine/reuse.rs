@@ -4,7 +4,7 @@
 
 use prost::Message;
 use telegraft_attacks::HOSTILE;
-use telegraft_ports::{Code, Digest, Machine, Outcome};
+use telegraft_ports::{Code, Digest, Machine, Outcome, Queries};
 use telegraft_proto::internal::{Command, EndReuse, Limits, command::Body};
 use telegraft_raft::Index;
 use telegraft_wasm::{Compiler, CompilerOptions};
@@ -301,6 +301,27 @@ fn a_reused_instance_keeps_its_memory_until_it_traps_and_a_fresh_one_has_none() 
     assert!(calls > 1 && number(&outcomes[2]) == calls + 2, "{outcomes:?}");
     let outcomes = rig.batch([call("memory", ""), call("trap", "SELECT 1"), call("memory", "")]);
     assert_eq!((number(&outcomes[0]), number(&outcomes[2])), (calls + 3, 1));
+}
+
+#[test]
+fn reads_share_an_instance_only_with_reuse_and_only_until_the_next_write() {
+    for (reuse, expected) in [(false, [1, 1, 1]), (true, [1, 2, 3])] {
+        let mut rig = rig(&PROBE.build(), reuse);
+        for _ in 0..2 {
+            // The reply is the number of the instance's calls.
+            assert_eq!([(); 3].map(|()| number(&rig.reader.query("memory", b"").unwrap().1)), expected);
+            rig.one(call("i", "SELECT 1")).unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_reused_instance_that_dies_does_not_decide_a_read() {
+    let rig = rig(&lying(WORN_OUT), true);
+    for _ in 0..12 {
+        rig.reader.query("z", b"").unwrap().1.unwrap();
+    }
+    assert_eq!(code(&rig.reader.query("trap", b"SELECT 1").unwrap().1), Some(Code::Aborted));
 }
 
 /// After a restart this host's instance is newer than those of the other hosts, so a module that remembers something

@@ -35,6 +35,7 @@ use crate::{
             queue::Queue,
             refusal::{Cause, Refusal},
             telemetry::guests,
+            urgent,
         },
     },
     settings::{Settings, format_duration},
@@ -122,6 +123,7 @@ impl ReadThreads {
 
 /// Answers reads. A machine whose data is damaged is rebuilt.
 fn run(jobs: &Queue<Run>, host: &HostState) -> ! {
+    urgent::become_patient();
     loop {
         let run = jobs.pop();
         if let Some((group, fault)) = run() {

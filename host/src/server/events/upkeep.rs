@@ -46,7 +46,7 @@ async fn tick(hub: &Hub) -> Result<(), Refusal> {
         }
         let has_moved = std::mem::replace(&mut through, hub.look_for_gap()) != through;
         let leader = group.leader();
-        // Hosts hear from each other at every heartbeat, even if all their groups are quiescent.
+        // Hosts hear from each other regularly, even if all their groups are quiescent.
         let is_heard = host.peer(leader).is_some_and(|peer| host.silence(&peer) <= host.settings.raft.election_min);
         let is_led = is_heard || leader == host.id();
         let is_behind = group.positions.commit.load(Relaxed) > through;

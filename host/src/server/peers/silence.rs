@@ -1,4 +1,4 @@
-//! Detects silent hosts. Each host sends something to every other host at least once in a heartbeat interval, whatever
+//! Detects silent hosts. Each host sends something to every other host more than once in an election timeout, whatever
 //! its groups do; quiescent nodes rely on being told when a host does not.
 
 use std::{collections::BTreeSet, sync::Arc};
@@ -16,7 +16,7 @@ pub async fn watch(host: Arc<HostState>, groups: Groups) {
     let raft = &host.settings.raft;
     let mut silent: BTreeSet<NodeId> = BTreeSet::new();
     loop {
-        beat::wait(raft.heartbeat).await;
+        beat::wait(raft.host_heartbeat()).await;
         for (id, (peer, _)) in host.peers().iter() {
             if host.silence(peer) < raft.election_min {
                 silent.remove(id);

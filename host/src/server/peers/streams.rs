@@ -13,7 +13,7 @@ use std::{
 use telegraft_node::Input;
 use telegraft_proto::internal::{HostState as Standing, RaftFrame, RaftFrames, peer_client::PeerClient};
 use telegraft_raft::{MessageKind, NodeId};
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, time::MissedTickBehavior};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status, transport::Channel};
 
@@ -100,8 +100,9 @@ impl Sender {
         let _ = frames.try_send(self.in_frames(std::iter::empty()));
         let mut call = std::pin::pin!(client.raft(request));
         let mut messages = Vec::with_capacity(FRAME_MESSAGES_MAX);
-        let heartbeat = self.host.settings.raft.heartbeat;
-        let (mut signs_of_life, mut spoke) = (tokio::time::interval_at(beat::next(heartbeat), heartbeat), true);
+        let heartbeat = self.host.settings.raft.host_heartbeat();
+        let mut heartbeats = tokio::time::interval_at(beat::next(heartbeat), heartbeat);
+        heartbeats.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
             let count = tokio::select! {
                 biased;
@@ -110,15 +111,12 @@ impl Sender {
                     return Lost::new();
                 }
                 count = outbox.recv_many(&mut messages, FRAME_MESSAGES_MAX) => count,
-                _ = signs_of_life.tick() => {
-                    if !std::mem::replace(&mut spoke, false) {
-                        // If the queue is full, another frame is on its way.
-                        let _ = frames.try_send(self.in_frames(std::iter::empty()));
-                    }
+                _ = heartbeats.tick() => {
+                    // If the queue is full, another frame is on its way.
+                    let _ = frames.try_send(self.in_frames(std::iter::empty()));
                     continue;
                 }
             };
-            spoke = true;
             if count == 0 {
                 return Lost::new();
             }

@@ -1,7 +1,7 @@
 //! The times at which the host's periodic tasks run: the multiples of their intervals. Tasks that are due together share one
 //! wake-up of their thread, which costs an idle host more than their work.
 //!
-//! The multiples are those of the wall clock at the start of the process. So the signs of life of hosts whose clocks agree
+//! The multiples are those of the wall clock at the start of the process. So the heartbeats of hosts whose clocks agree
 //! also arrive together.
 
 use std::{

@@ -3,6 +3,7 @@
 //!
 //! They ask Linux for a short time slice, with which they run sooner after a wake-up (sched_setattr(2), since Linux 6.12).
 //! In a process with a lowered priority they also return to the normal one, as far as the system permits.
+//! The threads for reads do the opposite, and let the running thread finish its slice.
 
 use std::{cell::Cell, sync::OnceLock};
 
@@ -28,7 +29,7 @@ pub fn become_urgent() {
     if let Some(&usual) = USUAL_NICE.get()
         && !IS_URGENT.replace(true)
     {
-        let nice = (usual.min(0)..=usual).find(|nice| system::schedule(*nice, SLICE_NS));
+        let nice = (usual.min(0)..=usual).find(|nice| system::schedule(Policy::Normal, *nice, SLICE_NS));
         tracing::debug!(?nice, "a thread has asked for precedence");
     }
 }
@@ -36,13 +37,29 @@ pub fn become_urgent() {
 /// Gives up what a new thread has inherited from an urgent one.
 pub fn become_usual() {
     if let Some(&usual) = USUAL_NICE.get() {
-        system::schedule(usual, 0);
+        system::schedule(Policy::Normal, usual, 0);
     }
+}
+
+/// Keeps this thread from interrupting another one when it is woken. If all cores are busy, the I/O thread then hands over all
+/// calls that have arrived, instead of switching threads for each.
+pub fn become_patient() {
+    if let Some(&usual) = USUAL_NICE.get() {
+        system::schedule(Policy::Batch, usual, 0);
+    }
+}
+
+/// A scheduling policy of Linux (sched(7)).
+enum Policy {
+    Normal,
+    Batch,
 }
 
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code, reason = "the libraries in use have no safe form of the scheduler's interface")]
 mod system {
+    use super::Policy;
+
     const SIZE: u32 = size_of::<libc::sched_attr>() as u32;
     const NORMAL: libc::sched_attr = libc::sched_attr {
         size: SIZE,
@@ -63,9 +80,13 @@ mod system {
         (result == 0 && now.sched_policy == NORMAL.sched_policy).then_some(now.sched_nice)
     }
 
-    /// Sets this thread's nice value and time slice; 0 is the kernel's own slice. Returns whether that was permitted.
-    pub fn schedule(nice: i32, slice_ns: u64) -> bool {
-        let mut wanted = libc::sched_attr { sched_nice: nice, sched_runtime: slice_ns, ..NORMAL };
+    /// Sets this thread's policy, nice value and time slice; 0 is the kernel's own slice. Returns whether that was permitted.
+    pub fn schedule(policy: Policy, nice: i32, slice_ns: u64) -> bool {
+        let sched_policy = match policy {
+            Policy::Normal => NORMAL.sched_policy,
+            Policy::Batch => libc::SCHED_BATCH as u32,
+        };
+        let mut wanted = libc::sched_attr { sched_policy, sched_nice: nice, sched_runtime: slice_ns, ..NORMAL };
         // SAFETY: the call uses one structure, which is complete and lives on this stack; 0 is the calling thread.
         unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw mut wanted, 0) == 0 }
     }
@@ -77,7 +98,7 @@ mod system {
         None
     }
 
-    pub fn schedule(_nice: i32, _slice_ns: u64) -> bool {
+    pub fn schedule(_policy: super::Policy, _nice: i32, _slice_ns: u64) -> bool {
         false
     }
 }

@@ -245,7 +245,12 @@ impl Compiler {
 
     /// Whether an instance may be kept for further calls. Only a limited number may, of all machines together.
     pub fn may_keep(&self, guest: &mut Guest) -> bool {
-        guest.take_slot(&self.inner.kept_slots)
+        guest.take_slot(&self.inner.kept_slots, 0)
+    }
+
+    /// Like [`Self::may_keep`], for an instance that answers reads. These leave most places to instances that apply entries.
+    pub fn may_keep_for_reads(&self, guest: &mut Guest) -> bool {
+        guest.take_slot(&self.inner.kept_slots, engine::KEPT_INSTANCES_MAX / 4 * 3)
     }
 
     /// Waits for one of the instance slots that reads may use; `None` if the read is canceled meanwhile.

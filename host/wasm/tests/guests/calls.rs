@@ -54,7 +54,7 @@ fn memory_that_grows_beyond_the_limit_ends_the_call() {
     let mut data = Data::with("");
     let mut guest = Module::calling(grow).instantiate(limits).unwrap();
     assert_eq!(data.apply(&mut guest, "", "12").unwrap()[..], 2_u32.to_le_bytes());
-    assert!(!guest.is_dead() && !guest.was_refused_growth());
+    assert!(!guest.is_dead() && !guest.is_worn());
     assert_eq!(data.apply(&mut guest, "", "1"), Err(reached.clone()));
     assert!(guest.is_dead());
 
@@ -69,9 +69,9 @@ fn a_guest_is_told_that_its_memory_has_its_own_maximum() {
     let mut data = Data::with("");
     let mut guest = Module { memory: "2 3", ..Module::calling(grow) }.start();
     assert_eq!(data.apply(&mut guest, "", "12").unwrap()[..], (-1_i32).to_le_bytes());
-    assert!(guest.was_refused_growth() && !guest.is_dead());
+    assert!(guest.is_worn() && !guest.is_dead());
     assert_eq!(data.apply(&mut guest, "", "1").unwrap()[..], 2_u32.to_le_bytes());
-    assert!(!guest.was_refused_growth(), "that was the call before");
+    assert!(!guest.is_worn(), "that was the call before");
 }
 
 #[test]
