@@ -295,8 +295,10 @@ impl<S: Storage, R: Responder> Node<S, R> {
                 self.reads.applied(self.raft.applied_index());
             }
             Input::Restored => self.order.restored(ports),
+            Input::Peer(message) if quiescence::is_wake_up(&message) => {}
             // A message the core refuses makes an impossible claim, and changed nothing: the runner reports it.
             Input::Peer(message) => {
+                self.quiescence.hear(&message);
                 if self.leases.admits(&message, self.raft.term()) {
                     if message.kind == MessageKind::TransferLeader {
                         self.leases.transfer_begun(self.raft.term());
@@ -319,6 +321,7 @@ impl<S: Storage, R: Responder> Node<S, R> {
                 self.quiescence.tick();
                 self.raft.tick();
                 self.leases.tick();
+                self.wake_missed_leader(ports);
                 if let Some(token) = self.reads.tick(now, self.config.read_again_ticks) {
                     self.raft.read_index(token);
                 }
@@ -344,10 +347,21 @@ impl<S: Storage, R: Responder> Node<S, R> {
             | Input::Restored
             | Input::DescribeSnapshot { .. }
             | Input::SnapshotSent { .. } => false,
+            Input::Peer(message) if quiescence::is_wake_up(message) => {
+                self.leads() && self.raft.configuration().members().contains(&message.from)
+            }
             Input::Peer(message) => !quiescence::permits(message),
             // A leader without a quorum must step down, and a follower without a leader must campaign.
             Input::Unreachable(peer) => self.leads() || self.raft.leader() == *peer,
             Input::Write(_) | Input::Read(_) | Input::ChangeMembers { .. } | Input::TransferLeader(_) => true,
+        }
+    }
+
+    /// Wakes a quiescent leader when a voter would campaign, if this node is not a voter.
+    fn wake_missed_leader(&mut self, ports: &mut impl Ports) {
+        let (me, term, members) = (self.raft.id(), self.raft.term(), self.raft.configuration());
+        if term > 0 && !members.is_voter(me) && self.quiescence.misses_leader(self.config.election_ticks) {
+            members.all_voters().into_iter().for_each(|voter| ports.send(quiescence::wake_up(me, voter, term)));
         }
     }
 
@@ -365,9 +379,8 @@ impl<S: Storage, R: Responder> Node<S, R> {
         let status = self.raft.status();
         let is_there = |id: NodeId| id == me || status.progress.get(&id).is_some_and(|peer| peer.recent_active);
         let others = || status.progress.iter().filter(|(id, peer)| **id != me && peer.recent_active);
-        let conf_index = self.configurations.newest_index();
         let mut behind = status.progress.iter().filter(|(id, peer)| **id != me && peer.match_index < last);
-        let is_ready = behind.all(|(_, peer)| quiescence::may_leave_out(peer, conf_index));
+        let is_ready = behind.all(|(_, peer)| quiescence::may_leave_out(peer));
         // All live nodes have responded within two election timeouts: the core restarts its count after each.
         let may_be_gone = self.quiescence.is_due(2 * self.config.election_ticks);
         if !may_be_gone && (self.quiescence.has_lost_peer() || others().count() + 1 < status.progress.len()) {

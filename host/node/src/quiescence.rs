@@ -9,22 +9,28 @@
 //! ignores them refuses its vote for longer (see `lease.rs`). A node that is awake while the others are quiescent,
 //! because it missed the heartbeat or was restarted, soon campaigns, which wakes the leader. A quiescent node cannot
 //! notice that its leader is gone: the runner must report it ([`Input::Unreachable`](crate::Input::Unreachable)).
-//! A member that does not know that it votes never campaigns, so the leader stays awake while it lacks entries
-//! ([`may_leave_out`]).
+//! A node that does not vote, or has not learned of its promotion, never campaigns. It asks the voters to wake up instead
+//! ([`WAKE`]). A new learner knows no voters yet, so the leader stays awake while a learner lacks entries.
 
 use telegraft_raft::{
-    Index, Message, MessageKind, PeerProgress,
+    Message, MessageKind, NodeId, PeerProgress, Term,
     defects::{self, Defect},
 };
 
 /// The `context` of a leader's last heartbeat. Nodes that do not know it respond as usual.
 const QUIESCE: &[u8] = b"quiesce";
 
+/// The `context` of a response to no heartbeat, which wakes a leader and is not passed to its core. Nodes that do not know it
+/// take it for a late response.
+const WAKE: &[u8] = b"wake";
+
 /// Whether a node is quiescent, or for how long it has been idle.
 pub(crate) struct Quiescence {
     /// Number of idle ticks after which a leader becomes quiescent; `None`: never.
     after_ticks: Option<u32>,
     idle_ticks: u32,
+    /// Number of ticks since the last message of a leader, or since the node has last asked for one.
+    unled_ticks: u32,
     quiescent: bool,
     /// Whether a peer was reported unreachable since the node was last quiescent. The core may still count it as active.
     has_lost_peer: bool,
@@ -32,7 +38,7 @@ pub(crate) struct Quiescence {
 
 impl Quiescence {
     pub(crate) fn new(after_ticks: Option<u32>) -> Self {
-        Quiescence { after_ticks, idle_ticks: 0, quiescent: false, has_lost_peer: false }
+        Quiescence { after_ticks, idle_ticks: 0, unled_ticks: 0, quiescent: false, has_lost_peer: false }
     }
 
     /// Changes the number of idle ticks, unless the node is never to become quiescent.
@@ -64,6 +70,22 @@ impl Quiescence {
 
     pub(crate) fn tick(&mut self) {
         self.idle_ticks = self.idle_ticks.saturating_add(1);
+        self.unled_ticks = self.unled_ticks.saturating_add(1);
+    }
+
+    pub(crate) fn hear(&mut self, message: &Message) {
+        if matches!(message.kind, MessageKind::Heartbeat | MessageKind::Append | MessageKind::Snapshot) {
+            self.unled_ticks = 0;
+        }
+    }
+
+    /// Whether no leader was heard for so many ticks, although one may be quiescent. If so, the count begins again.
+    pub(crate) fn misses_leader(&mut self, ticks: u32) -> bool {
+        let misses = self.after_ticks.is_some() && self.unled_ticks >= ticks;
+        if misses {
+            self.unled_ticks = 0;
+        }
+        misses && !defects::active(Defect::QuiescentWithoutMember)
     }
 
     /// Whether the node has been idle for long enough to become quiescent, plus `more_ticks`.
@@ -72,17 +94,21 @@ impl Quiescence {
     }
 }
 
-/// Whether a group may become quiescent although `member` lacks entries: it is silent, and will campaign when it is back.
-/// `conf_index` is the index of the newest configuration.
-pub(crate) fn may_leave_out(member: &PeerProgress, conf_index: Index) -> bool {
-    // Class 106: a member counts as silent as soon as a check-quorum interval begins, and as a voter in its own view.
-    if defects::active(Defect::QuiescentWithoutMember) {
-        return !member.recent_active && !member.is_learner;
-    }
-    // A member that has acknowledged nothing in this term may have any log. Waiting for it would keep all groups of a
-    // stopped host awake.
-    let lacks_configuration = (1..conf_index).contains(&member.match_index);
-    !member.recent_active && !member.active_before && !member.is_learner && !lacks_configuration
+/// Whether a group may become quiescent although `member` lacks entries: it is a silent voter, which wakes the group when it
+/// is back.
+pub(crate) fn may_leave_out(member: &PeerProgress) -> bool {
+    // Class 106: a member counts as silent as soon as a check-quorum interval begins, and wakes the group only if it campaigns.
+    let active_before = member.active_before && !defects::active(Defect::QuiescentWithoutMember);
+    !member.recent_active && !active_before && !member.is_learner
+}
+
+/// The message that wakes `to` if it leads.
+pub(crate) fn wake_up(from: NodeId, to: NodeId, term: Term) -> Message {
+    Message { term, context: WAKE.into(), ..Message::new(MessageKind::HeartbeatResponse, from, to) }
+}
+
+pub(crate) fn is_wake_up(message: &Message) -> bool {
+    message.kind == MessageKind::HeartbeatResponse && message.context == WAKE
 }
 
 /// Marks a heartbeat as the last one, after which its receiver may become quiescent.

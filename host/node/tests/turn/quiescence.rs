@@ -91,7 +91,7 @@ fn a_leader_stays_awake_until_a_silent_learner_has_the_log() {
 }
 
 #[test]
-fn a_leader_stays_awake_until_a_silent_voter_has_the_entry_that_promotes_it() {
+fn a_voter_that_has_missed_its_promotion_wakes_the_group() {
     let mut world = World::new(100);
     let leader = world.elect(&[1, 2, 3]);
     let member = leader % 3 + 1;
@@ -101,7 +101,7 @@ fn a_leader_stays_awake_until_a_silent_voter_has_the_entry_that_promotes_it() {
         world.give(leader, Input::ChangeMembers { change, responder: Client(1, world.answers.clone()) });
         world.tick(60);
     }
-    assert!(!world.quiescent().contains(&leader));
+    assert!(world.quiescent().contains(&leader), "a silent voter does not keep it awake");
     world.cut_off = None;
     world.tick(60);
     assert_eq!(world.quiescent(), [1, 2, 3]);
