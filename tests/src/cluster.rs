@@ -13,6 +13,7 @@ use tonic::Status;
 
 use crate::{
     client::{HostClient, may_try_again},
+    compiled,
     host::{HostProcess, HostSettings},
     namespaces::Namespaces,
     network::Network,
@@ -409,14 +410,19 @@ impl Cluster {
         found
     }
 
-    /// Uploads and activates a module, and waits until every live host serves it.
+    /// Uploads and activates a module, and waits until every live host serves it. Unlike with [`Cluster::upload`], the hosts
+    /// get it compiled if an earlier test has installed it.
     ///
     /// # Errors
     ///
     /// A host's error, or a host that does not switch to the module.
     pub async fn install(&mut self, bytes: &[u8]) -> Result<ActivatedModule> {
         let through = self.live().first().copied().ok_or_else(|| anyhow!("no host runs"))?;
+        for id in self.live() {
+            let _ = compiled::give(bytes, &self.host(id)?.data_dir());
+        }
         let uploaded = self.upload(through, bytes).await.context("uploading a module")?;
+        let _ = compiled::keep(bytes, &uploaded.digest, &self.host(through)?.data_dir());
         let activated = self.activate(through, &uploaded.digest).await.context("activating a module")?;
         self.wait_for_module(&uploaded.digest).await?;
         Ok(activated)

@@ -14,6 +14,7 @@ pub mod chat;
 pub mod client;
 pub mod cluster;
 pub mod command;
+pub mod compiled;
 pub mod dev;
 pub mod host;
 pub mod http;

@@ -14,6 +14,7 @@ use telegraft_proto::v1::{ActivateModule, CallReply, Consistency, ReadCall, Writ
 use telegraft_tests::{
     client::{HostClient, may_try_again},
     cluster::{Agreement, Cluster, Plan},
+    compiled,
     polling::until,
 };
 use tonic::Status;
@@ -81,6 +82,7 @@ fn every_hostile_module_is_in_the_table_of_outcomes_and_describes_its_attack() -
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn attacks_have_their_documented_outcomes_and_replicas_stay_equal_even_after_a_replay() -> Result<()> {
     let mut cluster = Cluster::start_with(Plan { tables: LIMITS.to_owned(), ..Default::default() }).await?;
+    share_compiled_modules(&cluster)?;
     let mut honest = Honest::default();
     for (number, attack) in chosen().into_iter().enumerate() {
         let begun = std::time::Instant::now();
@@ -96,6 +98,16 @@ async fn attacks_have_their_documented_outcomes_and_replicas_stay_equal_even_aft
     replay(&mut cluster, &before, true).await.context("a replay that is killed halfway")?;
     honest.serve_once(cluster.clients()).await.context("after the replays")?;
     cluster.passed()
+}
+
+/// Gives all hosts one cache, so that only the host that takes an upload compiles it.
+fn share_compiled_modules(cluster: &Cluster) -> Result<()> {
+    let cache = |id| cluster.host(id).map(|host| host.data_dir().join(compiled::CACHE));
+    for id in [2, 3] {
+        fs::remove_dir(cache(id)?)?;
+        std::os::unix::fs::symlink(cache(1)?, cache(id)?)?;
+    }
+    Ok(())
 }
 
 /// Runs one module: activates it, sends the attack as a write while other clients are served, and then as a read to

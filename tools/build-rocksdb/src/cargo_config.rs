@@ -4,6 +4,7 @@
 
 use std::{
     fs, io,
+    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
 };
 
@@ -16,7 +17,7 @@ const OWNED: &str = "# Written by `make`";
 const WHY: &str = "(tools/build-rocksdb). Without this file cargo compiles RocksDB itself, in a quarter of an hour.";
 
 /// The setting that saves the optimization of test programs. Its path is relative to the workspace's root.
-const WRAPPER: &str = "[build]\nrustc-workspace-wrapper = \"tools/rustc-wrapper\"\n";
+const WRAPPER: &str = "[build]\nrustc-workspace-wrapper = \".cargo/rustc-wrapper\"\n";
 
 /// Writes the file for this library, unless it is up to date.
 ///
@@ -27,6 +28,7 @@ pub fn write(workspace: &Path, library: &Path) -> Result<()> {
     let path = file(workspace);
     let library = library.to_str().with_context(|| format!("{} is not UTF-8", library.display()))?;
     let text = text(library);
+    write_wrapper(&path.with_file_name("rustc-wrapper"))?;
     let now = match fs::read_to_string(&path) {
         Ok(now) => now,
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
@@ -41,8 +43,21 @@ pub fn write(workspace: &Path, library: &Path) -> Result<()> {
         }
         bail!("{} is not written by `make`: add to it, or remove it\n\n{text}", path.display());
     }
-    let made = fs::create_dir_all(path.with_file_name("")).and_then(|()| fs::write(&path, text));
-    made.with_context(|| format!("cannot write {}", path.display()))
+    fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Writes the script beside the file that names it, so that both stay when another commit is checked out.
+fn write_wrapper(path: &Path) -> Result<()> {
+    const SCRIPT: &str = include_str!("rustc-wrapper.sh");
+    let write = || {
+        if fs::read_to_string(path).is_ok_and(|now| now == SCRIPT) {
+            return Ok(());
+        }
+        fs::create_dir_all(path.with_file_name(""))?;
+        fs::write(path, SCRIPT)?;
+        fs::set_permissions(path, fs::Permissions::from_mode(0o755))
+    };
+    write().with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Whether this program has written the file, with this library.
