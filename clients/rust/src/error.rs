@@ -66,7 +66,8 @@ impl Error {
         let causes = || std::iter::successors(status.source(), |&cause| cause.source());
         let applied = if causes().any(|cause| cause.is::<ConnectError>()) { Applied::No } else { Applied::Unknown };
         let message = causes().last().map_or_else(|| status.message().to_owned(), ToString::to_string);
-        Self { retry_delay, ..Self::new(status.code(), message, applied) }
+        let error = Self { retry_delay, ..Self::new(status.code(), message, applied) };
+        if status.source().is_some() { error.caused_by(status.clone()) } else { error }
     }
 
     /// Whether another attempt may have another result.

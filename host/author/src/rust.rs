@@ -44,7 +44,8 @@ pub fn build(project: &Path, _: &Manifest, out: &Path, say: &mut dyn FnMut(&str)
 
 fn cargo(project: &Path) -> Command {
     let mut command = Command::new("cargo");
-    command.current_dir(project);
+    // Cargo mixes the path of this wrapper into the names of symbols, which may change the module's digest.
+    command.current_dir(project).env("RUSTC_WORKSPACE_WRAPPER", "");
     // If cargo started this process (`cargo run`, a test), its own variables would cause needless
     // rebuilds of the module.
     for (name, _) in env::vars_os() {

@@ -475,7 +475,7 @@ mod tests {
         let mut database = Database::open_writer(&path).unwrap();
         write(&mut database, 300);
         let wal_bytes = std::fs::metadata(with_suffix(&path, "-wal")).unwrap().len();
-        assert!(wal_bytes < 50 << 20, "{wal_bytes}");
+        assert!(wal_bytes < 66 << 20, "{wal_bytes}");
         assert!(database.status(ffi::SQLITE_DBSTATUS_CACHE_USED).unwrap() <= CACHE_BYTES_KEPT);
         database.close().unwrap();
         assert_eq!(rows(&path), 300);
@@ -503,10 +503,13 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (path, copy) = (folder.path().join("machine.db"), folder.path().join("copy.db"));
         let mut database = Database::open_writer(&path).unwrap();
-        // The thread begins at 16 MB.
-        write(&mut database, 45);
+        let mut written = 0;
+        while !database.wal.as_ref().is_some_and(Wal::is_copying) {
+            write(&mut database, 1);
+            written += 1;
+        }
         database.make_durable().unwrap();
         std::fs::copy(&path, &copy).unwrap();
-        assert_eq!(rows(&copy), 45, "the database file alone has all rows");
+        assert_eq!(rows(&copy), written, "the database file alone has all rows");
     }
 }

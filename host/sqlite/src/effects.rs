@@ -136,15 +136,23 @@ impl Effects {
 
     /// Begins an entry that may add at most `grown_max` logical bytes to the data.
     pub fn begin(&self, grown_max: i64) {
-        self.outgrown.store(false, Relaxed);
-        self.recorder().entry = EntryEffects { grown_max, ..EntryEffects::default() };
+        self.replace_entry(|_| EntryEffects { grown_max, ..EntryEffects::default() });
     }
 
     /// Discards the effects of an entry that was undone. The entry may begin again.
     pub fn forget(&self) {
+        self.replace_entry(|old| EntryEffects {
+            grown_max: old.grown_max,
+            watched: old.watched.take(),
+            ..EntryEffects::default()
+        });
+    }
+
+    /// Replaces all that lives as long as an entry. `outgrown` is apart from the rest, so that it is read without the lock.
+    fn replace_entry(&self, new: impl FnOnce(&mut EntryEffects) -> EntryEffects) {
         self.outgrown.store(false, Relaxed);
         let entry = &mut self.recorder().entry;
-        *entry = EntryEffects { grown_max: entry.grown_max, watched: entry.watched.take(), ..EntryEffects::default() };
+        *entry = new(entry);
     }
 
     /// Lists the changes of these tables in the entry that has begun.

@@ -129,6 +129,11 @@ impl Wal {
         self.retries > 0
     }
 
+    #[cfg(test)]
+    pub(crate) fn is_copying(&self) -> bool {
+        self.copying.is_some()
+    }
+
     /// Waits until no pages are being copied. SQLite runs only one WAL checkpoint at a time.
     pub(crate) fn wait(&mut self) -> Result<(), MachineFault> {
         let Some(thread) = self.copying.take() else { return Ok(()) };

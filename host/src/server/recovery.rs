@@ -1,4 +1,4 @@
-//! Makes a cluster of one host from its data, for the case that the other hosts are lost for good and no majority is left.
+//! Makes a cluster of one host from its data, after a majority of the hosts was permanently lost.
 //!
 //! All of the host's logs get an entry that removes the other members. The host then elects itself, and commits everything
 //! that it has: the cluster may have acknowledged any of its entries. Entries that only the lost hosts had are gone. The
@@ -151,7 +151,7 @@ impl Survivor {
             let addresses = host.peer_address.to_socket_addrs().into_iter().flatten();
             if addresses.into_iter().any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok()) {
                 bail!(
-                    "host {} answers at {}: start this host again, so that both may be a majority; or stop that one for good first",
+                    "host {} answers at {}: start this host again, so that both may be a majority; or stop that one permanently first",
                     host.id,
                     host.peer_address
                 );

@@ -113,7 +113,7 @@ keys! {
     "overload.uploads_max", overload.uploads_max, small, "N", "Modules and backups that this host receives at a time";
     "overload.transfer_time", overload.transfer_time, duration, "TIME", "Time for a client to send a request or to read a reply, plus 1s for each 64KiB";
     "overload.queue_time_max", overload.queue_time_max, duration, "TIME", "Expected time in a machine's queue above which calls of busy connections are refused";
-    "overload.urgent_threads", overload.urgent_threads, boolean, "BOOL", "The threads of consensus ask for a short time slice, and for normal priority if the host's is lower";
+    "overload.urgent_threads", overload.urgent_threads, boolean, "BOOL", "The threads of consensus ask for a short time slice, and for normal priority if the host's is lower; those of reads interrupt no others";
     "events.subscribers_max", events.subscribers_max, count, "N", "Subscribers of all machines on this host";
     "events.topics_max", events.topics_max, count, "N", "Topics and prefixes of one subscription";
     "events.subscriber_bytes_max", events.subscriber_bytes_max, size, "SIZE", "Bytes of events in one subscriber's queue, beyond which it reads them from the database";

@@ -211,9 +211,9 @@ impl RaftSettings {
     }
 
     /// Interval at which a host tells each other host that it is up, even if its groups are quiescent. A host counts as silent
-    /// after `election_min`.
+    /// after `election_min`. Hosts may differ in that, so a longer one does not make this longer than two heartbeats.
     pub fn host_heartbeat(&self) -> Duration {
-        self.heartbeat.max(self.election_min * 2 / 3)
+        self.heartbeat.max((self.heartbeat * 2).min(self.election_min * 2 / 3))
     }
 
     /// How long a leader may rely on a majority's reply, counted from its request. `None` if it asks before each read.

@@ -58,7 +58,7 @@ pub enum HandshakeError {
     OtherHost(String),
     /// Any other failure of the protocol.
     #[error("the TLS handshake failed: {0}")]
-    Other(String),
+    Other(Box<dyn Error + Send + Sync>),
 }
 
 impl HandshakeError {
@@ -72,7 +72,7 @@ impl HandshakeError {
             Some(rustls::Error::InvalidMessage(_)) => Self::Plaintext,
             Some(rustls::Error::InvalidCertificate(why)) => Self::Untrusted(why.clone()),
             Some(rustls::Error::AlertReceived(alert)) => Self::Refused(*alert),
-            Some(other) => Self::Other(other.to_string()),
+            Some(other) => Self::Other(other.clone().into()),
             None => Self::Closed,
         }
     }
@@ -138,7 +138,7 @@ pub async fn handshake(
 ) -> Result<(Stream, Option<Facts>), HandshakeError> {
     let name = address.rsplit_once(':').map_or(address, |(name, _)| name).trim_matches(['[', ']']);
     let name = ServerName::try_from(name.to_owned())
-        .map_err(|_| HandshakeError::Other(format!("{name:?} is neither a DNS name nor an IP address")))?;
+        .map_err(|_| HandshakeError::Other(format!("{name:?} is neither a DNS name nor an IP address").into()))?;
     let exchange = async {
         let mut stream = TlsConnector::from(config).connect(name, socket).await?;
         // In TLS 1.3 a client's handshake ends before the server has judged its certificate. A refusal would look like a

@@ -37,10 +37,10 @@ pub const SETTINGS: u32 = 3;
 /// at most [`KEPT_INSTANCES_MAX`] are kept, so that applying entries and inspecting uploads always find one.
 pub(crate) const INSTANCES_MAX: u32 = 128;
 
-/// Maximum number of guest instances that machines keep for reuse. Further machines get fresh ones.
+/// Maximum number of guest instances that machines keep for reuse, for entries or for reads. Further machines get fresh ones.
 pub(crate) const KEPT_INSTANCES_MAX: u32 = 64;
 
-/// Maximum number of guest instances for reads in one engine at a time.
+/// Maximum number of reads that run in one engine at a time, each in one instance.
 pub(crate) const QUERY_INSTANCES_MAX: u32 = 40;
 
 /// Maximum number of core instances in one component. Modules in Rust and JavaScript have 3; one in Python has 38, most

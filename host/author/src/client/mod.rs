@@ -144,7 +144,7 @@ mod tests {
                 (FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).unwrap(), tempfile::tempdir().unwrap());
             change(&mut set.file[0]);
             let error = generate(&set.encode_to_vec(), Language::Rust, out.path()).unwrap_err();
-            assert!(error.to_string().contains(" is not a "), "{error}");
+            assert!(telegraft_ports::chain(&error).contains(" is not a "), "{error:?}");
         }
     }
 }

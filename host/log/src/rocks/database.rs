@@ -205,7 +205,7 @@ fn open_database(path: &Path, sizes: &Options, exists: bool, merges: Merges) -> 
     let settings = options::database(sizes);
     if exists {
         if let Some(damage) = wal::find_damage(path).map_err(io_error(path, "reading the write-ahead files"))? {
-            return Err(OpenError::corrupt(path, damage.to_string()));
+            return Err(OpenError::corrupt(path, damage));
         }
         let found = DB::list_cf(&settings, path).map_err(store_error(path))?;
         let ours = |name: &String| [rocksdb::DEFAULT_COLUMN_FAMILY_NAME, STATE_FAMILY].contains(&name.as_str());

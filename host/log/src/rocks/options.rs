@@ -22,7 +22,7 @@ pub struct Options {
 impl Default for Options {
     fn default() -> Self {
         Self {
-            tail_cache_bytes: 4 << 20,
+            tail_cache_bytes: 2 << 20,
             memtable_bytes: 4 << 20,
             wal_bytes_max: 16 << 20,
             block_cache_bytes: 2 << 20,

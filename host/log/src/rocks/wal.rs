@@ -52,6 +52,8 @@ pub(super) struct Damage {
     lost: BTreeMap<u64, Index>,
 }
 
+impl std::error::Error for Damage {}
+
 impl fmt::Display for Damage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { file, offset, reason, lost } = self;

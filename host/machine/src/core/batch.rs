@@ -46,7 +46,7 @@ pub(crate) struct Batch {
     pub(super) removed: Vec<Digest>,
     /// Encoded commands that are to be proposed.
     pub(super) asked: Vec<Bytes>,
-    /// Whether an alarm was raised.
+    /// Whether a warning was raised.
     pub(super) alarmed: bool,
     /// The newest checkpoint at which this replica has the majority's digest, or 0.
     pub(super) verified: Index,
@@ -202,7 +202,7 @@ impl Batch {
         self.removed.push(digest);
     }
 
-    /// Queues the alarms to be published.
+    /// Queues the warnings to be published.
     pub(crate) fn raise_alarm(&mut self) {
         self.alarmed = true;
     }

@@ -187,7 +187,7 @@ impl MachineReader {
         self.inner.published.data_bytes()
     }
 
-    /// The newest alarms, the newest first. Cheap.
+    /// The newest warnings, the newest first. Cheap.
     #[must_use]
     pub fn alarms(&self) -> Vec<String> {
         self.inner.published.alarms().to_vec()

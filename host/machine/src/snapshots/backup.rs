@@ -224,6 +224,9 @@ pub enum BadBackup {
     /// Its first entry does not describe a backup.
     #[error("it does not begin with a description of a backup (backup.json)")]
     NoInfo,
+    /// An entry that describes the backup is not the expected JSON.
+    #[error("its entry {0} is malformed")]
+    Malformed(&'static str, #[source] serde_json::Error),
     /// It was made by a later version.
     #[error("it has format {0}, and this version reads formats up to {FORMAT}: use the version that made it")]
     Later(u32),
@@ -260,9 +263,10 @@ fn info_of<R: Read>(first: Option<io::Result<tar::Entry<'_, R>>>) -> Result<Back
     let mut text = Vec::new();
     entry.take(INFO_BYTES_MAX).read_to_end(&mut text)?;
     // A later format may have other fields.
-    let value: serde_json::Value = serde_json::from_slice(&text).map_err(|_| BadBackup::NoInfo)?;
+    let value: serde_json::Value =
+        serde_json::from_slice(&text).map_err(|error| BadBackup::Malformed(INFO_ENTRY, error))?;
     match value["format"].as_u64().and_then(|format| u32::try_from(format).ok()) {
-        Some(FORMAT) => serde_json::from_value(value).map_err(|_| BadBackup::NoInfo),
+        Some(FORMAT) => serde_json::from_value(value).map_err(|error| BadBackup::Malformed(INFO_ENTRY, error)),
         Some(later) => Err(BadBackup::Later(later)),
         None => Err(BadBackup::NoInfo),
     }

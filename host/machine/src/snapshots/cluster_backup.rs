@@ -229,7 +229,8 @@ fn walk<R: Read>(entries: tar::Entries<'_, R>, verify: bool) -> Result<ClusterIn
         _ => Err(damaged("an entry is missing or unreadable: is the file complete?")),
     };
     let first = text_of(next()?, FIRST_ENTRY)?;
-    let format = serde_json::from_slice::<Version>(&first).map_err(|_| BadBackup::NoInfo)?.format;
+    let format =
+        serde_json::from_slice::<Version>(&first).map_err(|error| BadBackup::Malformed(FIRST_ENTRY, error))?.format;
     if format != FORMAT {
         return Err(BadBackup::Later(format));
     }
@@ -251,7 +252,7 @@ fn walk<R: Read>(entries: tar::Entries<'_, R>, verify: bool) -> Result<ClusterIn
         return Err(damaged("its end is wrong: is the file complete?"));
     }
     let mut info: ClusterInfo =
-        serde_json::from_slice(&contents).map_err(|_| damaged(format!("{CONTENTS_ENTRY} is no list of machines")))?;
+        serde_json::from_slice(&contents).map_err(|error| BadBackup::Malformed(CONTENTS_ENTRY, error))?;
     let mut names = BTreeSet::new();
     for machine in &mut info.machines {
         match places.get_mut(machine.entry.wrapping_sub(1)).and_then(Option::take) {

@@ -1,5 +1,5 @@
 //! The history of a machine, for operators: one line for each entry that changed its module or limits, was refused such
-//! a change, or raised an alarm. It is replicated, and keeps the newest [`KEPT`] lines.
+//! a change, or raised a warning. It is replicated, and keeps the newest [`KEPT`] lines.
 
 use rusqlite::{Connection, params};
 use telegraft_ports::{Digest, MachineFault};
@@ -55,10 +55,10 @@ impl Happened {
     }
 }
 
-/// The events that are alarms.
+/// The events that are warnings.
 const ALARMS: [Happened; 2] = [Happened::ReuseEnded, Happened::ReplicasDiffer];
 
-/// Maximum number of alarms that are shown.
+/// Maximum number of warnings that are shown.
 const ALARMS_SHOWN: usize = 16;
 
 /// A line of a machine's history.
@@ -156,7 +156,7 @@ pub(crate) fn modules_removed(conn: &Connection) -> Result<Index, MachineFault> 
     })
 }
 
-/// The newest alarms, the newest first.
+/// The newest warnings, the newest first.
 pub(crate) fn alarms(conn: &Connection) -> Result<Vec<String>, MachineFault> {
     let is_alarm = |record: &HistoryRecord| ALARMS.iter().any(|alarm| alarm.as_str() == record.what);
     let records = newest(conn, KEPT as usize)?;

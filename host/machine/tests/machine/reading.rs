@@ -19,11 +19,11 @@ use crate::probe::{PROBE, Probe, Rig, call, code, command, compiler, entry, mess
 #[test]
 fn a_read_sees_the_newest_commit_whenever_the_read_before_it_ran() {
     let mut rig = Rig::probe();
-    let rows = |rig: &Rig| number(&rig.reader.query("q", b"SELECT count(*) FROM t").unwrap().1);
+    let rows = |rig: &Rig| rig.number("SELECT count(*) FROM t");
     for before in 0..6 {
         assert_eq!(rows(&rig), before);
         let index = rig.machine.applied_index() + 1;
-        let insert = call("exec", format!("INSERT INTO t VALUES ({before}, 'a')"));
+        let insert = call("exec", format!("INSERT INTO t VALUES ({before}, 'v{before}')"));
         rig.machine.apply_ahead(&[entry(index, command(index, insert))]).unwrap();
         if before % 2 == 1 {
             assert_eq!(rows(&rig), before, "the transaction is open");

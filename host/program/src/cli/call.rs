@@ -301,7 +301,7 @@ pub async fn call(target: &Target, args: &CallArgs, output: Output) -> Result<()
         .map_err(|error| Failure::usage(format!("{} is not a valid gRPC path: {error}", method.name)))?;
     let mut client = Grpc::new(connection.channel.clone()).max_decoding_message_size(usize::MAX);
     let reply = async {
-        client.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
+        client.ready().await.map_err(|error| Status::unavailable(telegraft_ports::chain(&error)))?;
         client.unary(request, path, Bare).await
     };
     let failure = if method.query { Failure::of_read } else { Failure::of_status };

@@ -198,7 +198,8 @@ impl Past {
     /// The error for a backup that was not read. It has advice if the file is damaged, and another one leads to its state.
     pub fn unusable(&self, kept: &Kept, bad: BadBackup) -> anyhow::Error {
         let replaces = |other: &Kept| other.index < kept.index && end_of(&self.segments, other.index) >= kept.index;
-        let is_spare = matches!(bad, BadBackup::Damaged(_) | BadBackup::NoInfo) && self.backups.iter().any(replaces);
+        let is_spare = matches!(bad, BadBackup::Damaged(_) | BadBackup::NoInfo | BadBackup::Malformed(..))
+            && self.backups.iter().any(replaces);
         let advice = if is_spare { " (move it aside to replay from an older one)" } else { "" };
         anyhow::Error::new(bad).context(format!("the backup {} cannot be used{advice}", kept.name()))
     }

@@ -200,7 +200,7 @@ impl Verdict {
             let names: Vec<&str> = engines.into_iter().collect();
             self.notes.push(format!("the hosts' engines differ: {}", names.join("; ")));
         }
-        // Alarms belong to the machine, so all hosts usually have the same ones. List each alarm once, with the first
+        // Warnings belong to the machine, so all hosts usually have the same ones. List each one once, with the first
         // host that reports it.
         let mut alarms: BTreeSet<&str> = BTreeSet::new();
         for (id, machine) in &machines {

@@ -302,7 +302,7 @@ impl Hosts {
             } else {
                 let record = self.host.directory.current().machines.get(group).cloned();
                 let other = match record {
-                    Some(record) if !is_everywhere(&record) => ", or drop the machine if its data is lost for good",
+                    Some(record) if !is_everywhere(&record) => ", or drop the machine if its data is permanently lost",
                     _ => "",
                 };
                 format!(

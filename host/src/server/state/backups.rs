@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-/// Duration of one round over all machines at which an alarm is raised. A call that hangs reports no failure.
+/// Duration of one round over all machines at which a warning is raised. A call that hangs reports no failure.
 const ROUND_TIME_MAX: Duration = Duration::from_secs(300);
 
 /// Time beyond `backups.interval` after which a backup is late. Hosts look into a bucket every ten minutes, a leader waits for

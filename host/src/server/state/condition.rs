@@ -147,7 +147,7 @@ pub fn lacks_space(host: &HostState, group: &GroupState) -> Option<String> {
     ))
 }
 
-/// The voters with full disks, if the others that can be reached are no majority. Otherwise empty.
+/// The voters with full disks, if the others that can be reached are not a majority. Otherwise empty.
 fn full_voters(
     members: &ConfState,
     is_full: impl Fn(NodeId) -> bool,

@@ -1,4 +1,4 @@
-//! The TLS of one port: its current certificates, their reloading when the files change, and their alarms.
+//! The TLS of one port: its current certificates, their reloading when the files change, and their warnings.
 //!
 //! Files are compared by content, once a second. That also notices a folder or a link that was replaced.
 

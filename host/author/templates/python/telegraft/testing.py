@@ -47,7 +47,7 @@ class MemoryStore(Store):
         except sqlite3.IntegrityError as error:
             raise StoreError("constraint", str(error)) from None
         except sqlite3.Error as error:
-            kind = "too-large" if "too big" in str(error) else "invalid"
+            kind = "too-large" if isinstance(error, sqlite3.DataError) else "invalid"
             raise StoreError(kind, str(error)) from None
 
     def execute(self, sql, *params):
