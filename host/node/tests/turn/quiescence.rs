@@ -102,6 +102,7 @@ fn a_voter_that_has_missed_its_promotion_wakes_the_group() {
         world.tick(60);
     }
     assert!(world.quiescent().contains(&leader), "a silent voter does not keep it awake");
+    world.give(member, Input::Unreachable(leader));
     world.cut_off = None;
     world.tick(60);
     assert_eq!(world.quiescent(), [1, 2, 3]);
@@ -110,17 +111,18 @@ fn a_voter_that_has_missed_its_promotion_wakes_the_group() {
 
 #[test]
 fn a_leader_stays_awake_for_a_follower_that_responds_and_is_behind() {
-    let mut world = World::new(100);
-    let leader = world.elect(&[1, 2, 3]);
-    // In each round, the responses of the first follower arrive before those of the last one.
-    let last = if leader == 3 { 2 } else { 3 };
-    world.gets_no_appends = Some(last);
-    world.write(leader, 7);
-    for _ in 0..100 {
-        world.tick(1);
-        assert_eq!(world.quiescent(), []);
+    // The responses of one of the followers arrive after those of the other.
+    for offset in [0, 1] {
+        let mut world = World::new(100);
+        let leader = world.elect(&[1, 2, 3]);
+        world.gets_no_appends = Some((leader + offset) % 3 + 1);
+        world.write(leader, 7);
+        for _ in 0..100 {
+            world.tick(1);
+            assert_eq!(world.quiescent(), []);
+        }
+        world.gets_no_appends = None;
+        world.tick(20);
+        assert_eq!(world.quiescent(), [1, 2, 3]);
     }
-    world.gets_no_appends = None;
-    world.tick(20);
-    assert_eq!(world.quiescent(), [1, 2, 3]);
 }
