@@ -363,6 +363,8 @@ async fn is_not_ready_without_data(cluster: &Cluster, id: u64) -> Result<()> {
     let read = KvClient::new(cluster.client(id)?.channel()).get(GetRequest { key: "a".into() }).await;
     let is_refused = ready.status == 503 && read.as_ref().is_err_and(|status| status.code() == Code::Unavailable);
     ensure!(is_refused || has_data().await, "{ready:?}, {read:?}");
+    let sql = at(cluster.client(id)?, &["sql", "SELECT count(*) FROM pairs"]).await?;
+    ensure!(sql.code == 0 || sql.stderr.contains("still copying"), "{sql:?}");
     Ok(())
 }
 

@@ -74,7 +74,10 @@ mod tests {
         settings.access.required = true;
         assert!(matches!(&settings.exposures()[..], [tokens, _] if tokens.contains("without TLS")));
         settings.tls.folder = "certs".into();
+        settings.access.anonymous = vec!["read@catalog".into()];
         assert!(settings.exposures().is_empty());
+        settings.access.anonymous.push("admin".into());
+        assert!(matches!(&settings.exposures()[..], [anyone] if anyone.contains("the grant admin")));
     }
 
     #[test]

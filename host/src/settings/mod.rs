@@ -97,7 +97,12 @@ impl Settings {
             !address.ip().is_loopback() && (!port.is_on() || port.plaintext != Plaintext::Refuse)
         };
         let is_open = !self.access.required && !self.tls.require_client_cert && !clients.ip().is_loopback();
+        let is_read = |grant: &&String| grant.split('@').next() == Some("read");
+        let for_strangers = self.access.anonymous.iter().find(|grant| !is_read(grant));
+        let for_strangers =
+            for_strangers.filter(|_| !is_open && !self.tls.require_client_cert && !clients.ip().is_loopback());
         let found = [
+            for_strangers.map(|grant| format!("whoever reaches {clients} has the grant {grant} (access.anonymous)")),
             is_open.then(|| {
                 format!("whoever reaches {clients} can read, change and delete all data: set access.required (docs/access.md)")
             }),

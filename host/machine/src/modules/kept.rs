@@ -8,17 +8,17 @@
 //! events. The host's other tables stay unchanged.
 
 use std::{
-    fs,
+    fs, io,
     path::{Path, PathBuf},
 };
 
 use rusqlite::{Connection, OpenFlags, limits::Limit, types::ValueRef};
-use telegraft_ports::{Cause, Ended, MachineFault};
+use telegraft_ports::{Cause, Ended, FaultKind, MachineFault};
 use telegraft_raft::Index;
 use telegraft_sqlite::{
-    CopyOptions, Database, SQL_BYTES_MAX, copy, copy_offsets, fault,
+    Background, CopyOptions, Database, SQL_BYTES_MAX, checksums, copy, copy_offsets, fault,
     files::{file_fault, remove_database, sync_dir},
-    is_guests, is_without_rowid, quote,
+    is_guests, is_without_rowid, on_large_stack, quote,
 };
 
 use crate::state::schema;
@@ -28,6 +28,9 @@ const SQL_BYTES_HOST: i32 = 1_000_000_000;
 
 /// The parts of a file's name before and after the index of the activation.
 const NAME: (&str, &str) = ("kept-", ".db");
+
+/// The content of a file that stands for a lost state.
+const LOST: &[u8] = b"This kept state was damaged, and is lost.\n";
 
 /// Bytes that must stay free in addition to a kept state, for what the activation and the log write meanwhile.
 const SPACE_LEFT_BYTES: u64 = 32 << 20;
@@ -63,6 +66,39 @@ pub(crate) fn is_sound(dir: &Path, at: Index) -> bool {
         schema::read_meta(kept.host()).ok().map(|meta| meta.applied)
     };
     applied() == Some(at.saturating_sub(1))
+}
+
+/// Checks that the file is undamaged, page by page and in the background, or stands for a state that was [lost](mark_lost).
+pub(crate) fn check(dir: &Path, at: Index) -> Result<(), MachineFault> {
+    let path = path(dir, at);
+    let bytes = fs::metadata(&path).map_or(0, |file| file.len());
+    if bytes == LOST.len() as u64 && fs::read(&path).is_ok_and(|text| text == LOST) {
+        return Ok(());
+    }
+    let mut background = Background::begin();
+    let found = fs::File::open(&path).and_then(|file| checksums::first_damaged(file, || background.pause()));
+    let why = match found {
+        Ok(None) if on_large_stack(|| is_sound(dir, at)) => return Ok(()),
+        Ok(None) => "it is not the state before that activation".to_owned(),
+        Ok(Some(page)) => format!("page {page} is missing or does not fit its checksum"),
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => "it is too short".to_owned(),
+        Err(error) => return Err(file_fault("read", &path, error)),
+    };
+    Err(damaged(&path, &why))
+}
+
+/// The fault of a kept state's file.
+pub(crate) fn damaged(path: &Path, why: &str) -> MachineFault {
+    MachineFault::new(format!("the kept state {} is damaged: {why}", path.display())).of_kind(FaultKind::Damaged)
+}
+
+/// Writes a file that stands for a kept state that no host has any more. Unlike a missing one, it does not count as damage, which
+/// each host would try to repair from the others.
+pub(crate) fn mark_lost(dir: &Path, at: Index) -> Result<(), MachineFault> {
+    let path = path(dir, at);
+    // It may be a link to the damaged file.
+    remove_database(&path)?;
+    fs::write(&path, LOST).map_err(|e| file_fault("write", &path, e))
 }
 
 /// Copies the last committed state of the database at `from`, for the activation at `at`.

@@ -19,7 +19,7 @@ use telegraft_wasm::{Ask, Compiler};
 use crate::{
     agree::state_digest,
     load::load,
-    modules::{activations, catalog, remove},
+    modules::{activations, catalog, kept, remove},
     options::MachineOptions,
     state::{
         active::{ActiveModule, other_engine},
@@ -140,6 +140,19 @@ impl MachineReader {
             Some(digest) => catalog::module(database.host(), &digest),
             None => Ok(None),
         })
+    }
+
+    /// Whether a state was kept for the activation of the active module, but cannot be restored from this host's file.
+    ///
+    /// # Errors
+    ///
+    /// Only for failures of the host.
+    pub fn lacks_kept_state(&self) -> Result<bool, MachineFault> {
+        let kept_at = self.read(|database, meta| {
+            Ok(activations::kept(database.host())?.contains(&meta.activated).then_some(meta.activated))
+        })?;
+        let is_usable = |(dir, at)| on_large_stack(|| kept::is_sound(dir, at)) && kept::check(dir, at).is_ok();
+        Ok(!self.folder().zip(kept_at).is_none_or(is_usable))
     }
 
     /// What an entry with `remove` would remove, ignoring its digest. More than one entry may be needed to remove all

@@ -30,7 +30,7 @@ use telegraft_sqlite::{
 
 use super::{
     beside::mark,
-    files::{check_space, checked, copy_state, is_a_state},
+    files::{DamagedKept, check_space, checked, copy_state, is_a_state},
 };
 use crate::{
     modules::catalog,
@@ -162,7 +162,7 @@ pub fn back_up(
     to: impl Write,
     stop: &dyn Fn() -> bool,
 ) -> Result<BackupInfo, MachineFault> {
-    let Some((index, states)) = copy_state(live, folder, left, stop)? else {
+    let Some((index, states)) = copy_state(live, folder, left, DamagedKept::GiveUp, stop)? else {
         return Err(MachineFault::new("the machine's state was replaced meanwhile: try again"));
     };
     // The live machine may have other modules by now.

@@ -23,7 +23,7 @@ use prost::Message;
 use sha2::{Digest as _, Sha256};
 #[cfg(doc)]
 use telegraft_ports::Machine;
-use telegraft_ports::MachineFault;
+use telegraft_ports::{FaultKind, MachineFault, chain};
 use telegraft_proto::internal::{SnapshotFile, SnapshotInfo};
 use telegraft_raft::{
     Index,
@@ -101,12 +101,32 @@ impl SnapshotFolder {
     ///
     /// # Errors
     ///
-    /// If a file cannot be written, or fewer than `left` bytes of the disk would stay free.
+    /// If a file cannot be written, if fewer than `left` bytes of the disk would stay free, or if the database or a kept state is
+    /// damaged.
     pub fn take(&self, live: &MachineReader, left: u64) -> Result<Option<SnapshotInfo>, MachineFault> {
+        self.take_with(live, left, DamagedKept::Fail)
+    }
+
+    /// Like [`SnapshotFolder::take`], but gives up the kept states that are damaged. For a replica that cannot be rebuilt from
+    /// another one.
+    ///
+    /// # Errors
+    ///
+    /// As for [`SnapshotFolder::take`], except for kept states.
+    pub fn take_undamaged(&self, live: &MachineReader, left: u64) -> Result<Option<SnapshotInfo>, MachineFault> {
+        self.take_with(live, left, DamagedKept::GiveUp)
+    }
+
+    fn take_with(
+        &self,
+        live: &MachineReader,
+        left: u64,
+        kept: DamagedKept,
+    ) -> Result<Option<SnapshotInfo>, MachineFault> {
         let new = self.folder().join(NEW_FOLDER);
         remove_folder(&new)?;
         fs::create_dir_all(&new).map_err(|e| file_fault("make the folder", &new, e))?;
-        let Some((index, files)) = copy_state(live, &new, left, &|| false)? else { return Ok(None) };
+        let Some((index, files)) = copy_state(live, &new, left, kept, &|| false)? else { return Ok(None) };
         let folder = self.folder().join(index.to_string());
         remove_folder(&folder)?;
         fs::rename(&new, &folder).map_err(|e| file_fault("rename", &new, e))?;
@@ -220,7 +240,7 @@ impl SnapshotFolder {
 
     /// Gives a machine whose database is missing the state of a snapshot, so that a log that begins at `first_index` can bring
     /// it up to date. Uses the oldest one: if this replica differs from the others, it began to most probably after that.
-    /// Returns the snapshot's index. `None` if the database exists, or if no snapshot can be used: then the machine begins without
+    /// Returns the snapshot's index. `None` if the database exists and is not empty, or if no snapshot can be used: then the machine begins without
     /// data, and needs the log from its beginning or the state of another host.
     ///
     /// # Errors
@@ -228,7 +248,7 @@ impl SnapshotFolder {
     /// If a file cannot be written or removed.
     pub fn rebuild(&self, first_index: Index) -> Result<Option<Index>, MachineFault> {
         let database = self.machine.join(DATABASE_FILE);
-        if !self.machine.exists() || database.exists() {
+        if !self.machine.exists() || self.has_database() {
             return Ok(None);
         }
         // An old WAL would be used for the new file.
@@ -237,6 +257,12 @@ impl SnapshotFolder {
         self.install(&info)?;
         tracing::info!(index = info.index, "the missing database is rebuilt from a snapshot and the log");
         Ok(Some(info.index))
+    }
+
+    /// Whether the machine's database exists. SQLite would take an empty file for a new database.
+    #[must_use]
+    pub fn has_database(&self) -> bool {
+        fs::metadata(self.machine.join(DATABASE_FILE)).is_ok_and(|file| file.len() > 0)
     }
 
     /// The oldest undamaged snapshot that a log that begins at `first_index` can follow. `None` if the log needs none.
@@ -347,6 +373,14 @@ impl SnapshotFolder {
     }
 }
 
+/// What a copy of the state does about a kept state that is damaged or missing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum DamagedKept {
+    Fail,
+    /// The copy cannot be rolled back to that state.
+    GiveUp,
+}
+
 /// Copies the state as of the newest applied entry into the folder `to`, which must be empty, while entries are applied. At
 /// least `left` bytes of the disk stay free.
 /// Returns its index and its files, synced; `None` if it must be tried again, because a rollback removed a kept state
@@ -355,6 +389,7 @@ pub(super) fn copy_state(
     live: &MachineReader,
     to: &Path,
     left: u64,
+    if_damaged: DamagedKept,
     stop: &dyn Fn() -> bool,
 ) -> Result<Option<(Index, Vec<SnapshotFile>)>, MachineFault> {
     let copied = live.read(|database, meta| {
@@ -378,9 +413,19 @@ pub(super) fn copy_state(
     for at in kept_at {
         let from = kept::path(live.folder().unwrap_or(to), at);
         let Some(name) = from.file_name().and_then(|name| name.to_str()) else { continue };
-        match fs::hard_link(&from, to.join(name)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            linked => linked.map_err(|e| file_fault("link", &from, e))?,
+        let linked = match fs::hard_link(&from, to.join(name)) {
+            // The new digest would hide damage from the hosts that get the copy.
+            Ok(()) => kept::check(to, at),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file_fault("link", &from, error)),
+            Err(_) if !live.read(|database, _| activations::kept(database.host()))?.contains(&at) => return Ok(None),
+            Err(_) => Err(kept::damaged(&from, "it is missing")),
+        };
+        match linked {
+            Err(fault) if fault.kind == FaultKind::Damaged && if_damaged == DamagedKept::GiveUp => {
+                tracing::error!(error = %chain(&fault), "the state is copied without it, and cannot be rolled back to it");
+                kept::mark_lost(to, at)?;
+            }
+            linked => linked?,
         }
         files.push(described(to, name)?);
     }

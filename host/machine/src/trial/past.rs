@@ -12,7 +12,7 @@ use super::{
     candidate::stalled,
     copy::open_trial,
     setup::{Stop, Trial, TrialError, TrialFolder, give_up_if},
-    window::read,
+    window::{read, undamaged},
 };
 use crate::{
     agree::checkpoints, apply::machine::SqliteMachine, read::reader::MachineReader, snapshots::files::SnapshotFolder,
@@ -61,7 +61,7 @@ impl Trial<'_> {
         Ok((folder, machine, reader))
     }
 
-    /// The newest snapshot from which the log leads to the state at `index`; `None` if the log leads there from its beginning.
+    /// The newest undamaged snapshot from which the log leads to the state at `index`; `None` if the log leads there from its beginning.
     fn base_of(&self, log: &dyn Storage, index: Index) -> Result<Option<SnapshotInfo>, TrialError> {
         let (first, newest) = (log.first_index(), self.live.applied_index());
         let mut bases =
@@ -72,7 +72,7 @@ impl Trial<'_> {
         if !(oldest..=newest).contains(&index) {
             return Err(TrialError::NotKept { index, oldest, newest });
         }
-        Ok(bases.into_iter().rfind(|info| info.index <= index))
+        undamaged(self.live, log, bases.into_iter().rev().filter(|info| info.index <= index))
     }
 
     /// Opens a machine in the folder `dir`, with the state of a snapshot, or as a new one.

@@ -84,6 +84,12 @@ pub enum TrialError {
         /// Index of the oldest entry in the log.
         first: Index,
     },
+    /// The snapshots from which the state could be rebuilt are damaged.
+    #[error("this host's snapshot at index {index} is damaged: ask another host, and check this one's disk")]
+    Damaged {
+        /// The index of one of them.
+        index: Index,
+    },
     /// No module has applied a write yet.
     #[error(
         "there is nothing to replay: no write has come since a module was first activated (the current one at index {since})"

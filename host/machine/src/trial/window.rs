@@ -66,7 +66,7 @@ impl Window {
             }
         };
         let first = log.first_index();
-        let base = if first > 1 { Some(oldest_snapshot(live, first)?) } else { None };
+        let base = if first > 1 { oldest_snapshot(live, log)? } else { None };
         let floor = base.as_ref().map_or(0, |base| base.index);
         let since = active.record.activated_index;
         let mut starts = starts(log, wanted, since, (floor, last), stop)?;
@@ -85,10 +85,34 @@ impl Window {
     }
 }
 
-/// The oldest snapshot of the machine that a log beginning at `first` can follow.
-fn oldest_snapshot(live: &MachineReader, first: Index) -> Result<SnapshotInfo, TrialError> {
-    let kept = live.folder().map(|folder| SnapshotFolder::of(folder).list()).transpose()?.unwrap_or_default();
-    kept.into_iter().find(|info| info.index + 1 >= first).ok_or(TrialError::Compacted { first })
+/// The oldest undamaged snapshot of the machine that its compacted log can follow.
+fn oldest_snapshot(live: &MachineReader, log: &dyn Storage) -> Result<Option<SnapshotInfo>, TrialError> {
+    let first = log.first_index();
+    let mut kept = live.folder().map(|folder| SnapshotFolder::of(folder).list()).transpose()?.unwrap_or_default();
+    kept.retain(|info| info.index + 1 >= first);
+    if kept.is_empty() { Err(TrialError::Compacted { first }) } else { undamaged(live, log, kept) }
+}
+
+/// The first of these snapshots that is undamaged; `None` if there is none, and the log has all entries.
+pub(super) fn undamaged(
+    live: &MachineReader,
+    log: &dyn Storage,
+    snapshots: impl IntoIterator<Item = SnapshotInfo>,
+) -> Result<Option<SnapshotInfo>, TrialError> {
+    let Some(folder) = live.folder().map(SnapshotFolder::of) else { return Ok(None) };
+    let mut damaged = None;
+    for info in snapshots {
+        if folder.is_undamaged(&info) {
+            return Ok(Some(info));
+        }
+        damaged = Some(info.index);
+    }
+    match (log.first_index(), damaged) {
+        (..=1, _) => Ok(None),
+        (_, Some(index)) if folder.list()?.iter().any(|info| info.index == index) => Err(TrialError::Damaged { index }),
+        // It was removed meanwhile.
+        (first, _) => Err(TrialError::Compacted { first }),
+    }
 }
 
 /// The possible starts after `floor`, as in [`Window::starts`]; empty if there is no write at all.

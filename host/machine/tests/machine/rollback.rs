@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use prost::Message;
-use telegraft_machine::MachineOptions;
-use telegraft_ports::{Code, Digest, Machine};
+use telegraft_machine::{MachineOptions, SnapshotFolder};
+use telegraft_ports::{Code, Digest, FaultKind, Machine};
 use telegraft_proto::{
     internal::{self, Rollback, command::Body, rollback::Way},
     v1::RolledBack,
@@ -39,6 +39,35 @@ fn a_damaged_kept_state_halts_the_host_that_has_it() {
     let entries = [entry(next, command(next, back_to(&one, Way::KeptState)))];
     assert_eq!(rig.machine.apply(&entries).unwrap(), []);
     assert!(rig.machine.halted().unwrap().contains("missing or incomplete"), "{:?}", rig.machine.halted());
+}
+
+#[test]
+fn a_snapshot_does_not_hide_the_damage_of_a_kept_state() {
+    let damages: [fn(&Path, Vec<u8>); 3] = [
+        |file, mut bytes| {
+            let at = bytes.windows(7).position(|window| window == b"a value").unwrap();
+            bytes[at] ^= 1;
+            std::fs::write(file, bytes).unwrap();
+        },
+        |file, bytes| std::fs::write(file, &bytes[..bytes.len() - 4_096]).unwrap(),
+        |file, _| std::fs::remove_file(file).unwrap(),
+    ];
+    for damage in damages {
+        let mut rig = Rig::probe();
+        rig.one(call("exec", "INSERT INTO t VALUES (1, 'a value')")).unwrap();
+        rig.install(&risen().build(), false);
+        let (folder, name) = (SnapshotFolder::of(&rig.dir), format!("kept-{}.db", rig.machine.applied_index()));
+        assert!(folder.take(&rig.reader, 0).unwrap().is_some() && !rig.reader.lacks_kept_state().unwrap());
+        let kept = rig.dir.join(&name);
+        damage(&kept, std::fs::read(&kept).unwrap());
+        assert_eq!(folder.take(&rig.reader, 0).unwrap_err().kind, FaultKind::Damaged);
+        assert!(rig.reader.lacks_kept_state().unwrap());
+
+        // A replica that continues from a snapshot without the state does not take that for damage.
+        let info = folder.take_undamaged(&rig.reader, 0).unwrap().unwrap();
+        std::fs::rename(folder.file(info.index, &name).unwrap(), &kept).unwrap();
+        assert!(folder.take(&rig.reader, 0).unwrap().is_some() && rig.reader.lacks_kept_state().unwrap());
+    }
 }
 
 #[test]

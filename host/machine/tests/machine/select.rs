@@ -178,6 +178,13 @@ fn an_older_state_is_the_one_that_the_machine_had() {
     check(&logged, 5);
     let gone = logged.at(4, |_| Ok(())).unwrap_err();
     assert!(matches!(gone, TrialError::NotKept { index: 4, oldest: 5, newest: 10 }), "{gone}");
+    let damage =
+        |index| std::fs::write(SnapshotFolder::of(&logged.rig.dir).file(index, "machine.db").unwrap(), "").unwrap();
+    damage(8);
+    check(&logged, 5);
+    damage(5);
+    let damaged = logged.at(10, |_| Ok(())).unwrap_err();
+    assert!(matches!(damaged, TrialError::Damaged { index: 5 }), "{damaged}");
     SnapshotFolder::of(&logged.rig.dir).keep_only(&[]).unwrap();
     let none = logged.at(10, |_| Ok(())).unwrap_err();
     assert!(matches!(none, TrialError::NoSnapshot { first: 6 }), "{none}");

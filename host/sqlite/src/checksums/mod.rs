@@ -21,6 +21,7 @@ mod wal;
 
 use std::{
     ffi::{c_int, c_void},
+    io::{self, Read},
     ptr, slice,
     sync::{Arc, OnceLock},
 };
@@ -55,6 +56,42 @@ pub fn seal(database: &mut [u8]) {
     for (page, number) in database.chunks_exact_mut(PAGE_BYTES).zip(1..) {
         seal_page(number, page);
     }
+}
+
+/// Reads a whole database file that nothing writes, and returns the number of its first page that is missing or does not fit
+/// its checksum. Finds none in a file without checksums. Calls `pause` after every 256 KiB.
+///
+/// # Errors
+///
+/// If the file cannot be read, or is shorter than a page.
+pub fn first_damaged(mut file: impl Read, mut pause: impl FnMut()) -> io::Result<Option<u64>> {
+    /// SQLite leaves out the page on which it takes its locks (<https://www.sqlite.org/fileformat2.html#the_lock_byte_page>).
+    const LOCK_PAGE: u64 = (1 << 30) / PAGE_BYTES as u64 + 1;
+    let mut page = [0; PAGE_BYTES];
+    file.read_exact(&mut page)?;
+    if !says_checksums(&page) {
+        return Ok(None);
+    }
+    let pages = page.get(28..).and_then(<[u8]>::first_chunk).map_or(0, |count| u32::from_be_bytes(*count));
+    for number in 1..=u64::from(pages).max(1) {
+        match if number > 1 { file.read_exact(&mut page) } else { Ok(()) } {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(Some(number)),
+            read => read?,
+        }
+        if number != LOCK_PAGE && page.split_last_chunk().is_some_and(|(content, end)| sum(number, content) != *end) {
+            return Ok(Some(number));
+        }
+        if number.is_multiple_of(64) {
+            pause();
+        }
+    }
+    Ok(None)
+}
+
+/// Whether the header of a file says that its pages have checksums.
+fn says_checksums(header: &[u8]) -> bool {
+    let Some(&[high, low, _, _, reserved]) = header.get(16..21) else { return false };
+    (usize::from(u16::from_be_bytes([high, low])), usize::from(reserved)) == (PAGE_BYTES, SUM_BYTES)
 }
 
 fn seal_page(number: u64, page: &mut [u8]) {
@@ -163,10 +200,7 @@ unsafe extern "C" fn open(
 unsafe fn page_of(file: *mut sqlite3_file, methods: &'static Methods, bytes: &[u8], offset: i64) -> Option<u64> {
     // SAFETY: SQLite uses a file on one thread at a time.
     let current = unsafe { &mut (*file).pMethods };
-    if offset == 0
-        && let Some(&[high, low, _, _, reserved]) = bytes.get(16..21)
-        && (usize::from(u16::from_be_bytes([high, low])), usize::from(reserved)) == (PAGE_BYTES, SUM_BYTES)
-    {
+    if offset == 0 && says_checksums(bytes) {
         *current = &raw const methods.checked;
     }
     let is_page = ptr::eq(*current, &raw const methods.checked) && bytes.len() == PAGE_BYTES;

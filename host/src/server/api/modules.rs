@@ -147,6 +147,12 @@ impl Modules for ModulesService {
             digest => Some(of.resolve(digest, "from_digest")?),
         };
         let to = of.module_before(from)?;
+        // Each replica that lacks the state would halt at the entry.
+        if discard_since_activation && read_blocking(|| of.reader.lacks_kept_state())? {
+            let message = "the state from before the activation is damaged or lost on this host, so nothing was changed: ask \
+                           another host, if one has a replica of the machine";
+            return Err(Refusal::new(Cause::NotChanged, message).into());
+        }
         let way = if discard_since_activation { Way::KeptState } else { Way::Unspecified };
         let rollback = Rollback {
             digest: Bytes::copy_from_slice(&to.0),
@@ -242,6 +248,7 @@ impl Modules for ModulesService {
 
     async fn describe(&self, request: Request<DescribeModule>) -> Result<Response<ModuleDescription>, Status> {
         let of = self.of(&Who::of(request.extensions()), Permission::Describe, &request.get_ref().machine).await?;
+        of.group.until_first_state(of.writes.deadline(timeout(request.metadata()))).await?;
         let Some(active) = of.reader.active() else {
             return Err(Refusal::new(Cause::NoModule, "no module is active: upload and activate one").into());
         };

@@ -125,9 +125,7 @@ pub fn is_query(calls: &Calls, method: &str) -> Result<bool, Refusal> {
     }
     let unimplemented = |message: String| Err(Refusal::new(Cause::NotServed, message));
     let Some(active) = calls.reader.active() else {
-        if let Some(why) = calls.group.awaits_first_state() {
-            return Err(Refusal::new(Cause::NotCaughtUp, format!("{why}: ask another host, or try again later")));
-        }
+        calls.group.check_first_state()?;
         return unimplemented(format!(
             "this host has no method `{method}`, and no module is active: upload and activate one"
         ));

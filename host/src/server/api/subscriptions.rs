@@ -122,6 +122,7 @@ impl OfMethod {
 
 /// The fields of a streaming method, and the index at which its module was activated.
 fn stream_fields(calls: &Calls, method: &str) -> Result<(StreamFields, u64), Refusal> {
+    calls.group.check_first_state()?;
     let active = calls.reader.active();
     let active = active.ok_or_else(|| Refusal::new(Cause::NoModule, "no module is active: upload and activate one"))?;
     let name = &active.record.name;

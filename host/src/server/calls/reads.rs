@@ -234,6 +234,7 @@ impl Reads {
         let answer = async {
             match consistency {
                 Consistency::Unspecified | Consistency::Local => {
+                    self.group.until_first_state(deadline).await?;
                     self.group.refresh_within(deadline.saturating_duration_since(Instant::now()) / 2).await;
                 }
                 Consistency::AtLeast => self.wait_for(min_index, deadline).await?,

@@ -32,9 +32,10 @@ impl Machines {
         options: &MachineOptions,
     ) -> anyhow::Result<(SqliteMachine, MachineReader)> {
         // A database that was set aside has been reported.
-        let is_lost = log.last_index() > 0 && !["machine.db", "damaged"].iter().any(|name| folder.join(name).exists());
+        let is_lost =
+            log.last_index() > 0 && !SnapshotFolder::of(folder).has_database() && !folder.join("damaged").exists();
         if is_lost {
-            tracing::error!(folder = %folder.display(), "the machine's database is missing, and is rebuilt");
+            tracing::error!(folder = %folder.display(), "the machine's database is missing or empty, and is rebuilt");
         }
         let (machine, reader, was_damaged) = open_or_rebuild(&self.compiler, folder, log.first_index(), options)
             .with_context(|| format!("cannot open the machine in {}", folder.display()))?;

@@ -203,7 +203,15 @@ async fn take(machine: &Machine) -> Result<Option<SnapshotInfo>, MachineFault> {
         keep_newest(&folder, &group, kept)?;
         folder.take(&reader, left)
     });
-    let Some(info) = taken.await? else { return Ok(None) };
+    let taken = match taken.await {
+        // If only a kept state is damaged, the machine is better off without it than without its data.
+        Err(fault) if fault.kind == FaultKind::Damaged && !machine.transfers.runs_elsewhere().await => {
+            let (folder, reader) = (machine.snapshots.clone(), machine.reader.clone());
+            blocking(move || folder.take_undamaged(&reader, left)).await
+        }
+        taken => taken,
+    };
+    let Some(info) = taken? else { return Ok(None) };
     let Some(meta) = machine.node.snapshot_meta(info.index).await else {
         // The group's members have changed since.
         let folder = machine.snapshots.clone();

@@ -396,6 +396,7 @@ fn refused(error: TrialError) -> Refusal {
         | TrialError::Compacted { .. }
         | TrialError::NotKept { .. }
         | TrialError::NoSnapshot { .. }
+        | TrialError::Damaged { .. }
         | TrialError::NoCommands { .. } => Cause::TrialNotPossible,
         TrialError::Log(_) | TrialError::Fault(_) => Cause::TrialFailed,
         TrialError::Stopped => Cause::TrialStopped,

@@ -1,13 +1,24 @@
 //! The checks that decide whether this host should get the requests of a group. Owns their names and their order.
 
-use std::sync::atomic::Ordering::Relaxed;
+use std::{
+    sync::atomic::Ordering::Relaxed,
+    time::{Duration, Instant},
+};
 
 use telegraft_node::Contradiction;
 
-use super::{doubts, group::GroupState, host::HostState};
+use super::{
+    doubts,
+    group::GroupState,
+    host::HostState,
+    refusal::{Cause, Refusal},
+};
 
 /// Number of committed entries that may wait to be applied while the host still reports itself ready.
 const READY_LAG_MAX: u64 = 10_000;
+
+/// How long a read waits for a replica that has applied nothing yet.
+const FIRST_STATE_PATIENCE: Duration = Duration::from_secs(2);
 
 /// The name of a check, and why it fails; `None` if it passes.
 pub type Check = (&'static str, Option<String>);
@@ -24,6 +35,30 @@ impl GroupState {
     pub fn awaits_first_state(&self) -> Option<String> {
         (self.positions.snapshots_announced.load(Relaxed) > 0 && self.applied_index() == 0)
             .then(|| "this host is still copying the machine's data from another one".to_owned())
+    }
+
+    /// Gives a new replica a moment to get its data, so that it is not taken for an empty machine.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the replica still waits for a snapshot then.
+    pub async fn until_first_state(&self, deadline: Instant) -> Result<(), Refusal> {
+        if self.applied_index() > 0 {
+            return Ok(());
+        }
+        let now = Instant::now();
+        self.until_visible(1, now + FIRST_STATE_PATIENCE.min(deadline.saturating_duration_since(now) / 2)).await;
+        self.check_first_state()
+    }
+
+    /// Refuses a call while a new replica waits for a snapshot.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the client.
+    pub fn check_first_state(&self) -> Result<(), Refusal> {
+        let refusal = |why| Refusal::new(Cause::NotCaughtUp, format!("{why}: ask another host, or try again later"));
+        self.awaits_first_state().map(refusal).map_or(Ok(()), Err)
     }
 
     /// All checks that apply now. The first one that fails is the most likely cause of the others' failure.
