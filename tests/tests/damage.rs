@@ -580,7 +580,7 @@ async fn a_damaged_kept_state_is_repaired_from_another_replica_or_given_up() -> 
             succeed(&cluster, 1, "machine snapshot").await?;
         }
         ensure!(flip_in_place(&machine_folder(&cluster, 1)?.join(name), b"an old value")?);
-        let rollback = ["module", "rollback", "--discard-since-activation"];
+        let rollback = ["module", "rollback", "--discard-since-activation", "--yes"];
         let refused = at(cluster.client(1)?, &rollback).await?;
         ensure!(refused.code == 1 && refused.stderr.contains("damaged or lost on this host"), "{refused:?}");
 
