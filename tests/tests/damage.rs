@@ -86,6 +86,23 @@ async fn check_all(cluster: &mut Cluster, alice: &Member, sent: usize) -> Result
     Ok(())
 }
 
+/// Overwrites the database of a killed host, and then empties it, which SQLite would take for a new one.
+async fn damage_while_down(cluster: &mut Cluster, id: u64, alice: &Member, sent: usize) -> Result<()> {
+    for is_emptied in [false, true] {
+        cluster.kill(id)?;
+        let database = machine_folder(cluster, id)?.join("machine.db");
+        if is_emptied {
+            fs::write(database, "")?
+        } else {
+            overwrite(&database, 4096)?
+        }
+        cluster.start_host(id).await?;
+        check_all(cluster, alice, sent).await?;
+        ensure!(metric(cluster, id, "telegraft_machines_damaged").await? == 1);
+    }
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damaged_and_lost_data_is_rebuilt() -> Result<()> {
     let tables = format!("[snapshots]\nentries = {ENTRIES}\n[telemetry]\nlog_level = \"info\"\n");
@@ -116,18 +133,7 @@ async fn damaged_and_lost_data_is_rebuilt() -> Result<()> {
 
     // While it is down.
     let other = leader % 3 + 1;
-    cluster.kill(other)?;
-    overwrite(&machine_folder(&cluster, other)?.join("machine.db"), 4096)?;
-    cluster.start_host(other).await?;
-    check_all(&mut cluster, &alice, sent).await?;
-    ensure!(metric(&cluster, other, "telegraft_machines_damaged").await? == 1);
-
-    // SQLite takes an empty file for a new database.
-    cluster.kill(other)?;
-    fs::write(machine_folder(&cluster, other)?.join("machine.db"), "")?;
-    cluster.start_host(other).await?;
-    check_all(&mut cluster, &alice, sent).await?;
-    ensure!(metric(&cluster, other, "telegraft_machines_damaged").await? == 1);
+    damage_while_down(&mut cluster, other, &alice, sent).await?;
 
     // One letter of a message, which leaves the structure of the file intact.
     ensure!(cluster.host_mut(other)?.terminate(PATIENCE)?.success());
