@@ -57,15 +57,17 @@ pub(crate) fn index_of(name: &str) -> Option<Index> {
 
 /// Whether the file exists, is undamaged, and holds the state from before the activation at `at`.
 pub(crate) fn is_sound(dir: &Path, at: Index) -> bool {
-    let path = path(dir, at);
-    let applied = || {
-        let bytes = fs::metadata(&path).ok()?.len();
-        // Open it with a module's SQL functions: the check computes generated columns, which may use them.
-        let kept = Database::open_reader(&path).ok()?;
-        schema::check(&kept, bytes).ok()?.ok()?;
-        schema::read_meta(kept.host()).ok().map(|meta| meta.applied)
-    };
-    applied() == Some(at.saturating_sub(1))
+    has_state_before(&path(dir, at), at).unwrap_or(false)
+}
+
+/// The same for a file. Fails if that cannot be found out now, such as for lack of file descriptors.
+fn has_state_before(path: &Path, at: Index) -> Result<bool, MachineFault> {
+    let bytes = fs::metadata(path).map_err(|error| file_fault("read", path, error))?.len();
+    // Open it with a module's SQL functions: the check computes generated columns, which may use them.
+    let kept = Database::open_reader(path)?;
+    let checked =
+        schema::check(&kept, bytes).map_err(|error| telegraft_sqlite::fault("cannot check a kept state", error))?;
+    Ok(checked.is_ok() && schema::read_meta(kept.host())?.applied == at.saturating_sub(1))
 }
 
 /// Checks that the file is undamaged, page by page and in the background, or stands for a state that was [lost](mark_lost).
@@ -78,7 +80,7 @@ pub(crate) fn check(dir: &Path, at: Index) -> Result<(), MachineFault> {
     let mut background = Background::begin();
     let found = fs::File::open(&path).and_then(|file| checksums::first_damaged(file, || background.pause()));
     let why = match found {
-        Ok(None) if on_large_stack(|| is_sound(dir, at)) => return Ok(()),
+        Ok(None) if on_large_stack(|| has_state_before(&path, at))? => return Ok(()),
         Ok(None) => "it is not the state before that activation".to_owned(),
         Ok(Some(page)) => format!("page {page} is missing or does not fit its checksum"),
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => "it is too short".to_owned(),
