@@ -118,16 +118,20 @@ SEEDS ?= 200
 MACHINE ?= wasm
 SIM = $(BIN)/telegraft-sim
 
+.PHONY: test-steps
+test-steps: setup announce ## Kill a host before and after each durable step of each command that changes a cluster (some minutes)
+	TELEGRAFT_TEST_ALL_STEPS=1 $(CARGO) test --release --workspace --test steps -- --nocapture
+
 .PHONY: sim
-sim: setup announce ## Run whole nodes through simulated faults: make sim SEEDS=200 [FIRST=SEED] [MACHINE=plain]
+sim: setup announce ## Run whole nodes through simulated faults: make sim SEEDS=200 [FIRST=SEED] [MACHINE=plain] [CLUSTER=1]
 	@$(CARGO) build --release --workspace --bin telegraft-sim
-	@$(SIM) run --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) --machine $(MACHINE)
+	@$(SIM) run --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) --machine $(MACHINE) $(if $(CLUSTER),--cluster)
 
 .PHONY: sim-replay
-sim-replay: setup announce ## Replay one simulated world and show every event: make sim-replay SEED=7 [KEEP=1,4] [MACHINE=plain]
+sim-replay: setup announce ## Replay one simulated world and show every event: make sim-replay SEED=7 [KEEP=1,4] [MACHINE=plain] [CLUSTER=1]
 	@test -n "$(SEED)" || { echo "Name the seed: make sim-replay SEED=7" >&2; exit 2; }
 	@$(CARGO) build --release --workspace --bin telegraft-sim
-	@$(SIM) replay --seed $(SEED) $(if $(KEEP),--keep $(KEEP)) $(if $(VOTERS),--voters $(VOTERS)) --machine $(MACHINE)
+	@$(SIM) replay --seed $(SEED) $(if $(KEEP),--keep $(KEEP)) $(if $(VOTERS),--voters $(VOTERS)) --machine $(MACHINE) $(if $(CLUSTER),--cluster)
 
 .PHONY: sim-speed
 sim-speed: setup announce ## Simulated seconds per second on one core, with and without the Wasm guest

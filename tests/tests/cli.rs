@@ -291,7 +291,7 @@ async fn the_benchmark_counts_the_writes_that_a_given_cluster_has_applied() -> R
         "{runs:?}"
     );
     let refused = telegraft(&["bench", "stress", "--rate", "5"]).await?;
-    ensure!(refused.code == 2 && refused.stderr.contains("only for ramp, throttle and snapshot"), "{refused:?}");
+    ensure!(refused.code == 2 && refused.stderr.contains("only for ramp, throttle, snapshot and join"), "{refused:?}");
     cluster.passed()
 }
 

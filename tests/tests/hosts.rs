@@ -5,10 +5,11 @@ use std::fs;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::json;
+use telegraft_proto::v1::{ChangeHost, ListHosts, change_host::Change};
 use telegraft_tests::{
     chat,
     client::reason,
-    cluster::Cluster,
+    cluster::{Cluster, Plan},
     command::{at, telegraft},
     http,
     polling::{PATIENCE, until},
@@ -52,6 +53,12 @@ async fn an_acknowledged_write_survives_a_host_that_lost_its_data() -> Result<()
     let alone = at(cluster.client(3)?, &["cluster", "replace", "2", "--timeout", "2s"]).await?;
     ensure!(alone.code == 1 && alone.stderr.contains("2 of the 3 voters"), "{alone:?}");
     ensure!(cluster.machine(3).await?.leader_id == 0, "host 3 has a leader without a majority");
+    let read = format!("{{\"userId\": \"{}\"}}", alice.user);
+    let (host, consistency) = (cluster.client(3)?.address().to_string(), "--consistency=linearizable");
+    let stale =
+        telegraft(&["--host", &host, "--timeout", "1s", "call", "chat.v1.Chat/GetMessages", &read, consistency])
+            .await?;
+    ensure!(stale.code != 0 && stale.stderr.contains("no leader"), "a read without the write: {stale:?}");
 
     cluster.start_host(1).await?;
     let seen = chat::read_all(cluster.client(3)?, &alice.user, acknowledged).await?;
@@ -277,6 +284,41 @@ async fn a_cluster_is_created_once() -> Result<()> {
     let cluster = Cluster::start().await?;
     let again = at(cluster.client(2)?, &["cluster", "init"]).await?;
     ensure!(again.code == 1 && again.stderr.contains("this host already is host 2 of the cluster `test`"), "{again:?}");
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_that_was_to_join_creates_no_cluster_while_the_others_are_down() -> Result<()> {
+    let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    cluster.kill(1)?;
+    let id = cluster.join(1)?;
+    until("the new host to wait", PATIENCE, async || waiting(&cluster, id).await).await?;
+    let init = at(cluster.client(id)?, &["cluster", "init"]).await?;
+    ensure!(init.code == 1 && init.stderr.contains("was started to join"), "{init:?}");
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removal_is_refused_without_a_majority_and_ends_when_another_operator_resumes_the_host() -> Result<()> {
+    let mut cluster = Cluster::start().await?;
+    let mut first = cluster.client(1)?.cluster();
+    let remove = |continues| ChangeHost { host_id: 2, change: Change::Remove.into(), continues };
+    for verb in ["drain", "resume"] {
+        at(cluster.client(3)?, &["--json", "cluster", verb, "2"]).await?.json()?;
+    }
+    let refused = first.change_host(remove(true)).await.err().context("the removal has continued")?;
+    let said = refused.message();
+    ensure!(said.contains("an anonymous caller (at 127.0.0.1:") && said.contains("has resumed host 2"), "{said}");
+
+    cluster.wait_for_members(3).await?;
+    cluster.kill(3)?;
+    until("host 1 to miss host 3", PATIENCE, async || {
+        ensure!(first.hosts(ListHosts {}).await?.into_inner().hosts.iter().any(|host| !host.connected));
+        Ok(())
+    })
+    .await?;
+    let refused = first.change_host(remove(false)).await.err().context("the removal has begun")?;
+    ensure!(refused.message().contains("2 voters, of which 2 must be up (now 1): start host 3"), "{refused:?}");
     cluster.passed()
 }
 

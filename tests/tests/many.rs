@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
+use telegraft_proto::v1::{CreateMachine, GetLimits, Role};
 use telegraft_tests::{
     cluster::{Cluster, Plan},
     command::at,
@@ -218,5 +219,28 @@ async fn a_module_is_stored_once_for_all_machines() -> Result<()> {
     }
     cluster.start_all().await?;
     until("the machines to answer again", PATIENCE, async || call(&cluster, 2, "b", "Put", put).await).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_that_was_restarted_gets_its_share_of_the_leaders() -> Result<()> {
+    let mut cluster = Cluster::start().await?;
+    for number in 0..24 {
+        let name = format!("m{number}");
+        cluster.client(1)?.machines().create(CreateMachine { name: name.clone(), ..CreateMachine::default() }).await?;
+        // Another host may not have applied the creation yet.
+        cluster.client(2)?.machines().limits(GetLimits { machine: name }).await?;
+    }
+    cluster.host_mut(3)?.terminate(PATIENCE)?;
+    cluster.start_host(3).await?;
+    until("host 3 to lead machines again", PATIENCE, async || {
+        let machines = cluster.client(3)?.status(false).await?.machines;
+        let led = machines.iter().filter(|machine| machine.role() == Role::Leader).count();
+        ensure!(led >= 4, "it leads {led}");
+        Ok(())
+    })
+    .await?;
+    let status = at(cluster.client(1)?, &["status"]).await?;
+    ensure!(status.stdout.contains("25 machines: host 1 leads"), "{status:?}");
     cluster.passed()
 }

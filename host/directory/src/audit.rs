@@ -14,6 +14,16 @@ pub const DONE: &str = "done";
 /// Maximum length of each text of a record, in bytes. Longer ones are cut.
 const TEXT_BYTES_MAX: usize = 256;
 
+/// Number of the newest records that are searched for who has made a change.
+const RECENT: usize = 1_000;
+
+/// Who has made the change of a record, for people; `None` if a host did so by itself.
+pub(crate) fn actor_name(record: &AuditRecord) -> Option<String> {
+    let Actor { principal, address, .. } = record.actor.as_ref()?;
+    let name = if principal.is_empty() { "an anonymous caller" } else { principal };
+    Some(if address.is_empty() { name.to_owned() } else { format!("{name} (at {address})") })
+}
+
 /// The records of the audit log that are kept. Clones share their memory.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct AuditLog {
@@ -32,6 +42,11 @@ impl AuditLog {
     /// The records after the one with this number, the oldest first.
     pub fn after(&self, number: u64) -> impl Iterator<Item = &AuditRecord> {
         self.records.range((Bound::Excluded(number), Bound::Unbounded)).map(|(_, record)| &**record)
+    }
+
+    /// The newest record of a kind, if it is among the recent ones.
+    pub(crate) fn recent(&self, is_wanted: impl Fn(&AuditRecord) -> bool) -> Option<&AuditRecord> {
+        self.records.values().rev().take(RECENT).map(|record| &**record).find(|record| is_wanted(record))
     }
 
     /// Adds a record with the next number, which it returns. Removes another one if there are too many.

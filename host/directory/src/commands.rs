@@ -11,8 +11,9 @@ use telegraft_proto::internal::{
 use telegraft_raft::NodeId;
 
 use crate::{
+    audit::actor_name,
     certificates::name_to_record,
-    placement::{PLACEMENT_LEVEL, balance, place_all, place_one},
+    placement::{PLACEMENT_LEVEL, balance, place_all, place_new, place_one},
     state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, State, StoredModule},
     webhooks,
 };
@@ -20,7 +21,7 @@ use crate::{
 /// The level of the directory's commands and of log entries that this version understands. A cluster uses only what all
 /// of its hosts understand, so that hosts of two versions keep equal replicas. Raise it with each new command or field
 /// that older versions do not know.
-pub const FEATURE_LEVEL: u32 = 8;
+pub const FEATURE_LEVEL: u32 = 9;
 /// The feature level from which on the directory keeps the machines' modules.
 pub const MODULES_LEVEL: u32 = 2;
 /// The feature level from which on logs are compacted, because all hosts can fetch snapshots.
@@ -36,6 +37,9 @@ pub const REPLACEMENT_LEVEL: u32 = 6;
 /// The feature level from which on entries name their caller, and the directory has tokens, roles, webhooks and the audit log.
 /// Level 7 has no features of its own.
 pub const ACCESS_LEVEL: u32 = 8;
+/// The feature level from which on a change of a host can have a condition, and the voters of the directory and of `main` stay in
+/// different zones.
+pub const CONDITIONS_LEVEL: u32 = 9;
 
 /// Maximum number of voters of the directory's own group.
 const DIRECTORY_REPLICAS: u32 = 5;
@@ -230,6 +234,7 @@ fn set_host_state(state: &mut State, set: &SetHostState) -> Outcome {
         _ => {}
     }
     if from != to {
+        state.check_unchanged(id, &set.active).or_else(|message| refuse(Code::Aborted, message))?;
         let host = HostRecord { state: to.into(), ..HostRecord::clone(host) };
         state.put_host(host);
         place_all(state);
@@ -238,7 +243,7 @@ fn set_host_state(state: &mut State, set: &SetHostState) -> Outcome {
 }
 
 fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
-    let CreateMachine { name, replicas, founder, restored } = create;
+    let CreateMachine { name, replicas, founder, restored, down } = create;
     check_name(&name)?;
     if founder != 0 && state.level < SNAPSHOTS_LEVEL {
         return refuse(Code::FailedPrecondition, "a machine can be restored when all hosts run this version");
@@ -257,7 +262,12 @@ fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
         return refuse(Code::InvalidArgument, format!("a machine has 1, 3 or 5 replicas, not {replicas}"));
     }
     if state.machine(&name).is_some() {
-        return refuse(Code::AlreadyExists, format!("the machine {name} already exists"));
+        let by = state
+            .audit
+            .recent(|record| record.action == "machine.create" && record.target == name)
+            .and_then(actor_name);
+        let by = by.map_or_else(String::new, |by| format!(": {by} has created it"));
+        return refuse(Code::AlreadyExists, format!("the machine {name} already exists{by}"));
     }
     let max = if state.level >= MODULES_LEVEL { MACHINES_MAX } else { MACHINES_MAX_BEFORE };
     if state.machines.len() > max {
@@ -269,7 +279,7 @@ fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
     // The host with the backup's files keeps the replica that it begins with.
     let voters = if founder == 0 || state.level < PLACEMENT_LEVEL { Vec::new() } else { vec![founder] };
     state.put_machine(MachineRecord { group, name, replicas, restored, voters, ..MachineRecord::default() });
-    place_one(state, group);
+    place_new(state, group, &down);
     let Some(placed) = state.machines.get(&group) else { return Ok(Bytes::new()) };
     let first_voters = if founder == 0 { placed.voters.clone() } else { vec![founder] };
     let machine = MachineRecord { first_voters, ..MachineRecord::clone(placed) };
@@ -403,166 +413,4 @@ impl State {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn host(id: NodeId, folder: &str, port: u16) -> HostRecord {
-        HostRecord {
-            id,
-            folder_id: folder.to_owned(),
-            client_address: format!("h:{port}"),
-            peer_address: format!("h:{}", port + 1),
-            level: FEATURE_LEVEL,
-            ..HostRecord::default()
-        }
-    }
-
-    fn run(state: &mut State, body: Body) -> Outcome {
-        apply(state, DirectoryCommand { body: Some(body), actor: None }).unwrap()
-    }
-
-    fn refused(outcome: Outcome) -> (Code, String) {
-        let rejection = outcome.unwrap_err();
-        (rejection.code(), rejection.message())
-    }
-
-    /// A cluster with host 1 as its member, and with hosts 2 and 3 invited.
-    fn new_cluster() -> State {
-        let mut state = State::default();
-        let hosts = vec![host(1, "f1", 10), host(2, "", 20), host(3, "", 30)];
-        let found = FoundCluster { cluster_id: "c".into(), name: "test".into(), hosts, founder: 1 };
-        run(&mut state, Body::FoundCluster(found.clone())).unwrap();
-        assert_eq!(refused(run(&mut state, Body::FoundCluster(found))).0, Code::AlreadyExists);
-        state
-    }
-
-    fn join(state: &mut State, host: HostRecord) -> Result<NodeId, (Code, String)> {
-        let outcome = run(state, Body::AdmitHost(AdmitHost { host: Some(host) }));
-        outcome
-            .map(|reply| HostRecord::decode(reply).unwrap().id)
-            .map_err(|refused| (refused.code(), refused.message()))
-    }
-
-    fn set(state: &mut State, host_id: NodeId, to: HostState) -> Outcome {
-        run(state, Body::SetHostState(SetHostState { host_id, state: to.into() }))
-    }
-
-    #[test]
-    fn invited_hosts_bring_their_folders_and_others_get_new_ids() {
-        let mut state = new_cluster();
-        assert_eq!(state.machines[&MAIN_GROUP].voters, [1]);
-        assert_eq!(join(&mut state, host(2, "f2", 20)), Ok(2), "by its id");
-        assert_eq!(join(&mut state, host(0, "f3", 30)), Ok(3), "by its address");
-        assert_eq!(join(&mut state, host(0, "f4", 40)), Ok(4));
-        assert_eq!(join(&mut state, host(0, "f4", 50)), Ok(4), "again, with a new address");
-        assert_eq!(join(&mut state.clone(), host(9, "f9", 90)), Ok(9), "the id that it asks for");
-        assert_eq!(join(&mut state, host(u64::MAX, "f9", 90)).unwrap_err().0, Code::InvalidArgument);
-        assert_eq!(state.hosts[&4].client_address, "h:50");
-        assert_eq!((&state.machines[&0].voters[..], &state.machines[&0].learners[..]), (&[1, 2, 3][..], &[4][..]));
-    }
-
-    #[test]
-    fn a_host_that_lost_its_folder_is_another_host() {
-        let mut state = new_cluster();
-        join(&mut state, host(2, "f2", 20)).unwrap();
-        for id in [2, 0] {
-            let (code, message) = join(&mut state, host(id, "new", 20)).unwrap_err();
-            assert!(code == Code::FailedPrecondition && message.contains("cluster replace 2"), "{message}");
-        }
-        set(&mut state, 2, HostState::Removed).unwrap();
-        assert_eq!(join(&mut state, host(2, "new", 20)), Ok(4), "ids are never used again");
-        let (_, message) = join(&mut state, host(2, "f2", 20)).unwrap_err();
-        assert!(message.contains("removed from this cluster"), "{message}");
-        assert_eq!(state.machines[&MAIN_GROUP].voters, [1, 4]);
-    }
-
-    #[test]
-    fn the_last_host_stays() {
-        let mut state = new_cluster();
-        for to in [HostState::Draining, HostState::Removed] {
-            assert!(refused(set(&mut state, 1, to)).1.contains("only active one"));
-        }
-        assert_eq!(refused(set(&mut state, 9, HostState::Draining)).0, Code::NotFound);
-        assert_eq!(refused(set(&mut state, 2, HostState::Draining)).0, Code::FailedPrecondition, "it has not come");
-        set(&mut state, 2, HostState::Removed).unwrap();
-        set(&mut state, 2, HostState::Removed).unwrap();
-        assert_eq!(refused(set(&mut state, 2, HostState::Active)).0, Code::FailedPrecondition);
-    }
-
-    #[test]
-    fn the_level_is_that_of_the_oldest_member_and_never_falls() {
-        let mut state = new_cluster();
-        join(&mut state, HostRecord { level: FEATURE_LEVEL + 2, ..host(2, "f2", 20) }).unwrap();
-        assert_eq!(state.level, FEATURE_LEVEL);
-        join(&mut state, HostRecord { level: FEATURE_LEVEL + 1, ..host(1, "f1", 10) }).unwrap();
-        assert_eq!(state.level, FEATURE_LEVEL + 1);
-        let (code, message) = join(&mut state, host(3, "f3", 30)).unwrap_err();
-        assert!(code == Code::FailedPrecondition && message.contains("newer version"), "{message}");
-    }
-
-    #[test]
-    fn machines_have_names_and_groups_of_their_own() {
-        let mut state = new_cluster();
-        let create = |state: &mut State, name: &str, replicas| {
-            let reply = run(
-                state,
-                Body::CreateMachine(CreateMachine { name: name.to_owned(), replicas, ..Default::default() }),
-            );
-            reply.map(|reply| MachineRecord::decode(reply).unwrap())
-        };
-        let orders = create(&mut state, "orders/2026", 0).unwrap();
-        assert_eq!((orders.group, &orders.first_voters[..], orders.replicas), (2, &[1][..], 3));
-        assert_eq!(create(&mut state, "orders/2026", 0).unwrap_err().code(), Code::AlreadyExists);
-        for (name, replicas) in [("", 0), ("Orders", 0), ("-a", 0), ("a b", 0), ("a", 2), (&*"a".repeat(129), 0)] {
-            assert_eq!(create(&mut state, name, replicas).unwrap_err().code(), Code::InvalidArgument, "{name}");
-        }
-        let rename = |state: &mut State, name: &str, to: &str| {
-            run(state, Body::RenameMachine(RenameMachine { name: name.to_owned(), to: to.to_owned(), replace: false }))
-        };
-        rename(&mut state, "orders/2026", "orders").unwrap();
-        assert_eq!(refused(rename(&mut state, "orders", "main")).0, Code::AlreadyExists);
-        let drop = |state: &mut State, name: &str| run(state, Body::DropMachine(DropMachine { name: name.to_owned() }));
-        assert_eq!(refused(drop(&mut state, "oders")).1, "there is no machine oders; did you mean orders?");
-        drop(&mut state, "orders").unwrap();
-        assert_eq!(create(&mut state, "orders", 1).unwrap().group, 3, "a group is never used again");
-        assert_eq!(refused(drop(&mut state, "main")).0, Code::FailedPrecondition);
-        // The limit does not count the directory, which is one of `machines` too.
-        (state.machines.len()..=MACHINES_MAX).for_each(|i| assert!(create(&mut state, &i.to_string(), 1).is_ok()));
-        assert_eq!(create(&mut state, "one-more", 1).unwrap_err().code(), Code::ResourceExhausted);
-    }
-
-    #[test]
-    fn a_machine_can_take_the_place_of_another_one_and_of_main() {
-        let mut state = new_cluster();
-        join(&mut state, host(2, "f2", 20)).unwrap();
-        for name in ["copy", "orders"] {
-            let create = CreateMachine { name: name.to_owned(), replicas: 1, ..Default::default() };
-            run(&mut state, Body::CreateMachine(create)).unwrap();
-        }
-        let replace = |state: &mut State, name: &str, to: &str| {
-            run(state, Body::RenameMachine(RenameMachine { name: name.to_owned(), to: to.to_owned(), replace: true }))
-        };
-        assert_eq!(refused(replace(&mut state, "copy", "copy")).0, Code::AlreadyExists, "it is not dropped");
-        replace(&mut state, "copy", "orders").unwrap();
-        assert!(state.machine("copy").is_none() && !state.machines.contains_key(&3));
-        assert_eq!(state.machine("orders").unwrap().group, 2);
-
-        assert_eq!(refused(replace(&mut state, "main", "old")).0, Code::FailedPrecondition);
-        let old = State { level: REPLACEMENT_LEVEL - 1, ..state.clone() };
-        assert_eq!(refused(replace(&mut old.clone(), "orders", "main")).0, Code::FailedPrecondition);
-        let reply = replace(&mut state, "orders", "main").unwrap();
-        let main = MachineRecord::decode(reply).unwrap();
-        assert_eq!((main.group, &main.voters[..], state.machine("").unwrap().group), (2, &[1, 2][..], 2));
-        assert!(!state.machines.contains_key(&MAIN_GROUP));
-    }
-
-    #[test]
-    fn a_command_of_a_newer_version_is_not_carried_out() {
-        assert!(apply(&mut new_cluster(), DirectoryCommand { body: None, actor: None }).is_none());
-        let early = apply(
-            &mut State::default(),
-            DirectoryCommand { body: Some(Body::DropMachine(DropMachine::default())), actor: None },
-        );
-        assert_eq!(refused(early.unwrap()).0, Code::FailedPrecondition);
-    }
-}
+mod tests;

@@ -18,6 +18,7 @@
 //! | `modules` | the files with the modules' bytes |
 //! | `checksum` | the checksum of the SQLite file |
 //! | `members` | the next step of a group from its current members to the wanted ones |
+//! | `hosts` | what a host concludes from the records: whom it accepts, which replicas it has, which requests it refuses |
 //! | `machine` | the implementation of [`Machine`](telegraft_ports::Machine), durable in SQLite |
 //!
 //! Everything except `machine`, `checksum` and `modules` is pure: the same commands give the same records on every host.
@@ -31,6 +32,7 @@ mod audit;
 mod certificates;
 mod checksum;
 mod commands;
+mod hosts;
 mod machine;
 mod members;
 mod modules;
@@ -42,11 +44,12 @@ mod webhooks;
 pub use access::{Access, GRANTS_MAX, kind_name};
 pub use audit::{AUDIT_RECORDS_MAX, AuditLog, DONE};
 pub use commands::{
-    ACCESS_LEVEL, BALANCE_LEVEL, COMPACTION_LEVEL, ENGINES_LEVEL, FEATURE_LEVEL, MACHINES_MAX, MODULES_LEVEL,
-    REPLACEMENT_LEVEL, SNAPSHOTS_LEVEL,
+    ACCESS_LEVEL, BALANCE_LEVEL, COMPACTION_LEVEL, CONDITIONS_LEVEL, ENGINES_LEVEL, FEATURE_LEVEL, MACHINES_MAX,
+    MODULES_LEVEL, REPLACEMENT_LEVEL, SNAPSHOTS_LEVEL,
 };
+pub use hosts::{Duty, GroupMembers, NotMember, Stored};
 pub use machine::{Directory, command, command_by};
-pub use members::{Members, next_change};
+pub use members::{Leader, Members, Step, first_leader};
 pub use modules::ModuleFiles;
 pub use roles::{ADMIN_ROLE, BUILT_IN_ROLES, Grant, Permission};
 pub use state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, State, StoredModule, has_replica, is_everywhere};

@@ -308,6 +308,13 @@ fn check_level(state: &State) -> Result<(), MachineFault> {
     ))
 }
 
+impl State {
+    /// Applies one entry to the records alone, without any file. Returns `None` if only a newer version knows its content.
+    pub fn apply(&mut self, entry: &Entry) -> Option<Outcome> {
+        apply(self, entry).map(|(outcome, _)| outcome)
+    }
+}
+
 /// Applies one entry. Returns the outcome, and the chunk of a module that is to be written. Returns `None` if only a newer
 /// version knows the entry's content.
 fn apply(state: &mut State, entry: &Entry) -> Option<(Outcome, Option<StoreModule>)> {

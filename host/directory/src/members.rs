@@ -2,12 +2,20 @@
 //! each step is one configuration change.
 //!
 //! New members join as learners, and vote once they have the log. Members that leave do so in the same step in which
-//! their replacements are promoted, so the number of voters never drops in between.
+//! their replacements are promoted, so the number of voters never drops in between. While a voter is down, no other one leaves
+//! if the group would then survive fewer failures.
 
-use std::collections::BTreeSet;
+use std::{cmp::Reverse, collections::BTreeSet};
 
 use telegraft_proto::internal::MachineRecord;
-use telegraft_raft::{ConfChangeKind, ConfChangeSingle, ConfChangeV2, ConfState, NodeId};
+use telegraft_raft::{
+    ConfChangeKind, ConfChangeSingle, ConfChangeV2, ConfState, Index, NodeId,
+    defects::{self, Defect},
+};
+
+/// Number of entries by which a learner's log may be behind the leader's when the learner becomes a voter. The learner
+/// gets that many within a heartbeat or two.
+const LAG_MAX: Index = 1_000;
 
 /// The members that a group should have.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,10 +32,76 @@ impl From<&MachineRecord> for Members {
     }
 }
 
+/// The host that begins the first election of a new group: each time another one.
+#[must_use]
+pub fn first_leader(first_voters: &[NodeId], group: u64) -> Option<NodeId> {
+    let position = usize::try_from(group).unwrap_or_default().checked_rem(first_voters.len())?;
+    first_voters.get(position).copied()
+}
+
+/// What a group's leader does next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// It proposes this change.
+    Change(ConfChangeV2),
+    /// It is to lose its vote, and first transfers leadership to this host, so that no election is needed.
+    Transfer(NodeId),
+}
+
+/// What a group's leader knows.
+pub struct Leader<'a> {
+    /// Its own id.
+    pub id: NodeId,
+    /// The group's members.
+    pub members: &'a ConfState,
+    /// Index of the last entry in its log.
+    pub last_index: Index,
+    /// The newest index that is known to be in another host's log; `None` if that host is not connected.
+    pub match_index: &'a dyn Fn(NodeId) -> Option<Index>,
+}
+
+impl Leader<'_> {
+    /// The next step toward the `wanted` members. `None` if nothing is left to do, or if the group must wait for a host.
+    #[must_use]
+    pub fn next_step(&self, wanted: &Members) -> Option<Step> {
+        let is_close = |has: Index| has > 0 && self.last_index.saturating_sub(has) <= LAG_MAX;
+        let mut change = next_change(self.members, wanted, |id| (self.match_index)(id).is_some_and(is_close))?;
+        let promotes = |one: &ConfChangeSingle| one.kind == ConfChangeKind::AddNode;
+        if !self.keeps_its_margin(&change) {
+            change.changes.retain(promotes);
+        } else if change.changes.iter().any(|one| one.node == self.id && !promotes(one)) {
+            let staying = self.members.voters.iter().filter(|id| wanted.voters.contains(id));
+            match staying.filter_map(|id| Some(((self.match_index)(*id)?, Reverse(*id)))).max() {
+                Some((_, Reverse(to))) => return Some(Step::Transfer(to)),
+                // None of the hosts that stay has a vote yet.
+                None => change.changes.retain(promotes),
+            }
+        }
+        (!change.changes.is_empty()).then_some(Step::Change(change))
+    }
+
+    /// Whether a change leaves a majority that is up, and takes no margin that voters who are down should have given.
+    fn keeps_its_margin(&self, change: &ConfChangeV2) -> bool {
+        let before: BTreeSet<NodeId> = self.members.voters.iter().copied().collect();
+        let mut after = before.clone();
+        for ConfChangeSingle { kind, node } in &change.changes {
+            if *kind == ConfChangeKind::AddNode {
+                after.insert(*node)
+            } else {
+                after.remove(node)
+            };
+        }
+        let is_up = |id: &&NodeId| **id == self.id || (self.match_index)(**id).is_some();
+        // Number of further voters that may fail; `None` if too many have.
+        let margin = |voters: &BTreeSet<NodeId>| voters.iter().filter(is_up).count().checked_sub(voters.len() / 2 + 1);
+        let keeps = after.iter().all(|id| is_up(&id)) || margin(&after) >= margin(&before).or(Some(0));
+        keeps || defects::active(Defect::ChangeWithoutMajorityUp)
+    }
+}
+
 /// The next configuration change of a group whose members are `now`. `has_log` says whether a learner has caught up
 /// with the log. Returns `None` if nothing is left to do, or if a learner must catch up first.
-#[must_use]
-pub fn next_change(now: &ConfState, wanted: &Members, has_log: impl Fn(NodeId) -> bool) -> Option<ConfChangeV2> {
+fn next_change(now: &ConfState, wanted: &Members, has_log: impl Fn(NodeId) -> bool) -> Option<ConfChangeV2> {
     // The group leaves a joint configuration by itself.
     if !now.voters_outgoing.is_empty() || wanted.voters.is_empty() {
         return None;
@@ -98,6 +172,26 @@ mod tests {
     fn a_host_that_nobody_replaces_leaves_at_once() {
         let now = conf(&[1, 2, 3], &[]);
         assert_eq!(after(&now, &next_change(&now, &members(&[1, 3], &[]), |_| true).unwrap()), conf(&[1, 3], &[]));
+    }
+
+    #[test]
+    fn a_voter_stays_while_the_others_have_no_majority_that_is_up() {
+        let (now, wanted) = (conf(&[1, 2, 3], &[]), members(&[1, 3], &[2]));
+        let step = |id, down| {
+            let match_index = |other| (other != down).then_some(7);
+            Leader { id, members: &now, last_index: 7, match_index: &match_index }.next_step(&wanted)
+        };
+        assert_eq!((step(1, 3), step(2, 3)), (None, None));
+        assert!(matches!(step(1, 2), Some(Step::Change(change)) if after(&now, &change) == conf(&[1, 3], &[2])));
+        assert_eq!(step(2, 0), Some(Step::Transfer(1)));
+    }
+
+    #[test]
+    fn no_voter_that_is_up_leaves_if_that_takes_the_margin_while_another_is_down() {
+        let (now, match_index) = (conf(&[1, 2, 3, 4, 5], &[]), |id| (id != 4).then_some(7));
+        let leader = Leader { id: 1, members: &now, last_index: 7, match_index: &match_index };
+        assert_eq!(leader.next_step(&members(&[1, 2, 4], &[3, 5])), None);
+        assert!(leader.next_step(&members(&[1, 2, 3], &[4, 5])).is_some());
     }
 
     #[test]

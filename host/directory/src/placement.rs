@@ -6,7 +6,10 @@ use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 use telegraft_proto::internal::{HostRecord, HostState, MachineRecord};
 use telegraft_raft::NodeId;
 
-use crate::state::{State, has_replica, is_everywhere};
+use crate::{
+    commands::CONDITIONS_LEVEL,
+    state::{State, has_replica, is_everywhere},
+};
 
 /// The feature level from which on a machine has replicas only on the hosts that vote. Before, all other hosts followed.
 pub(crate) const PLACEMENT_LEVEL: u32 = 4;
@@ -16,19 +19,24 @@ pub(crate) fn place_all(state: &mut State) {
     let mut votes = state.loads.clone();
     let groups: Vec<u64> = state.machines.keys().copied().collect();
     for group in groups {
-        place(state, group, &mut votes);
+        place(state, group, &mut votes, &[]);
     }
 }
 
-/// Computes the placement of a new machine.
+/// Computes the placement of one machine.
 pub(crate) fn place_one(state: &mut State, group: u64) {
+    place_new(state, group, &[]);
+}
+
+/// Computes the placement of a new machine, if possible without the hosts that are `down`.
+pub(crate) fn place_new(state: &mut State, group: u64, down: &[NodeId]) {
     let mut votes = state.loads.clone();
-    place(state, group, &mut votes);
+    place(state, group, &mut votes, down);
 }
 
 /// Computes the placement of one machine. `votes` are those that each host had before all changes of this command, and
 /// those that it got since.
-fn place(state: &mut State, group: u64, votes: &mut BTreeMap<NodeId, usize>) {
+fn place(state: &mut State, group: u64, votes: &mut BTreeMap<NodeId, usize>, down: &[NodeId]) {
     let Some(machine) = state.machines.get(&group) else { return };
     let active: Vec<&HostRecord> = state.active().map(|host| &**host).collect();
     if active.is_empty() {
@@ -42,9 +50,20 @@ fn place(state: &mut State, group: u64, votes: &mut BTreeMap<NodeId, usize>) {
         let zones = |zone: &str| active.iter().filter(|host| voters.contains(&host.id) && host.zone == zone).count();
         let free = active.iter().filter(|host| !voters.contains(&host.id));
         let load = |id| votes.get(&id).copied().unwrap_or(0);
-        let Some(best) = free.min_by_key(|host| (zones(&host.zone), load(host.id), host.id)) else { break };
+        let Some(best) = free.min_by_key(|host| (down.contains(&host.id), zones(&host.zone), load(host.id), host.id))
+        else {
+            break;
+        };
         *votes.entry(best.id).or_default() += 1;
         voters.push(best.id);
+    }
+    // All hosts have these replicas, so their votes move without a copy.
+    while is_everywhere(machine)
+        && state.level >= CONDITIONS_LEVEL
+        && let Some((from, to)) = best_move(state, &voters).filter(|(from, to)| spreads(state, &voters, (*from, *to)))
+    {
+        voters.retain(|voter| *voter != from);
+        voters.push(to);
     }
     voters.sort_unstable();
     // All hosts have the directory and `main`: those that do not vote are learners. A host that drains also keeps its other
@@ -102,6 +121,13 @@ fn best_move(state: &State, voters: &[NodeId]) -> Option<(NodeId, NodeId)> {
     };
     let best = pairs.map(gains).filter(|(zones, votes, ..)| *zones > 0 || *zones == 0 && *votes > 1).max();
     best.map(|(_, _, from, Reverse(to))| (from, to))
+}
+
+/// Whether fewer of these voters share a zone after a move.
+fn spreads(state: &State, voters: &[NodeId], (from, to): (NodeId, NodeId)) -> bool {
+    let zone = |id: &NodeId| state.hosts.get(id).map(|host| &host.zone);
+    let others_in_zone_of = |host| voters.iter().filter(|voter| **voter != from && zone(voter) == zone(&host)).count();
+    others_in_zone_of(to) < others_in_zone_of(from)
 }
 
 /// Number of voters for a number of hosts. It is odd, because an even number tolerates no more failures than the odd
@@ -196,6 +222,19 @@ mod tests {
     }
 
     #[test]
+    fn the_voters_of_main_stay_in_different_zones_when_hosts_come_and_go() {
+        let mut state = State { level: CONDITIONS_LEVEL, ..state_of(&["a", "a", "b"], 5) };
+        let zones = |state: &State| members(state).0.iter().map(|id| &*state.hosts[id].zone).collect::<String>();
+        for (id, zone, expected) in [(4, "c", "abc"), (5, "b", "aabcb")] {
+            state.put_host(HostRecord { id, zone: zone.to_owned(), ..HostRecord::default() });
+            set(&mut state, id, HostState::Active);
+            assert_eq!(zones(&state), expected);
+        }
+        set(&mut state, 3, HostState::Draining);
+        assert_eq!(zones(&state), "acb");
+    }
+
+    #[test]
     fn new_hosts_get_their_share_of_the_machines() {
         let mut state = state_of(&["a", "b", "c"], 3);
         for group in 2..=301 {
@@ -259,5 +298,8 @@ mod tests {
         assert_eq!(state.loads, [(1, 2), (2, 2), (3, 2)].into());
         state.drop_machine(6);
         assert_eq!(state.loads.values().sum::<usize>(), 5);
+        state.put_machine(MachineRecord { group: 7, replicas: 1, name: "7".to_owned(), ..MachineRecord::default() });
+        place_new(&mut state, 7, &[3]);
+        assert_eq!(state.machines[&7].voters, [1], "host 3 has the fewest, but is down");
     }
 }

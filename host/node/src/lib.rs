@@ -23,7 +23,8 @@
 //! applied (and snapshots restored) in the order they were handed over, and completions arrive in that order too.
 //! Between the two, the node itself keeps the order that matters (`order.rs`).
 //!
-//! Runners also share what they do for a machine that waits for another engine or for its data: [`Backlog`] and [`engines`].
+//! Runners also share what they do before a node starts ([`prepare_log`]), and for a machine that waits for another engine or
+//! for its data ([`Backlog`] and [`engines`]).
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
@@ -37,8 +38,10 @@ mod order;
 mod pending;
 mod quiescence;
 mod reads;
+mod start;
 
 pub use backlog::{Backlog, Due};
 pub use contradictions::Contradiction;
 pub use node::{AppliedEntry, Input, Node, NodeConfig, NodeFault, Write};
 pub use pending::{ReadOutcome, Responder, WriteOutcome};
+pub use start::{Beginning, Promised, UnusableLog, prepare_log};

@@ -365,9 +365,9 @@ impl<S: Storage, R: Responder> Node<S, R> {
         }
     }
 
-    /// Whether everything in the log is committed, and no caller is waiting.
+    /// Whether everything in the log is committed, and no read is waiting. A write whose entry was replaced needs no ticks.
     fn is_idle(&self) -> bool {
-        self.raft.commit_index() == self.raft.last_index() && self.pending.len() == 0 && self.reads.len() == 0
+        self.raft.commit_index() == self.raft.last_index() && self.reads.len() == 0
     }
 
     /// Makes the whole group quiescent, if a quorum responds, and each member has the whole log or may be left out.
@@ -389,7 +389,7 @@ impl<S: Storage, R: Responder> Node<S, R> {
         if status.lead_transferee != 0 || !is_ready || !self.raft.configuration().has_quorum(is_there) {
             return;
         }
-        for (id, _) in others() {
+        for (id, _) in status.progress.iter().filter(|(id, peer)| **id != me && quiescence::is_told(peer, last)) {
             let heartbeat = Message::new(MessageKind::Heartbeat, me, *id);
             ports.send(quiescence::last_heartbeat(Message { term: self.raft.term(), commit: last, ..heartbeat }));
         }

@@ -13,7 +13,7 @@
 //! ([`WAKE`]). A new learner knows no voters yet, so the leader stays awake while a learner lacks entries.
 
 use telegraft_raft::{
-    Message, MessageKind, NodeId, PeerProgress, Term,
+    Index, Message, MessageKind, NodeId, PeerProgress, Term,
     defects::{self, Defect},
 };
 
@@ -100,6 +100,13 @@ pub(crate) fn may_leave_out(member: &PeerProgress) -> bool {
     // Class 106: a member counts as silent as soon as a check-quorum interval begins, and wakes the group only if it campaigns.
     let active_before = member.active_before && !defects::active(Defect::QuiescentWithoutMember);
     !member.recent_active && !active_before && !member.is_learner
+}
+
+/// Whether `member` gets the last heartbeat of a leader whose log ends at `last`. One that is left out campaigns.
+pub(crate) fn is_told(member: &PeerProgress, last: Index) -> bool {
+    // Class 113: at the beginning of a check-quorum interval, the slowest member has not responded yet.
+    let active_before = member.active_before && !defects::active(Defect::QuiescentWithoutTelling);
+    (member.recent_active || active_before) && member.match_index == last
 }
 
 /// The message that wakes `to` if it leads.

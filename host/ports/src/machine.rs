@@ -1,6 +1,7 @@
 //! The port of the replicated state machine.
 
 use std::fmt::Debug;
+use std::time::Instant;
 
 use bytes::Bytes;
 use telegraft_proto::internal::Caller;
@@ -77,6 +78,16 @@ pub trait Machine: Send {
     /// Only for faults of this host.
     fn apply_ahead(&mut self, entries: &[Entry]) -> Result<Vec<Outcome>, MachineFault> {
         self.apply(entries)
+    }
+
+    /// Applies entries like [`Machine::apply_ahead`], but after the first one only until `_end`. Also returns whether it has
+    /// stopped for that reason: then pass the remaining entries again.
+    ///
+    /// # Errors
+    ///
+    /// Only for faults of this host.
+    fn apply_until(&mut self, entries: &[Entry], _end: Instant) -> Result<(Vec<Outcome>, bool), MachineFault> {
+        Ok((self.apply_ahead(entries)?, false))
     }
 
     /// Makes the effects of all applied entries visible to reads.

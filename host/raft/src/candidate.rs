@@ -95,12 +95,27 @@ impl<S: Storage> Raft<S> {
                 self.become_follower(m.term, m.from);
                 self.hear_leader(m);
             }
+            MessageKind::PreVoteResponse | MessageKind::VoteResponse if self.proves_a_change(&m) => {
+                // The next campaign uses the new configuration.
+                self.log.commit_to(m.commit);
+                self.become_follower(self.term, 0);
+            }
             // This pre-vote was granted for a term that has begun since, so it does not count for the next one.
             MessageKind::PreVoteResponse if !m.reject && m.term != self.term + 1 => {}
             MessageKind::PreVoteResponse if self.role == Role::PreCandidate => self.count_vote(&m),
             MessageKind::VoteResponse if self.role == Role::Candidate => self.count_vote(&m),
             _ => {}
         }
+    }
+
+    /// Whether a refusal shows that a configuration change in this node's log is committed; see
+    /// [`Config::commit_in_refusals`](crate::Config::commit_in_refusals).
+    fn proves_a_change(&self, m: &Message) -> bool {
+        let is_news = m.reject && (self.log.committed() + 1..=self.log.last_index()).contains(&m.commit);
+        is_news
+            && self.log.term(m.commit) == Ok(m.log_term)
+            && self.log.has_conf_change_through(m.commit)
+            && !defects::active(Defect::CommittedChangeForgotten)
     }
 
     fn count_vote(&mut self, m: &Message) {

@@ -53,6 +53,10 @@ pub struct Config {
     /// This matters only if other nodes of the group refuse votes while they hear from that leader: without the answer,
     /// this node would stay isolated.
     pub answer_stale_leaders: bool,
+    /// Whether the refusal of a vote names the newest committed entry. A restarted node may have forgotten that a configuration
+    /// change is committed. If that change took the vote of the only other voter, whose log is longer, no node could win an
+    /// election otherwise.
+    pub commit_in_refusals: bool,
     /// The index up to which entries were applied before this start; 0 if unknown.
     pub applied: Index,
     /// Term and index of the last entry that this node had when it gave up an earlier log of the same group; both 0 if it
@@ -83,6 +87,7 @@ impl Config {
             proposal_forwarding: false,
             conf_change_validation: true,
             answer_stale_leaders: true,
+            commit_in_refusals: true,
             applied: 0,
             given_up: (0, 0),
             seed,

@@ -56,6 +56,13 @@ pub enum Defect {
     SnapshotOfStaleTerm,
     ArrivedSnapshotRemoved,
     QuiescentWithoutMember,
+    LostFolderKeepsItsId,
+    PromisesForgotten,
+    RemovedHostAdmitted,
+    ChangeWithoutMajorityUp,
+    CommittedChangeForgotten,
+    FirstVoterNeverStarts,
+    QuiescentWithoutTelling,
 }
 
 #[cfg(feature = "defects")]

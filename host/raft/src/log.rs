@@ -275,9 +275,14 @@ impl<S: Storage> Log<S> {
 
     /// Whether a committed configuration change is not applied yet. Also true if the log cannot be read.
     pub fn has_unapplied_conf_change(&self) -> bool {
+        self.has_conf_change_through(self.committed)
+    }
+
+    /// Whether an entry after the applied one, up to `last`, changes the configuration.
+    pub fn has_conf_change_through(&self, last: Index) -> bool {
         let mut low = self.applied + 1;
-        while low <= self.committed {
-            let Some(entries) = self.must(self.slice(low, self.committed + 1, SCAN_BYTES)) else { return true };
+        while low <= last {
+            let Some(entries) = self.must(self.slice(low, last + 1, SCAN_BYTES)) else { return true };
             if entries.iter().any(|e| e.kind != EntryKind::Normal) {
                 return true;
             }

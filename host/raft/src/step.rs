@@ -149,6 +149,9 @@ impl<S: Storage> Raft<S> {
                 self.election_elapsed = 0;
                 self.vote = m.from;
             }
+        } else if self.config.commit_in_refusals {
+            let commit = self.log.committed();
+            self.send(Message { reject: true, commit, log_term: self.log.term(commit).unwrap_or(0), ..answer });
         } else {
             self.send(Message { reject: true, ..answer });
         }

@@ -18,10 +18,16 @@ pub struct Class {
     pub machine: MachineKind,
     /// Number of voters in these worlds; 0: the seed decides.
     pub voters: u64,
+    /// Whether these worlds are whole clusters.
+    pub cluster: bool,
 }
 
 const fn class(number: u32, name: &'static str, defect: Defect) -> Class {
-    Class { number, name, defect, machine: MachineKind::Plain, voters: 0 }
+    Class { number, name, defect, machine: MachineKind::Plain, voters: 0, cluster: false }
+}
+
+const fn cluster(class: Class) -> Class {
+    Class { cluster: true, ..class }
 }
 
 const fn wasm(class: Class) -> Class {
@@ -32,7 +38,7 @@ const fn of(voters: u64, class: Class) -> Class {
     Class { voters, ..class }
 }
 
-/// Bugs of Telegraft itself that the simulator found, numbered from 101: once reintroduced, they must be found again.
+/// Bugs that Telegraft itself had or guards against, numbered from 101: once reintroduced, they must be found again.
 pub const FOUND_HERE: &[Class] = &[
     class(
         101,
@@ -66,6 +72,37 @@ pub const FOUND_HERE: &[Class] = &[
         106,
         "a group becomes quiescent without a member that is behind, and does not know that it votes",
         Defect::QuiescentWithoutMember,
+    )),
+    cluster(class(
+        107,
+        "a host that has lost its disk takes part again under its old id",
+        Defect::LostFolderKeepsItsId,
+    )),
+    cluster(class(
+        108,
+        "a replica that returns to a host forgets what the earlier one promised",
+        Defect::PromisesForgotten,
+    )),
+    cluster(class(109, "the messages of a removed host are accepted", Defect::RemovedHostAdmitted)),
+    cluster(class(
+        110,
+        "a voter leaves although the others have no majority that is up",
+        Defect::ChangeWithoutMajorityUp,
+    )),
+    cluster(class(
+        111,
+        "the last voter of two forgets that the other has left, and needs its vote",
+        Defect::CommittedChangeForgotten,
+    )),
+    cluster(class(
+        112,
+        "a first voter whose replica moves before it has started never starts it",
+        Defect::FirstVoterNeverStarts,
+    )),
+    cluster(class(
+        113,
+        "a group becomes quiescent without telling a member that is about to respond",
+        Defect::QuiescentWithoutTelling,
     )),
 ];
 

@@ -165,7 +165,7 @@ impl World {
         }
     }
 
-    fn resolve(&mut self, target: Target) -> NodeId {
+    pub(crate) fn resolve(&mut self, target: Target) -> NodeId {
         let leader = self.leader();
         match target {
             Target::Node(id) => id,
@@ -201,7 +201,7 @@ impl World {
         process.paused_until = 0;
         process.down_until = process.down_until.max(until);
         let until = process.down_until;
-        self.at(until, Event::Restart(node));
+        self.restart_at(node, until, power);
     }
 
     pub(crate) fn links(&mut self, cut: &Cut) -> BTreeSet<(NodeId, NodeId)> {

@@ -35,6 +35,7 @@
 //! | `clients.rs`, `requests.rs` | what clients request and record; how requests and replies travel |
 //! | `subscribers.rs`, `live.rs`, `alarms.rs`, `scripts.rs` | subscribers and their turns; leaders that fire alarms; the writes that cause both |
 //! | `driver.rs` | the world for external drivers: their clients, their modules, faults on request |
+//! | `cluster/` | whole clusters: a world for the directory and for each machine, on hosts that come and go |
 //! | `judge/`, `linearizability/` | the checkers |
 //! | `defects.rs` | known bugs that can be reintroduced, to verify that the checkers find them |
 
@@ -44,6 +45,8 @@
 mod alarms;
 mod backups;
 pub mod clients;
+#[cfg(feature = "campaigns")]
+pub mod cluster;
 pub mod counts;
 #[cfg(feature = "defects")]
 pub mod defects;

@@ -10,13 +10,12 @@ use std::{
 
 use bytes::Bytes;
 use telegraft_machine::engine_name;
-use telegraft_node::{AppliedEntry, Backlog, Input, Node, NodeConfig, ReadOutcome, Responder, WriteOutcome};
-use telegraft_ports::{LogFault, LogWrite, MachineFault, Ports, WaitsFor, chain};
-use telegraft_raft::{
-    Config, Entry, HardState, Index, Message, NodeId, Raft, ReadOnly, Snapshot, Storage, StorageError,
-    defects::{self, Defect},
-    invariants,
+use telegraft_node::{
+    AppliedEntry, Backlog, Beginning, Input, Node, NodeConfig, Promised, ReadOutcome, Responder, UnusableLog,
+    WriteOutcome, prepare_log,
 };
+use telegraft_ports::{LogFault, LogWrite, MachineFault, Ports, WaitsFor, chain};
+use telegraft_raft::{Config, Entry, Index, Message, NodeId, Raft, ReadOnly, Snapshot, Storage, invariants};
 
 use crate::{
     disk::{LogDisk, OpenError},
@@ -184,6 +183,10 @@ pub struct Process {
     pub may_rebuild: bool,
     /// The engine of the node's version.
     pub engine: String,
+    /// The promises of an earlier replica that the node's host has given up.
+    pub promised: Option<Promised>,
+    /// Whether the node begins the first election of a new group at once.
+    pub campaigns_first: bool,
     /// Ticks since the host of each other node was last heard from; see [`Process::hear`].
     silences: BTreeMap<NodeId, u32>,
 }
@@ -200,20 +203,12 @@ pub enum StartError {
     /// The core refuses the log's content.
     #[error(transparent)]
     Core(#[from] telegraft_raft::Error),
-    /// The log cannot be read.
+    /// The log does not fit the machine.
     #[error(transparent)]
-    Read(#[from] StorageError),
+    Unusable(#[from] UnusableLog),
     /// The log cannot be repaired.
     #[error(transparent)]
     Repair(#[from] LogFault),
-    /// The machine is ahead of the log.
-    #[error("the machine has applied entry {applied}, but the log ends at {last}")]
-    Behind {
-        /// The machine's applied index.
-        applied: Index,
-        /// The log's last index.
-        last: Index,
-    },
 }
 
 impl Process {
@@ -237,6 +232,8 @@ impl Process {
             machine_durable: 0,
             may_rebuild: false,
             engine: engine_name().to_owned(),
+            promised: None,
+            campaigns_first: false,
             silences: BTreeMap::new(),
         }
     }
@@ -261,13 +258,15 @@ impl Process {
             true => self.machine_disk.open_or_rebuild(self.disk.first_index())?,
             false => (self.machine_disk.open()?, false),
         };
-        self.repair_log(&*machine)?;
+        let (applied, restored_from) = (machine.applied_index(), machine.restored_from());
+        // The disk was created with the first voters.
+        let beginning = Beginning { first_voters: &[], applied, restored_from, promised: self.promised };
+        for write in prepare_log(&self.disk, beginning)? {
+            self.disk.write(&[write]).and_then(|()| self.disk.sync())?;
+        }
         // A machine without data does not get the entries that the log no longer has.
         let awaits_data = machine.waits_for() == Some(WaitsFor::Data);
-        let applied = if awaits_data { self.disk.first_index() - 1 } else { machine.applied_index() };
-        if applied > self.disk.last_index() {
-            return Err(StartError::Behind { applied, last: self.disk.last_index() });
-        }
+        let applied = if awaits_data { self.disk.first_index() - 1 } else { applied };
         self.incarnation += 1;
         let own = settings.node(self.id);
         let config = Config {
@@ -282,9 +281,13 @@ impl Process {
             async_storage_writes: true,
             read_only: ReadOnly::Safe,
             applied,
+            given_up: self.promised.unwrap_or_default().last_entry,
             ..Config::new(self.id, settings.seed ^ (self.id << 32) ^ self.incarnation)
         };
-        let raft = Raft::new(config, self.disk.clone())?;
+        let mut raft = Raft::new(config, self.disk.clone())?;
+        if self.campaigns_first && (raft.last_index(), raft.term()) == (0, 0) {
+            raft.campaign();
+        }
         let lease =
             Duration::from_micros(u64::from(ELECTION_TICKS - 1) * TICK * (1_000_000 - LEASE_DRIFT_PPM) / 1_000_000);
         let config = NodeConfig {
@@ -315,30 +318,6 @@ impl Process {
             is_quarantined: false,
             is_rebuilt,
         });
-        Ok(())
-    }
-
-    /// Adjusts the log to the machine, which may have been restored from a snapshot that the log lacks, and may have
-    /// applied more than the log knows to be committed.
-    fn repair_log(&self, machine: &dyn RunningMachine) -> Result<(), StartError> {
-        let applied = machine.applied_index();
-        let (hard_state, _) = self.disk.initial_state()?;
-        let mut write = LogWrite { must_sync: true, ..LogWrite::default() };
-        if let Some(meta) = machine.restored_from().filter(|_| !defects::active(Defect::LogBehindSnapshot)) {
-            let known = meta.index < self.disk.first_index() || self.disk.term(meta.index) == Ok(meta.term);
-            if !known {
-                let term = hard_state.term.max(meta.term);
-                let vote = if term == hard_state.term { hard_state.vote } else { 0 };
-                write.hard_state = Some(HardState { term, vote, commit: applied.max(hard_state.commit) });
-                write.snapshot = Some(meta);
-            }
-        }
-        if write.snapshot.is_none() && applied > hard_state.commit && applied <= self.disk.last_index() {
-            write.hard_state = Some(HardState { commit: applied, ..hard_state });
-        }
-        if write.hard_state.is_some() {
-            self.disk.write(&[write]).and_then(|()| self.disk.sync())?;
-        }
         Ok(())
     }
 

@@ -3,13 +3,14 @@
 use std::sync::LazyLock;
 
 use crate::{
+    cluster::{self, Cluster},
     judge::Violation,
     machine::{MachineDisk, plain::PlainDisk, wasm::WasmDisk},
     panics::caught,
     plan::{self, Planned},
     second,
     settings::{MachineKind, Settings},
-    trace::Digest,
+    trace::{Digest, Trace},
     world::{Modules, Tally, World},
 };
 
@@ -25,6 +26,8 @@ pub struct Run {
     pub machine: MachineKind,
     /// Number of first voters; 0 lets the seed decide.
     pub voters: u64,
+    /// Whether the world is a whole cluster instead of one group.
+    pub cluster: bool,
     /// Numbers of the plan's faults to keep; `None`: all.
     pub keep: Option<Vec<usize>>,
     /// Whether a readable trace is recorded.
@@ -34,19 +37,23 @@ pub struct Run {
 impl Run {
     /// The run of a seed with all of its faults and without a trace.
     pub fn of(seed: u64, machine: MachineKind) -> Self {
-        Run { seed, machine, voters: 0, keep: None, trace: false }
+        Run { seed, machine, voters: 0, cluster: false, keep: None, trace: false }
     }
 
     /// The settings of the world.
     pub fn settings(&self) -> Settings {
-        Settings::draw(self.seed, self.machine, self.voters)
+        match self.cluster {
+            true => cluster::plan::settings(self.seed, self.machine),
+            false => Settings::draw(self.seed, self.machine, self.voters),
+        }
     }
 
     /// The faults of the plan. Those that are left out are `None`.
     pub fn plan(&self) -> Vec<Option<Planned>> {
         let kept = |number: &usize| self.keep.as_ref().is_none_or(|keep| keep.contains(number));
         let settings = self.settings();
-        let all = plan::draw(&settings).into_iter().chain(second::draw(&settings)).enumerate();
+        let further = if self.cluster { cluster::plan::draw(&settings) } else { second::draw(&settings) };
+        let all = plan::draw(&settings).into_iter().chain(further).enumerate();
         all.map(|(number, planned)| kept(&number).then_some(planned)).collect()
     }
 
@@ -55,6 +62,9 @@ impl Run {
         let mut command = format!("make sim-replay SEED={}", self.seed);
         if self.machine == MachineKind::Plain {
             command += " MACHINE=plain";
+        }
+        if self.cluster {
+            command += " CLUSTER=1";
         }
         if self.voters != 0 {
             command += &format!(" VOTERS={}", self.voters);
@@ -85,24 +95,14 @@ pub struct Report {
 pub use crate::panics::keep_panics_quiet;
 
 impl Run {
-    /// Creates the world of the seed.
+    /// Creates the world of the seed, as one group.
     ///
     /// # Errors
     /// Fails if the Wasm engine does not start, or if there is no space for the machines' files.
     pub fn world(&self) -> anyhow::Result<World> {
-        let machine = || -> anyhow::Result<Box<dyn MachineDisk>> {
-            Ok(match self.machine {
-                MachineKind::Plain => Box::new(PlainDisk::default()),
-                MachineKind::Wasm => Box::new(WasmDisk::new()?),
-            })
-        };
         let settings = self.settings();
-        let modules = if settings.live {
-            Modules { store: telegraft_modules::BEACON, other: &OTHER_BEACON, foreign: telegraft_modules::KV }
-        } else {
-            Modules { store: telegraft_modules::KV, other: telegraft_modules::CHAT, foreign: telegraft_modules::CHAT }
-        };
-        World::new(settings, self.plan(), modules, &machine, self.trace)
+        let modules = modules(&settings);
+        World::new(settings, self.plan(), modules, &|| disk(self.machine), self.trace)
     }
 
     /// Runs the seed on this thread.
@@ -110,21 +110,37 @@ impl Run {
     /// # Errors
     /// Those of [`Run::world`].
     pub fn report(&self) -> anyhow::Result<Report> {
-        let mut world = self.world()?;
-        let violation = match caught(|| world.run()) {
+        let (ended, tally, mut trace) = if self.cluster {
+            let mut cluster = Cluster::new(self.settings(), self.plan(), self.trace)?;
+            (caught(|| cluster.run()), cluster.tally(), cluster.into_trace())
+        } else {
+            let mut world = self.world()?;
+            (caught(|| world.run()), world.tally(), std::mem::replace(&mut world.trace, Trace::new(false)))
+        };
+        let violation = match ended {
             Ok(ended) => ended.err(),
             Err(what) => Some(Violation { checker: 'P', what: format!("panic: {what}") }),
         };
         if let Some(violation) = &violation {
-            let now = world.now;
-            world.trace.line(now, || format!("VIOLATION {violation}"));
+            trace.line(tally.simulated, || format!("VIOLATION {violation}"));
         }
-        Ok(Report {
-            run: self.clone(),
-            violation,
-            tally: world.tally(),
-            digest: world.trace.digest(),
-            lines: std::mem::replace(&mut world.trace, crate::trace::Trace::new(false)).into_lines(),
-        })
+        Ok(Report { run: self.clone(), violation, tally, digest: trace.digest(), lines: trace.into_lines() })
+    }
+}
+
+/// Creates the disk of a machine.
+pub(crate) fn disk(machine: MachineKind) -> anyhow::Result<Box<dyn MachineDisk>> {
+    Ok(match machine {
+        MachineKind::Plain => Box::new(PlainDisk::default()),
+        MachineKind::Wasm => Box::new(WasmDisk::new()?),
+    })
+}
+
+/// The modules of a world.
+pub(crate) fn modules(settings: &Settings) -> Modules {
+    if settings.live {
+        Modules { store: telegraft_modules::BEACON, other: &OTHER_BEACON, foreign: telegraft_modules::KV }
+    } else {
+        Modules { store: telegraft_modules::KV, other: telegraft_modules::CHAT, foreign: telegraft_modules::CHAT }
     }
 }

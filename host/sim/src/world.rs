@@ -1,7 +1,10 @@
 //! The world: one queue of events in the order of simulated time, each of which is processed when it is due. Owns time,
 //! randomness and the three phases: faults, healing, convergence.
 
-use std::{collections::BTreeMap, rc::Rc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    rc::Rc,
+};
 
 use fastrand::Rng;
 use telegraft_machine::{CHANGES_PREFIX, Window};
@@ -105,6 +108,15 @@ pub struct Modules {
     pub foreign: &'static [u8],
 }
 
+/// What connects a world with the others of its cluster: its nodes are replicas on hosts, which start and stop them.
+#[derive(Default)]
+pub(crate) struct Hosted {
+    /// The hosts that run and are not paused.
+    pub up: BTreeSet<NodeId>,
+    /// The nodes that have crashed, which ends their hosts: until when they are down, and whether they have lost power.
+    pub crashed: Vec<(NodeId, Micros, bool)>,
+}
+
 /// A running world.
 pub struct World {
     pub(crate) settings: Settings,
@@ -148,6 +160,8 @@ pub struct World {
     /// The backups so far, with their indexes.
     pub(crate) backups: Vec<(Index, Vec<u8>)>,
     pub(crate) counts: Counts,
+    /// `None` unless the world is a group of a cluster.
+    pub(crate) hosted: Option<Hosted>,
 }
 
 impl World {
@@ -164,8 +178,15 @@ impl World {
         machine: &dyn Fn() -> anyhow::Result<Box<dyn MachineDisk>>,
         keep_lines: bool,
     ) -> anyhow::Result<Self> {
-        let mut clients: Vec<_> =
-            (0..=settings.clients as usize).map(|number| Client::new(number, &settings)).collect();
+        let clients = World::clients_of(&settings, modules);
+        let mut world = World::idle(settings, plan, modules, clients, machine, keep_lines)?;
+        world.begin();
+        Ok(world)
+    }
+
+    /// The operator, who first installs the module, and the other clients.
+    pub(crate) fn clients_of(settings: &Settings, modules: Modules) -> Vec<Client> {
+        let mut clients: Vec<_> = (0..=settings.clients as usize).map(|number| Client::new(number, settings)).collect();
         if settings.machine == MachineKind::Wasm {
             let mut script = upload(modules.store, 64 << 10);
             script.push(activate(modules.store));
@@ -175,9 +196,7 @@ impl World {
             }
             clients[0].operate(0, script);
         }
-        let mut world = World::idle(settings, plan, modules, clients, machine, keep_lines)?;
-        world.begin();
-        Ok(world)
+        clients
     }
 
     /// Creates a world without any scheduled events.
@@ -227,6 +246,7 @@ impl World {
             upgrade: None,
             backups: Vec::new(),
             counts: Counts::default(),
+            hosted: None,
             settings,
         })
     }
@@ -317,6 +337,14 @@ impl World {
         self.at(self.now + delay, event);
     }
 
+    /// Has a node that has just crashed started again at `at`.
+    pub(crate) fn restart_at(&mut self, node: NodeId, at: Micros, has_lost_power: bool) {
+        match &mut self.hosted {
+            Some(hosted) => hosted.crashed.push((node, at, has_lost_power)),
+            None => self.at(at, Event::Restart(node)),
+        }
+    }
+
     /// The process of a node, if one is running.
     pub(crate) fn running(&mut self, node: NodeId) -> Option<&mut Running> {
         self.processes.get_mut(&node)?.running.as_mut()
@@ -397,7 +425,10 @@ impl World {
     /// Lets a host notice which others are silent.
     fn listen(&mut self, node: NodeId) {
         let speaks = |(id, process): (&NodeId, &Process)| {
-            let runs = process.running.is_some() && process.paused_until <= self.now;
+            let runs = match &self.hosted {
+                Some(hosted) => hosted.up.contains(id),
+                None => process.running.is_some() && process.paused_until <= self.now,
+            };
             (*id, runs && self.network.carries(*id, node))
         };
         let others: Vec<_> = self.processes.iter().filter(|(id, _)| **id != node).map(speaks).collect();

@@ -101,7 +101,7 @@ pub async fn become_member(
             reply = join(&request, &candidates, &waiting.why) => break (membership(settings, reply)?, None),
             Some(create) = waiting.create_requests.recv() => create,
         };
-        match existing(&request, &candidates).await {
+        match existing(&request, &settings.join, &candidates).await {
             None => break (first_membership(settings, name), Some(answer)),
             // The caller may be gone.
             Some(why) => drop(answer.send(Err(why))),
@@ -165,14 +165,21 @@ fn first_membership(settings: &Settings, name: String) -> Membership {
 }
 
 /// Asks all candidates whether one may already be a member of a cluster. If so, returns why no cluster should be
-/// created.
-async fn existing(request: &JoinRequest, candidates: &[Candidate]) -> Option<String> {
+/// created. A host that is to `join` others creates one only if that list names the first hosts, itself among them, and all answer.
+async fn existing(request: &JoinRequest, join: &[String], candidates: &[Candidate]) -> Option<String> {
+    if !join.is_empty() && !request.host.as_ref().is_some_and(|own| join.contains(&own.peer_address)) {
+        return Some(format!(
+            "this host was started to join {}, so it creates no cluster. If there is none yet, create it with a host that has no \
+             `join`, or whose `join` also lists its own peer address",
+            join.join(" or ")
+        ));
+    }
     let asked = candidates.iter().map(async |candidate| match candidate.ask(request).await {
         Ok(reply) => Some(format!(
             "{} is a member of the cluster {}, which this host is now joining",
             candidate.address, reply.cluster
         )),
-        Err(closed) => closed.is_member.then(|| {
+        Err(closed) => closed.is_member.unwrap_or(!join.is_empty()).then(|| {
             format!(
                 "a cluster may already exist; a second one would not have its data. {}: {}",
                 candidate.address, closed.why

@@ -84,8 +84,8 @@ use self::{
     joining::{become_member, check_folder, keep, own_address, record},
     listen::{Incoming, bind},
     machines::{
-        Logs, Machines, backups, directory_data, directory_log, engines, follow, replica::Shared, restores, snapshots,
-        unneeded,
+        Logs, Machines, backups, directory_data, directory_log, engines, follow, leaders, replica::Shared, restores,
+        snapshots, unneeded,
     },
     operations::{hosts::Hosts, members},
     peers::{fetch::Fetches, roster::Roster, round_trips},
@@ -274,6 +274,7 @@ impl Host {
         let directory = directory.writes.clone();
         let hosts = Hosts::new(host.clone(), directory.clone());
         spawn_task("machines", faults.clone(), follow::follow_directory(machines.clone()));
+        spawn_task("leaders", faults.clone(), leaders::spread(machines.clone()));
         spawn_task("snapshots", faults.clone(), snapshots::keep_logs_short(machines.clone()));
         spawn_task("damaged table", faults.clone(), machines.clone().check_logs_after_damage());
         spawn_task("backups", faults.clone(), backups::write_at_intervals(machines.clone())?);

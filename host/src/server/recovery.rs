@@ -20,6 +20,7 @@ use anyhow::{Context as _, bail, ensure};
 use telegraft_directory::{DIRECTORY_GROUP, Directory, State};
 use telegraft_log::{KEEP_DATA, OpenError, RocksReader, RocksWriter, Store};
 use telegraft_machine::MachineOptions;
+use telegraft_node::Beginning;
 use telegraft_ports::{ConfAt, LogReader as _, LogWrite, LogWriter as _, Machine, chain};
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::{
@@ -79,6 +80,13 @@ pub struct Found {
     restored_from: Option<SnapshotMeta>,
 }
 
+impl Found {
+    fn beginning(&self) -> Beginning<'_> {
+        let (first_voters, restored_from) = (&*self.record.first_voters, self.restored_from.clone());
+        Beginning { first_voters, applied: self.applied, restored_from, promised: None }
+    }
+}
+
 impl Survivor {
     /// Reads a host's data. The host must be stopped, and cannot start as long as the value exists.
     ///
@@ -128,9 +136,7 @@ impl Survivor {
             let (group, log) = (found.record.group, self.logs.group(found.record.group)?);
             let writer = &mut self.writer;
             let mut write = |write| Ok(writer.write(&[LogWrite { group, ..write }])?);
-            if let Err(error) =
-                prepare_log(&found.record.first_voters, &log, &mut write, found.applied, found.restored_from.clone())
-            {
+            if let Err(error) = prepare_log(&log, found.beginning(), &mut write) {
                 tracing::warn!(machine = found.name, error = chain(&*error), "left as it is");
                 continue;
             }

@@ -22,6 +22,8 @@ pub(crate) mod outputs;
 mod reuse;
 mod run;
 
+use std::time::Instant;
+
 use bytes::Bytes;
 use telegraft_ports::{Digest, Machine, MachineFault, Outcome, WaitsFor};
 use telegraft_proto::internal::command::Body;
@@ -31,7 +33,7 @@ use telegraft_sqlite::on_large_stack;
 use self::{
     entry::{Decoded, begins_a_transaction, replaces_the_data},
     machine::SqliteMachine,
-    open::Run,
+    open::{Run, Slice},
     reuse::audit::Applied,
 };
 use crate::{
@@ -51,9 +53,11 @@ impl Machine for SqliteMachine {
     }
 
     fn apply_ahead(&mut self, entries: &[Entry]) -> Result<Vec<Outcome>, MachineFault> {
-        self.core.sound()?;
-        on_large_stack(|| self.core.reopen().and_then(|()| self.apply_batch(entries)))
-            .inspect_err(|fault| self.core.poison(fault))
+        self.apply_batch(entries, None).map(|(outcomes, _)| outcomes)
+    }
+
+    fn apply_until(&mut self, entries: &[Entry], end: Instant) -> Result<(Vec<Outcome>, bool), MachineFault> {
+        self.apply_batch(entries, Some(end))
     }
 
     fn make_visible(&mut self) -> Result<(), MachineFault> {
@@ -111,33 +115,45 @@ impl Machine for SqliteMachine {
 }
 
 impl SqliteMachine {
-    fn apply_batch(&mut self, entries: &[Entry]) -> Result<Vec<Outcome>, MachineFault> {
+    fn apply_batch(&mut self, entries: &[Entry], end: Option<Instant>) -> Result<(Vec<Outcome>, bool), MachineFault> {
+        self.core.sound()?;
+        on_large_stack(|| self.core.reopen().and_then(|()| self.apply_while_open(entries, end)))
+            .inspect_err(|fault| self.core.poison(fault))
+    }
+
+    fn apply_while_open(
+        &mut self,
+        entries: &[Entry],
+        end: Option<Instant>,
+    ) -> Result<(Vec<Outcome>, bool), MachineFault> {
         let applied = self.applied_index();
         let new = entries.iter().position(|e| e.index > applied).unwrap_or(entries.len());
         let (old, new) = entries.split_at(new);
         let mut run = self.open.take().unwrap_or_default();
         let answered = run.outcomes.len();
         run.entries.extend_from_slice(new);
+        let (all, mut slice) = (run.entries.len(), Slice::new(end, answered));
         let mut missing = None;
         while run.outcomes.len() < run.entries.len() && self.core.halted().is_none() && missing.is_none() {
-            missing = self.apply_transaction(&mut run)?;
+            missing = self.apply_transaction(&mut run, &mut slice)?;
         }
         self.missing = missing;
         let outcomes =
             old.iter().map(|_| Ok(Bytes::new())).chain(run.outcomes_from(answered)?.iter().cloned()).collect();
         let now = run.batch.as_ref().map_or(self.core.committed(), Batch::now);
         self.core.tell(applied, now.meta.applied, now.live.alarms);
+        let has_stopped = run.entries.len() < all;
         self.open = run.left_open();
-        Ok(outcomes)
+        Ok((outcomes, has_stopped))
     }
 
     /// Applies entries in one transaction. It is left open for more if there is no reason to commit: an entry that must
     /// begin a transaction, one that aborted it, a halt, a module that is missing, or the size of the transaction.
     /// Returns the entry that needs a missing module, and that module.
-    fn apply_transaction(&mut self, run: &mut Run) -> Result<Option<(Index, Digest)>, MachineFault> {
+    fn apply_transaction(&mut self, run: &mut Run, slice: &mut Slice) -> Result<Option<(Index, Digest)>, MachineFault> {
         let (mut halting, mut missing) = (None, None);
         let ends = loop {
-            let Some(entry) = run.entries.get(run.outcomes.len()).cloned() else {
+            let Some(entry) = run.next_entry(slice) else {
                 // The end of reuse is proposed at the commit.
                 break run.is_complete() || self.reuse.must_end();
             };

@@ -1,6 +1,6 @@
 //! [`Run`]: entries that are applied one after the other, with the transaction that is open meanwhile.
 
-use std::mem;
+use std::{mem, time::Instant};
 
 use telegraft_ports::{MachineFault, Outcome};
 use telegraft_proto::internal::command::Body;
@@ -45,7 +45,31 @@ impl Extent {
     }
 }
 
+/// The time that a batch may take.
+pub(super) struct Slice {
+    end: Option<Instant>,
+    /// The position of the newest entry that was begun. Entries that are applied again end no batch.
+    reached: usize,
+}
+
+impl Slice {
+    /// That of a batch whose first entry is at this position, which is applied in any case.
+    pub fn new(end: Option<Instant>, reached: usize) -> Slice {
+        Slice { end, reached }
+    }
+}
+
 impl Run {
+    /// The entry that is to be applied next. If the time has passed, drops the remaining ones instead.
+    pub fn next_entry(&mut self, slice: &mut Slice) -> Option<Entry> {
+        let position = self.outcomes.len();
+        if position > slice.reached && slice.end.is_some_and(|end| end <= Instant::now()) {
+            self.entries.truncate(position);
+        }
+        slice.reached = slice.reached.max(position);
+        self.entries.get(position).cloned()
+    }
+
     /// Index of the newest entry that the open transaction has applied.
     pub fn applied(&self) -> Option<Index> {
         self.batch.as_ref().map(|batch| batch.meta().applied)

@@ -155,6 +155,16 @@ fn batches_and_restarts_decide_nothing() {
     assert_equal(&runs);
 }
 
+#[test]
+fn a_batch_that_runs_out_of_time_ends_after_an_entry_and_decides_nothing() {
+    let bodies: Vec<Body> = history().into_iter().chain([insert(1), insert(2), insert(1), insert(3)]).collect();
+    let whole = run(&[], &bodies, bodies.len(), false, Between::Commit);
+    let mut rig = Rig::probe();
+    let (outcomes, batches) = rig.in_slices(bodies.clone());
+    rig.machine.make_visible().unwrap();
+    assert_eq!((outcomes, batches, Some(rig.digest())), (whole.outcomes, bodies.len(), whole.state));
+}
+
 /// SQLite forgets a schema that its transaction has changed when an entry is undone. Loading this schema again takes
 /// thousands of steps, which no entry is charged.
 #[test]

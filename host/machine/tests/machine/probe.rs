@@ -168,6 +168,19 @@ impl Rig {
         self.machine.apply_ahead(&self.entries(bodies)).expect("apply")
     }
 
+    /// Applies entries with no time for more than the first, again and again. Also returns the number of batches.
+    pub fn in_slices(&mut self, bodies: impl IntoIterator<Item = Body>) -> (Vec<Outcome>, usize) {
+        let (entries, mut outcomes, mut batches) = (self.entries(bodies), Vec::new(), 0);
+        while outcomes.len() < entries.len() {
+            let (more, is_cut) =
+                self.machine.apply_until(&entries[outcomes.len()..], std::time::Instant::now()).unwrap();
+            outcomes.extend(more);
+            assert_eq!(is_cut, outcomes.len() < entries.len());
+            batches += 1;
+        }
+        (outcomes, batches)
+    }
+
     fn entries(&self, bodies: impl IntoIterator<Item = Body>) -> Vec<Entry> {
         bodies.into_iter().zip(self.next()..).map(|(body, i)| entry(i, command(i, body))).collect()
     }

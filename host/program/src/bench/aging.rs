@@ -44,7 +44,7 @@ pub async fn snapshot(
     (megabytes, rounds): (u32, u32),
     plan: Plan,
 ) -> Result<(Value, Vec<Run>), Failure> {
-    fill(&cluster.addresses, megabytes as usize * 1_000_000 / VALUE_BYTES).await?;
+    fill(&cluster.addresses, megabytes, &|_| String::new()).await?;
     let workload = Workload::set_up(Api::Kv, data, &cluster.addresses).await?;
     // After this no snapshot is due.
     for address in &cluster.addresses {
@@ -65,9 +65,8 @@ pub async fn snapshot(
             }
             Ok(())
         };
-        let (mut run, ()) = tokio::try_join!(load, snapshots)?;
-        let name = run.figures["run"].as_str().unwrap_or_default();
-        run.figures["run"] = json!(format!("{name}, {} snapshots", if takes { "with" } else { "without" }));
+        let (run, ()) = tokio::try_join!(load, snapshots)?;
+        let run = run.named(if takes { "with snapshots" } else { "without snapshots" });
         p99_ms[usize::from(takes)].extend(run.figure("p99_ms"));
         runs.push(run);
     }
@@ -83,14 +82,15 @@ pub async fn snapshot(
     Ok((results, runs))
 }
 
-/// Writes so many large values.
-async fn fill(hosts: &[String], values: usize) -> Result<(), Failure> {
+/// Writes `megabytes` of large values, each to the machine that `machine_of` names for its number.
+pub async fn fill(hosts: &[String], megabytes: u32, machine_of: &dyn Fn(usize) -> String) -> Result<(), Failure> {
+    let values = megabytes as usize * 1_000_000 / VALUE_BYTES;
     let (links, bar) = (Link::to_each(hosts, false, FILL_TIMEOUT)?, &progress(values as u64, "values"));
     let put = |(number, link): (usize, _)| async move {
         let mut value = vec![0_u8; VALUE_BYTES];
         rand::fill(&mut value[..]);
         let call = Call::new(PUT, &PutRequest { key: format!("large-{number:09}"), value: value.into() });
-        Link::insist(link, &call).await.map(|_| bar.inc(1))
+        Link::insist(link, &Call { machine: machine_of(number), ..call }).await.map(|_| bar.inc(1))
     };
     stream::iter((0..values).zip(links.iter().cycle())).map(put).buffer_unordered(FILLERS).try_collect().await
 }

@@ -54,6 +54,10 @@ pub enum Scenario {
     Restart,
     /// How fast a host that was down gets the entries that it has missed
     CatchUp,
+    /// Writes at a fixed rate while a host joins and gets its share of many machines, and before
+    Join,
+    /// Writes while other machines use all their fuel in every call, and while they do not
+    Neighbors,
 }
 
 /// The systems with which Telegraft can be compared.
@@ -107,7 +111,7 @@ pub struct BenchArgs {
     #[arg(long, visible_alias = "users", value_name = "N,…", value_delimiter = ',',
           value_parser = value_parser!(u32).range(1..=100_000))]
     clients: Vec<u32>,
-    /// Calls a second; for ramp at most so many, and 0 for no limit [default: throttle, snapshot: 1000; ramp: 0,130]
+    /// Calls a second; for ramp at most so many, and 0 for no limit [default: throttle, snapshot: 1000; join: 300; ramp: 0,130]
     #[arg(long, value_name = "N,…", value_delimiter = ',', value_parser = value_parser!(u32).range(..=1_000_000))]
     rate: Vec<u32>,
     /// The hosts that get the calls
@@ -122,7 +126,7 @@ pub struct BenchArgs {
     /// Duration of a run [default: 10; ramp: 20; many: 4; starved: 120; subscribers: 5]
     #[arg(long, value_name = "SECONDS", value_parser = value_parser!(u64).range(1..=86_400))]
     seconds: Option<u64>,
-    /// Duration of the load before a run [default: 2; ramp, many and starved: 0; subscribers: 1]
+    /// Duration of the load before a run [default: 2; ramp, many, join and starved: 0; subscribers: 1]
     #[arg(long, value_name = "SECONDS", value_parser = value_parser!(u64).range(0..=3_600))]
     warmup: Option<u64>,
     /// Bytes of a message's content, or of a value
@@ -150,13 +154,16 @@ pub struct BenchArgs {
     #[arg(long, value_name = "SECONDS", requires = "own_cluster", value_parser = value_parser!(u64).range(1..=86_400),
           conflicts_with_all = ["scenario", "kill_leader", "stop_leader", "machines", "report", "restart"])]
     pub(super) idle: Option<u64>,
-    /// Number of machines [default: many: 1000; restart: 10]
+    /// Number of machines [default: many: 1000; join: 100; restart: 10]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     pub(super) machines: Option<u32>,
-    /// Size of the database of the scenario snapshot [default: 1000]
+    /// Size of the data of the scenarios snapshot and join [default: 1000]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=16_000))]
     pub(super) megabytes: Option<u32>,
-    /// Number of measurements of the scenarios overload, snapshot and restart, whose median counts [default: 3]
+    /// The module of the other machines of the scenario neighbors: `endless_loop.wasm` of the hostile test modules
+    #[arg(long, value_name = "FILE", required_if_eq("scenario", "neighbors"))]
+    pub(super) greedy: Option<PathBuf>,
+    /// Number of measurements of the scenarios overload, snapshot, restart, join and neighbors, whose median counts [default: 3]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=100))]
     rounds: Option<u32>,
     /// Let the clients of the scenario overload run on the hosts' cores, as those of the other scenarios do
@@ -221,7 +228,7 @@ impl BenchArgs {
     pub(super) fn data(&self, plans: &[Plan]) -> Data {
         let preload = self.preload.unwrap_or(match self.scenario.filter(|_| self.own_cluster) {
             // Memory that a host has freed after preloading would hide that of subscribers.
-            None | Some(Scenario::Subscribers | Scenario::Starved | Scenario::Snapshot) => 0,
+            None | Some(Scenario::Subscribers | Scenario::Starved | Scenario::Snapshot | Scenario::Join) => 0,
             Some(Scenario::Restart) => 1_000_000,
             Some(_) => 100_000,
         });
@@ -242,19 +249,26 @@ impl BenchArgs {
 
     /// Refuses options that contradict each other.
     fn check(&self) -> Result<(), Failure> {
-        use Scenario::{CatchUp, Many, Overload, Ramp, Restart, Snapshot, Subscribers, Throttle};
+        use Scenario::{CatchUp, Join, Many, Neighbors, Overload, Ramp, Restart, Snapshot, Subscribers, Throttle};
         let (scenario, loses) = (self.scenario(), self.loss().is_some());
         let has_lists = self.clients.len() > 1 || self.cluster_size.len() > 1;
         let mistakes = [
             (scenario == Many && !self.own_cluster, "the scenario many needs --own-cluster"),
-            (!matches!(scenario, Many | Restart) && self.machines.is_some(), "--machines is only for many and restart"),
-            (scenario != Snapshot && self.megabytes.is_some(), "--megabytes is only for the scenario snapshot"),
             (
-                !matches!(scenario, Overload | Snapshot | Restart) && self.rounds.is_some(),
-                "--rounds is only for overload, snapshot and restart",
+                !matches!(scenario, Many | Join | Restart) && self.machines.is_some(),
+                "--machines is only for many, join and restart",
             ),
             (
-                matches!(scenario, Snapshot | Restart | CatchUp)
+                !matches!(scenario, Snapshot | Join) && self.megabytes.is_some(),
+                "--megabytes is only for snapshot and join",
+            ),
+            (scenario != Neighbors && self.greedy.is_some(), "--greedy is only for the scenario neighbors"),
+            (
+                !matches!(scenario, Overload | Snapshot | Restart | Join | Neighbors) && self.rounds.is_some(),
+                "--rounds is only for overload, snapshot, restart, join and neighbors",
+            ),
+            (
+                matches!(scenario, Snapshot | Restart | CatchUp | Join | Neighbors)
                     && (!self.own_cluster || loses || self.restart || has_lists || self.rate.len() > 1),
                 "this scenario needs --own-cluster, and takes no --kill-leader, --stop-leader, --restart, or lists",
             ),
@@ -280,8 +294,8 @@ impl BenchArgs {
             ),
             (matches!(scenario, Many | Ramp) && self.reads.is_some(), "the scenarios many and ramp take no --reads"),
             (
-                !matches!(scenario, Ramp | Throttle | Snapshot) && !self.rate.is_empty(),
-                "--rate is only for ramp, throttle and snapshot",
+                !matches!(scenario, Ramp | Throttle | Snapshot | Join) && !self.rate.is_empty(),
+                "--rate is only for ramp, throttle, snapshot and join",
             ),
             (scenario != Ramp && self.rate.contains(&0), "this scenario needs a --rate above 0"),
             (
@@ -304,7 +318,8 @@ impl BenchArgs {
         let cold = |seconds| Plan { warmup: Duration::ZERO, measured: Duration::from_secs(seconds), ..Plan::STRESS };
         let usual = match scenario {
             Scenario::Stress | Scenario::Throttle | Scenario::Failover => Plan::STRESS,
-            Scenario::Snapshot | Scenario::Restart | Scenario::CatchUp => Plan::STRESS,
+            Scenario::Snapshot | Scenario::Restart | Scenario::CatchUp | Scenario::Neighbors => Plan::STRESS,
+            Scenario::Join => cold(10),
             Scenario::Ramp => Plan { clients: 100, reads_percent: 50, ..cold(20) },
             Scenario::Reads => Plan { reads_percent: 100, ..Plan::STRESS },
             Scenario::Mixed => Plan { reads_percent: 50, ..Plan::STRESS },
@@ -329,6 +344,7 @@ impl BenchArgs {
         let paces = match scenario {
             Scenario::Ramp => or(&self.rate, &[0, 130]).into_iter().map(ramp).collect(),
             Scenario::Throttle | Scenario::Snapshot => or(&self.rate, &[1_000]).into_iter().map(Pace::Open).collect(),
+            Scenario::Join => or(&self.rate, &[300]).into_iter().map(Pace::Open).collect(),
             Scenario::Starved => vec![Pace::Open(STARVED_RATE)],
             _ => vec![Pace::Closed],
         };

@@ -120,6 +120,14 @@ impl Cluster {
         }
     }
 
+    /// Starts another host of Telegraft, which joins the cluster. It gets no calls.
+    pub fn add_host(&mut self) -> Result<(), Failure> {
+        let Hosts::Telegraft(local) = &mut self.hosts else {
+            return Err(Failure::usage("hosts join only --own-cluster"));
+        };
+        free_ports(1)?.into_iter().try_for_each(|ports| local.add_host(ports))
+    }
+
     /// Ends a host, and waits for its exit. A host of etcd is always killed.
     pub async fn end(&mut self, host: usize, how: Loss) -> Result<(), Failure> {
         match &mut self.hosts {

@@ -1,6 +1,6 @@
 //! The scenario `many`: creates many machines with one module, and measures how fast that is, what they cost while they are
-//! idle, how soon a host with them is ready after a restart, the writes a second to one, to a few and to many of them, and
-//! how soon all take writes again after a host is killed.
+//! idle, the writes a second to one, to a few and to many of them, how soon all take writes again after a host is killed, and
+//! how soon a host with them is ready after a restart.
 
 use std::{
     collections::BTreeMap,
@@ -10,6 +10,7 @@ use std::{
 
 use futures::future::{join_all, try_join_all};
 use serde_json::{Value, json};
+use telegraft_directory::MACHINES_MAX;
 use telegraft_proto::v1::CreateMachine;
 
 use super::{
@@ -18,7 +19,7 @@ use super::{
     measure,
     plan::{Loss, Plan},
     progress,
-    report::{Run, merge, milliseconds},
+    report::{Run, merge, milliseconds, rounded},
     workload::{Api, Data, Workload, machine_name, write_to_machine},
 };
 use crate::cli::{Connection, Failure, Timeout, counted, stderr_line};
@@ -27,8 +28,10 @@ use crate::cli::{Connection, Failure, Timeout, counted, stderr_line};
 const CREATORS: usize = 32;
 /// Time limit for the creation of one machine.
 const CREATION_LIMIT: Duration = Duration::from_secs(60);
-/// Time after which hosts have compared their replicas, closed the idle databases, and returned their memory.
-const CLOSING_TIME: Duration = Duration::from_secs(55);
+/// Time in which hosts that compare their replicas get further, and after which they have closed the idle databases and returned
+/// their memory.
+const COMPARING_TIME: Duration = Duration::from_secs(15);
+const CLOSING_TIME: Duration = Duration::from_secs(40);
 /// How long the CPU use of the idle hosts is measured.
 const IDLE_TIME: Duration = Duration::from_secs(10);
 /// Maximum number of machines that get writes.
@@ -43,12 +46,13 @@ pub async fn run(
     plan: Plan,
     timeout: Timeout,
 ) -> Result<(Value, Vec<Run>), Failure> {
+    // The limit counts `main` too.
+    let count = count.min(MACHINES_MAX as u32 - 1);
     let replicas = if cluster.addresses.len() < 3 { 1 } else { 3 };
     let per_second = create(&cluster.addresses, count, replicas, timeout).await?;
     stderr_line(format_args!("{} created, {per_second:.0} a second", counted(count.into(), "machine")));
+    until_compared(&cluster.addresses[0]).await;
     let mut results = measure::idle(cluster, CLOSING_TIME, IDLE_TIME).await?;
-    let ready = restart(cluster).await?;
-    stderr_line(format_args!("a host was ready {ready:.1?} after its restart"));
     let active = ACTIVE_MAX.min(count as usize);
     let (mut rates, mut runs) = (BTreeMap::from([1, 8.min(active), active].map(|spread| (spread, 0.0))), Vec::new());
     for _ in 0..ROUNDS {
@@ -59,15 +63,36 @@ pub async fn run(
             runs.push(run);
         }
     }
+    let ratios: BTreeMap<_, _> = rates.iter().map(|(spread, rate)| (*spread, rounded(rate / rates[&1], 2))).collect();
+    stderr_line(format_args!("writes to so many machines, as a share of those to one: {ratios:?}"));
     if cluster.addresses.len() > 1 {
         merge(&mut results, fail_over(cluster, active).await?);
     }
+    cluster.start()?;
+    let ready = restart(cluster).await?;
+    stderr_line(format_args!("a host was ready {ready:.1?} after its restart"));
     let more = json!({
-        "writes_per_second": rates, "machines": count, "created_per_second": per_second.round(),
+        "writes_per_second": rates, "shares_of_one_machine": ratios, "machines": count, "created_per_second": per_second.round(),
         "ready_after_restart_ms": milliseconds(ready),
     });
     merge(&mut results, more);
     Ok((results, runs))
+}
+
+/// Waits until the replicas of all new machines have been compared, or until no more of them are.
+async fn until_compared(address: &str) {
+    let mut before = usize::MAX;
+    loop {
+        tokio::time::sleep(COMPARING_TIME).await;
+        let Ok(connection) = Connection::to(address, Timeout::default()).await else { return };
+        let machines = connection.status(false).await.unwrap_or_default().machines;
+        let left = machines.iter().filter(|machine| machine.verified_index == 0).count();
+        if left == 0 || left >= before {
+            return;
+        }
+        before = left;
+        stderr_line(format_args!("the replicas of {} have yet to be compared", counted(left as u64, "machine")));
+    }
 }
 
 /// Writes to all active machines at once, kills the host that leads the most of them, and writes to all again.
@@ -123,14 +148,14 @@ pub async fn create(addresses: &[String], count: u32, replicas: u32, timeout: Ti
 /// Stops the last host and starts it again. Returns how long it took to serve clients.
 async fn restart(cluster: &mut Cluster) -> Result<Duration, Failure> {
     let host = cluster.addresses.len() - 1;
+    until_served(&cluster.addresses[host]).await?;
     cluster.end(host, Loss::Stopped).await?;
     let begin = Instant::now();
     cluster.start()?;
-    while begin.elapsed() < LEADER_LIMIT {
-        if led_by(&cluster.addresses[host]).await.is_some() {
-            return Ok(begin.elapsed());
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    Err(Failure::refused(format!("a host was not ready within {} s of its restart", LEADER_LIMIT.as_secs())))
+    until_served(&cluster.addresses[host]).await.map(|()| begin.elapsed())
+}
+
+/// Waits until a host has answered a write to one of the machines.
+async fn until_served(address: &str) -> Result<(), Failure> {
+    Link::new(address, false, measure::PROBE_TIMEOUT)?.insist(&write_to_machine(0)).await.map(drop)
 }

@@ -7,7 +7,7 @@
 //! | `workload`, `load`, `link` | what the clients call, when, and how |
 //! | `measure`, `tally` | one measurement |
 //! | `report`, `page.html`, `page.js` | the results: JSON, table, plots |
-//! | `many` | the scenario with many machines |
+//! | `many`, `join`, `neighbors` | the scenarios with several machines: many of them, a new host, machines that use all their fuel |
 //! | `aging` | the scenarios with much data: a snapshot, a restart, catching up |
 //! | `overload` | the scenario with more calls than the cluster can take |
 //! | `starved` | the scenario with a busy computer |
@@ -21,10 +21,12 @@ mod compare;
 mod cores;
 mod etcd;
 mod install;
+mod join;
 mod link;
 mod load;
 mod many;
 mod measure;
+mod neighbors;
 mod overload;
 mod plan;
 mod processes;
@@ -197,8 +199,17 @@ impl Bench<'_> {
                 return Err(Failure::usage("the scenario many needs the chat module"));
             }
             Scenario::Many => many::run(cluster, args.machines.unwrap_or(1_000), plan, timeout).await?,
-            Scenario::Snapshot if api != Api::Kv => {
-                return Err(Failure::usage("the scenario snapshot needs the key-value module"));
+            Scenario::Snapshot | Scenario::Join if api != Api::Kv => {
+                return Err(Failure::usage("this scenario needs the key-value module"));
+            }
+            Scenario::Join => {
+                let size = (args.machines.unwrap_or(100), args.megabytes.unwrap_or(1_000));
+                join::run(cluster, data, size, (plan, rounds), timeout).await?
+            }
+            Scenario::Neighbors => {
+                let greedy = args.greedy.as_deref().map(read).transpose()?.unwrap_or_default();
+                let workload = Workload::set_up(api, data, &cluster.addresses).await?;
+                neighbors::run(cluster, &workload, greedy, (plan, rounds), timeout).await?
             }
             Scenario::Snapshot => {
                 aging::snapshot(cluster, data, (args.megabytes.unwrap_or(1_000), rounds), plan).await?

@@ -54,6 +54,12 @@ pub struct Run {
 }
 
 impl Run {
+    /// Adds the run's circumstances to its name.
+    pub fn named(mut self, circumstances: &str) -> Self {
+        self.figures["run"] = json!(format!("{}, {circumstances}", self.figures["run"].as_str().unwrap_or_default()));
+        self
+    }
+
     /// One figure; `None` if it was not measured.
     pub fn figure(&self, key: &str) -> Option<f64> {
         self.figures[key].as_f64()
@@ -100,7 +106,7 @@ pub fn conditions(plan: &Plan, workload: &Workload, hosts: &[String], size: usiz
     name.extend((!matches!(plan.pace, Pace::Open(_) | Pace::Overload { .. })).then_some(clients));
     name.extend(plan.rate().map(|rate| format!("{}/s", grouped(rate.into()))));
     name.extend((plan.reads_percent > 0).then(|| format!("{consistency} reads")));
-    if let Api::Machines(count) = workload.api {
+    if let Api::Machines(count) | Api::Stores(count) = workload.api {
         name.push(counted(count as u64, "machine"));
     }
     json!({

@@ -40,6 +40,8 @@ pub enum Api {
     Floor,
     /// So many machines with the chat module, in which users are created.
     Machines(usize),
+    /// So many machines with the key-value module.
+    Stores(usize),
 }
 
 /// The data that exists before a load begins.
@@ -94,7 +96,7 @@ impl Workload {
         match api {
             Api::Chat => this.create_chats(&links).await?,
             Api::Kv | Api::Etcd => drop(send_all::<()>(&links, "keys", data.users, &|user| this.write(user, 0)).await?),
-            Api::Floor => {}
+            Api::Floor | Api::Stores(_) => {}
             Api::Machines(count) => {
                 // Hosts open a machine's database at its first write.
                 send_all::<()>(&links, "machines", count, &write_to_machine).await?;
@@ -161,6 +163,10 @@ impl Workload {
                 self.addressed(Call::new(SEND_MESSAGE, &SendMessageRequest { user_id, chat_id, content }))
             }
             Api::Kv => self.addressed(Call::new(PUT, &PutRequest { key: self.name_of(user), value: content.into() })),
+            Api::Stores(count) => {
+                let put = Call::new(PUT, &PutRequest { key: self.name_of(user), value: content.into() });
+                Call { machine: machine_name(rand::random_range(0..count)), ..put }
+            }
             Api::Floor => Call::new("/kv.v1.Kv/Delete", &DeleteRequest { key: content }),
             Api::Etcd => etcd::put(self.name_of(user), content),
             Api::Machines(count) => Call { session: None, ..write_to_machine(rand::random_range(0..count)) },
@@ -180,7 +186,7 @@ impl Workload {
             Api::Floor => Call::new("/grpc.health.v1.Health/Check", &()),
             Api::Etcd => etcd::get(self.name_of(user), consistency.0),
             // These machines have no data to read.
-            Api::Machines(_) => return self.write(user, 0),
+            Api::Machines(_) | Api::Stores(_) => return self.write(user, 0),
         };
         Call { read: Some(consistency), ..self.addressed(call) }
     }

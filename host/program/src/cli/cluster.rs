@@ -9,8 +9,8 @@ use clap::{Args, Subcommand};
 use comfy_table::Cell;
 use serde_json::{Value, json};
 use telegraft_proto::v1::{
-    BalanceMachines, ChangeHost, HostInfo, HostState, InitCluster, InitializedCluster, ListHosts, TransferLeadership,
-    TransferredLeadership, change_host::Change, cluster_client::ClusterClient,
+    BalanceMachines, ChangeHost, ChangedHost, HostInfo, HostState, InitCluster, InitializedCluster, ListHosts,
+    TransferLeadership, TransferredLeadership, change_host::Change, cluster_client::ClusterClient,
 };
 use tonic::{Code, Status, transport::Channel};
 
@@ -203,12 +203,14 @@ pub async fn hosts(connection: &Connection) -> Result<Vec<HostInfo>, Failure> {
 
 /// Changes a host's part in the cluster. If the host is to leave, waits until others have replaced it.
 pub(super) async fn carry_out(connection: &Connection, id: u64, change: Change, output: Output) -> Result<(), Failure> {
-    let step = async || {
-        let request = connection.request(ChangeHost { host_id: id, change: change.into() });
-        client(connection).change_host(request).await.map(|reply| reply.into_inner().votes_left)
+    let step = async |continues| {
+        let request = connection.request(ChangeHost { host_id: id, change: change.into(), continues });
+        let ChangedHost { votes_left, waits_for } = client(connection).change_host(request).await?.into_inner();
+        let down =
+            waits_for.iter().map(|other| format!("; waiting for host {other}, which is down")).collect::<String>();
+        Ok((votes_left > 0).then(|| format!("host {id} still votes in {}{down}", counted(votes_left.into(), "group"))))
     };
-    let left = |left| format!("host {id} still votes in {}", counted(left, "group"));
-    until_done(connection, &format!("changing host {id}"), step, left, output).await
+    until_done(connection, &format!("changing host {id}"), step, output).await
 }
 
 /// Like [`carry_out`], and prints the result.
@@ -229,34 +231,32 @@ async fn change(connection: &Connection, id: u64, change: Change, output: Output
 
 /// Spreads the machines evenly over the hosts, and waits until they have moved.
 async fn balance(connection: &Connection, output: Output) -> Result<(), Failure> {
-    let step = async || {
-        let request = connection.request(BalanceMachines {});
-        client(connection).balance(request).await.map(|reply| reply.into_inner().moving)
+    let step = async |_| {
+        let moving = client(connection).balance(connection.request(BalanceMachines {})).await?.into_inner().moving;
+        Ok((moving > 0).then(|| format!("{} still moving", counted(moving.into(), "machine"))))
     };
-    let left = |left| format!("{} still moving", counted(left, "machine"));
-    until_done(connection, "balancing the machines", step, left, output).await?;
+    until_done(connection, "balancing the machines", step, output).await?;
     print_hosts(&hosts(connection).await?, output)
 }
 
-/// Repeats a step of a change until nothing is left to do. Temporary errors are retried until `connection.timeout` has passed
-/// without a reply.
+/// Repeats a step of a change until nothing is left to do. A step is told whether an earlier one was answered, and describes what
+/// is left. Temporary errors are retried until `connection.timeout` has passed without a reply.
 async fn until_done(
     connection: &Connection,
     doing: &str,
-    step: impl AsyncFn() -> Result<u32, Status>,
-    describe: impl Fn(u64) -> String,
+    step: impl AsyncFn(bool) -> Result<Option<String>, Status>,
     output: Output,
 ) -> Result<(), Failure> {
     let (mut answered, mut reported) = (Instant::now(), Instant::now());
-    let mut is_first = true;
+    let (mut is_first, mut continues) = (true, false);
     loop {
-        match step().await {
-            Ok(0) => return Ok(()),
-            Ok(left) => {
-                answered = Instant::now();
+        match step(continues).await {
+            Ok(None) => return Ok(()),
+            Ok(Some(left)) => {
+                (answered, continues) = (Instant::now(), true);
                 if !output.json && reported.elapsed() >= REPORT_INTERVAL {
                     reported = Instant::now();
-                    stderr_line(format_args!("{}", describe(left.into())));
+                    stderr_line(format_args!("{left}"));
                 }
             }
             Err(status) => {

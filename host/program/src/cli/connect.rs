@@ -195,7 +195,7 @@ impl Connection {
     ///
     /// Returns the gRPC status of a failed call.
     pub async fn status(&self, digest: bool) -> Result<HostStatus, Status> {
-        let mut client = ClusterClient::new(self.channel.clone());
+        let mut client = ClusterClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX);
         Ok(client.status(self.request(GetStatus { digest })).await?.into_inner())
     }
 }

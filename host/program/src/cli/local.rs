@@ -4,6 +4,8 @@
 //! A cluster's folder has a folder `host-N` for each host, with `host.toml` (rewritten at each start), `data`, and
 //! `host.log`, the host's output.
 
+mod join;
+
 use std::{
     fs::{self, File, OpenOptions},
     io::{Read, Seek, SeekFrom},

@@ -44,6 +44,7 @@ pub struct StatusArgs {
 #[derive(Debug)]
 struct Seen {
     address: String,
+    /// Its machines are in [`order`].
     answer: Result<HostStatus, String>,
 }
 
@@ -51,8 +52,14 @@ impl Seen {
     /// The host's id, and its status of a machine.
     fn machine(&self, name: &str) -> Option<(u64, &MachineStatus)> {
         let status = self.answer.as_ref().ok()?;
-        Some((status.host_id, status.machines.iter().find(|machine| machine.machine == name)?))
+        let at = status.machines.binary_search_by(|machine| order(&machine.machine).cmp(&order(name))).ok()?;
+        Some((status.host_id, &status.machines[at]))
     }
+}
+
+/// The order of machines: `main` first, then by name.
+fn order(name: &str) -> (bool, &str) {
+    (name != MAIN_NAME, name)
 }
 
 /// Asks the given hosts and their peers, and prints their replies.
@@ -80,7 +87,8 @@ pub async fn run(target: &Target, args: &StatusArgs, output: Output) -> Result<(
             seen.push(one);
         }
         for status in seen.iter().filter_map(|one| one.answer.as_ref().ok()) {
-            for peer in status.machines.iter().flat_map(|machine| &machine.peers) {
+            let peers = status.machines.iter().flat_map(|machine| &machine.peers);
+            for peer in peers.map(|peer| (peer.host_id, peer)).collect::<BTreeMap<_, _>>().into_values() {
                 // A host that was removed from the cluster has no address, but may still be a member of a group.
                 let has_address = !peer.client_address.is_empty();
                 if has_address && !known.contains_key(&peer.host_id) && !asked.contains(&peer.client_address) {
@@ -107,10 +115,13 @@ pub async fn run(target: &Target, args: &StatusArgs, output: Output) -> Result<(
 
 /// Asks one host. Also returns its refusal if the caller's credentials do not suffice.
 async fn ask(address: String, timeout: Timeout, digest: bool) -> (Seen, Option<Failure>) {
-    let answer = match Connection::to(&address, timeout).await {
+    let mut answer = match Connection::to(&address, timeout).await {
         Err(why) => return (Seen { address, answer: Err(why) }, None),
         Ok(connection) => connection.status(digest).await,
     };
+    answer
+        .iter_mut()
+        .for_each(|status| status.machines.sort_by(|one, other| order(&one.machine).cmp(&order(&other.machine))));
     let denied =
         answer.as_ref().err().filter(|status| matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied));
     let denied = denied.map(|status| Failure::of_read("the status was refused", status));
@@ -327,7 +338,8 @@ fn print(seen: &[Seen], verdict: &Verdict, digest: bool, output: Output) {
         table.add_row(row);
     }
     output.print_table(&table);
-    if !verdict.troubles.is_empty() || !verdict.notes.is_empty() {
+    let counts = counts(seen);
+    if !verdict.troubles.is_empty() || !verdict.notes.is_empty() || counts.is_some() {
         output.line("");
     }
     for trouble in &verdict.troubles {
@@ -336,6 +348,22 @@ fn print(seen: &[Seen], verdict: &Verdict, digest: bool, output: Output) {
     for note in &verdict.notes {
         output.line(&format!("note: {note}"));
     }
+    counts.inspect(|counts| output.line(counts));
+}
+
+/// The number of machines, and how many each host has and leads. `None` if there is only one machine.
+fn counts(seen: &[Seen]) -> Option<String> {
+    let machines = names(seen).collect::<BTreeSet<_>>().len() as u64;
+    let of_host = |status: &HostStatus| {
+        let led = status.machines.iter().filter(|machine| machine.role() == Role::Leader).count() as u64;
+        (
+            status.host_id,
+            format!("host {} leads {} of {}", status.host_id, grouped(led), grouped(status.machines.len() as u64)),
+        )
+    };
+    let members = seen.iter().filter_map(|one| one.answer.as_ref().ok()).filter(|status| status.host_id > 0);
+    let hosts: Vec<String> = members.map(of_host).collect::<BTreeMap<_, _>>().into_values().collect();
+    (machines > 1).then(|| format!("{} machines: {}", grouped(machines), hosts.join(", ")))
 }
 
 fn row(one: &Seen, verdict: &Verdict, output: Output) -> Vec<Cell> {
@@ -381,6 +409,8 @@ fn row(one: &Seen, verdict: &Verdict, output: Output) -> Vec<Cell> {
             output.bad(if machine.role() == Role::Unspecified { "cannot start" } else { "halted" })
         } else if machine.leader_id == 0 {
             output.bad("no leader")
+        } else if status.draining {
+            Cell::new("draining")
         } else {
             output.good("ok")
         },
@@ -401,7 +431,7 @@ fn as_json(seen: &[Seen], verdict: &Verdict) -> Value {
             Ok(status) => json!({
                 "address": one.address, "reachable": true, "cluster": status.cluster, "host_id": status.host_id,
                 "client_address": status.client_address, "version": status.version, "uptime_ms": status.uptime_ms,
-                "disk_free_bytes": status.disk_free_bytes, "alarms": status.alarms,
+                "disk_free_bytes": status.disk_free_bytes, "alarms": status.alarms, "draining": status.draining,
                 "machines": status.machines.iter().map(machine_json).collect::<Vec<_>>(),
             }),
         })

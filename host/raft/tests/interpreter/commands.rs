@@ -159,6 +159,7 @@ impl Environment {
         config.step_down_on_removal = false;
         config.proposal_forwarding = true;
         config.answer_stale_leaders = false;
+        config.commit_in_refusals = false;
         let mut snapshot = Snapshot::default();
         let mut empty = true;
         for argument in directive.keyed() {

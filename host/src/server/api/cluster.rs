@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
-use telegraft_directory::{DIRECTORY_GROUP, MAIN_NAME, Permission};
+use telegraft_directory::{DIRECTORY_GROUP, GroupMembers, MAIN_NAME, Permission};
 use telegraft_ports::FaultKind;
 use telegraft_proto::{
     internal::HostState as Standing,
@@ -23,7 +23,6 @@ use crate::server::{
     calls::deadline::deadline,
     machines::{Machine, Machines},
     operations::{
-        group_members::GroupMembers,
         hosts::{Change, Hosts},
         transfer::Transferred,
     },
@@ -121,7 +120,7 @@ impl Cluster for ClusterService {
     async fn change_host(&self, request: Request<ChangeHost>) -> Result<Response<ChangedHost>, Status> {
         let deadline = deadline(&self.host.settings, timeout(request.metadata()));
         let hosts = self.hosts.by(Who::of(request.extensions()).actor_in(&self.host));
-        let ChangeHost { host_id, change } = request.into_inner();
+        let ChangeHost { host_id, change, continues } = request.into_inner();
         let change = match WireChange::try_from(change) {
             Ok(WireChange::Drain) => Change::Drain,
             Ok(WireChange::Resume) => Change::Resume,
@@ -138,8 +137,9 @@ impl Cluster for ClusterService {
             let machines = self.machines.clone();
             async move { machines.members_now(deadline).await }
         };
-        let left = hosts.change(host_id, change, &self.machines.members(), current, deadline).await?;
-        Ok(Response::new(ChangedHost { votes_left: u32::try_from(left).unwrap_or(u32::MAX) }))
+        let left = hosts.change((host_id, change, continues), &self.machines.members(), current, deadline).await?;
+        let (votes_left, waits_for) = (u32::try_from(left.votes).unwrap_or(u32::MAX), left.down.into_iter().collect());
+        Ok(Response::new(ChangedHost { votes_left, waits_for }))
     }
 
     async fn balance(&self, request: Request<BalanceMachines>) -> Result<Response<BalancedMachines>, Status> {
@@ -165,6 +165,7 @@ impl ClusterService {
             uptime_ms: u64::try_from(host.started.elapsed().as_millis()).unwrap_or(u64::MAX),
             machines,
             waiting: String::new(),
+            draining: host.directory.current().host(host.id()).is_some_and(|own| own.state() == Standing::Draining),
             disk_free_bytes: host.space.free_bytes(),
             // They may name any machine.
             alarms: match who.may_everywhere(host, Permission::Inspect) {

@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_directory::{ACCESS_LEVEL, DIRECTORY_GROUP, Permission, command_by, has_replica};
+use telegraft_directory::{ACCESS_LEVEL, CONDITIONS_LEVEL, DIRECTORY_GROUP, Permission, command_by, has_replica};
 use telegraft_machine::{HistoryPart, HistoryRecord, Limits, MachineReader, ModuleRecord};
 use telegraft_proto::{
     internal::{
@@ -102,6 +102,13 @@ impl MachinesService {
             return Err(Refusal::new(Cause::Halted, message));
         }
         directory.until_current(host, self.directory.deadline(timeout)).await
+    }
+
+    /// The hosts that a new machine should avoid, if all hosts understand that.
+    fn hosts_down(&self) -> Vec<u64> {
+        let host = &self.machines.shared().host;
+        let is_understood = host.directory.current().level >= CONDITIONS_LEVEL;
+        host.peers().iter().filter(|(_, (peer, _))| is_understood && !peer.connected()).map(|(id, _)| *id).collect()
     }
 
     /// A request to another host.
@@ -236,11 +243,11 @@ impl MachinesApi for MachinesService {
         }
         // Read this first, so that nothing is created if the other machine does not exist.
         let template = if from.is_empty() { None } else { Some(Template::of(&*self.machines.named(&from).await?)?) };
-        let created = self
-            .change(&who, Change::CreateMachine(CreateMachine { name, replicas, ..CreateMachine::default() }), timeout)
-            .await?;
+        let create = CreateMachine { name, replicas, down: self.hosts_down(), ..CreateMachine::default() };
+        let created = self.change(&who, Change::CreateMachine(create), timeout).await?;
         self.until_known(created.group, timeout).await;
-        self.until_it_runs(&created, timeout, |_| true).await;
+        // Until its first turn, the replica would be taken for one that does not vote.
+        self.until_it_runs(&created, timeout, |replica| !replica.group.members().voters.is_empty()).await;
         if let Some(template) = template
             && let Err(refusal) = template.apply(self, &created.name, timeout).await
         {
@@ -443,7 +450,8 @@ impl MachinesService {
         let checked = tokio::task::spawn_blocking(move || machines.check_backup(&folder)).await;
         let checked = checked.map_err(|e| Refusal::defect("the check of the backup panicked").caused_by(e))?;
         checked.map_err(|e| Refusal::bad_call("this host cannot run the machine in the backup").caused_by(e))?;
-        let create = CreateMachine { name, replicas, founder: host.id(), restored: restored.name() };
+        let create =
+            CreateMachine { name, replicas, founder: host.id(), restored: restored.name(), down: self.hosts_down() };
         // Even if this host stops now, the machine may be created, and need the files.
         let folder = restored.keep();
         let created = self.change(who, Change::CreateMachine(create), timeout).await;

@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, PoisonError, RwLock},
+    time::Duration,
 };
 
 use futures::FutureExt as _;
@@ -15,6 +16,10 @@ use super::inbox::{NodeHandle, Waiter};
 const WANTED_MAX: usize = 4_096;
 /// Maximum number of peers' requests that are kept for a group that does not run yet.
 const EARLY_MAX: usize = 8;
+/// Number of nodes that are told of a lost host at once, and the pause before the next ones. Their elections would otherwise
+/// overflow the queues to the other hosts.
+const TOLD_AT_ONCE: usize = 128;
+const TELLING_PAUSE: Duration = Duration::from_millis(10);
 
 /// A map from group numbers to nodes. Cheap to clone.
 #[derive(Clone, Default)]
@@ -83,9 +88,16 @@ impl Groups {
         self.0.nodes.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
     }
 
-    /// Sends an input to each of `nodes`, concurrently.
+    /// Sends an input to each of `nodes`, a few at a time: first to those that are awake.
     pub async fn tell(nodes: Vec<NodeHandle>, input: impl Fn() -> Input<Waiter>) {
-        // A node that has stopped does not need the input.
-        futures::future::join_all(nodes.iter().map(|node| node.peer(input()))).await;
+        let (quiescent, mut nodes): (Vec<_>, Vec<_>) = nodes.into_iter().partition(NodeHandle::is_quiescent);
+        nodes.extend(quiescent);
+        for (number, some) in nodes.chunks(TOLD_AT_ONCE).enumerate() {
+            if number > 0 {
+                tokio::time::sleep(TELLING_PAUSE).await;
+            }
+            // A node that has stopped does not need the input.
+            futures::future::join_all(some.iter().map(|node| node.peer(input()))).await;
+        }
     }
 }

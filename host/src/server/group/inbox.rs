@@ -6,13 +6,10 @@ use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use telegraft_node::{AppliedEntry, Input, ReadOutcome, Responder, WriteOutcome};
 use telegraft_raft::{ConfChangeV2, Entry, Index, NodeId, Snapshot, SnapshotMeta};
-use tokio::sync::{
-    Notify,
-    mpsc::{self, error::TrySendError},
-    oneshot,
-};
+use tokio::sync::{Notify, oneshot};
 
-use super::successor::Unfit;
+pub use super::queue::Refused;
+use super::{queue, successor::Unfit};
 use crate::server::state::group::GroupState;
 
 /// Maximum number of peers' messages that wait for a turn. When it is reached, the peers' streams wait.
@@ -166,7 +163,7 @@ pub enum MachineWork {
     /// Apply these entries.
     Apply(Vec<Entry>),
     /// Restore this snapshot.
-    Restore(Snapshot),
+    Restore(Box<Snapshot>),
 }
 
 /// The receiving ends of a node's queues.
@@ -174,13 +171,23 @@ pub struct Inboxes {
     /// Rung when a queue has a new item.
     pub bell: Bell,
     /// Messages from peers, and reports about peers.
-    pub peers: mpsc::Receiver<Input<Waiter>>,
+    pub peers: queue::Receiver<Input<Waiter>>,
     /// Clients' writes.
-    pub writes: mpsc::Receiver<QueuedWrite>,
+    pub writes: queue::Receiver<QueuedWrite>,
     /// Clients' reads.
-    pub reads: mpsc::Receiver<QueuedRead>,
+    pub reads: queue::Receiver<QueuedRead>,
     /// Operators' requests to transfer leadership.
-    pub transfers: mpsc::Receiver<HandOver>,
+    pub transfers: queue::Receiver<HandOver>,
+}
+
+impl Inboxes {
+    /// Frees the buffers of a node that has become quiescent.
+    pub fn shrink(&self) {
+        self.peers.shrink();
+        self.writes.shrink();
+        self.reads.shrink();
+        self.transfers.shrink();
+    }
 }
 
 /// The sending ends of a node's queues: the rest of the host uses it to reach the node. Cheap to clone.
@@ -188,38 +195,19 @@ pub struct Inboxes {
 pub struct NodeHandle {
     group: Arc<GroupState>,
     bell: Bell,
-    peers: mpsc::Sender<Input<Waiter>>,
-    writes: mpsc::Sender<QueuedWrite>,
-    reads: mpsc::Sender<QueuedRead>,
-    transfers: mpsc::Sender<HandOver>,
-}
-
-/// Why a node did not accept an input.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refused {
-    /// The queue is full: try again later.
-    Full,
-    /// The node has stopped, because the host is stopping.
-    Stopped,
-}
-
-impl<T> From<TrySendError<T>> for Refused {
-    fn from(error: TrySendError<T>) -> Self {
-        match error {
-            TrySendError::Full(_) => Self::Full,
-            TrySendError::Closed(_) => Self::Stopped,
-        }
-    }
+    peers: queue::Sender<Input<Waiter>>,
+    writes: queue::Sender<QueuedWrite>,
+    reads: queue::Sender<QueuedRead>,
+    transfers: queue::Sender<HandOver>,
 }
 
 impl NodeHandle {
     /// Creates the queues of a group's node.
     pub fn new(group: Arc<GroupState>) -> (Self, Inboxes) {
-        // A channel allocates memory only for its items, which matters with thousands of groups.
-        let (peers, peer_inbox) = mpsc::channel(PEER_INBOX_MAX);
-        let (writes, write_inbox) = mpsc::channel(CLIENT_INBOX_MAX);
-        let (reads, read_inbox) = mpsc::channel(CLIENT_INBOX_MAX);
-        let (transfers, transfer_inbox) = mpsc::channel(TRANSFER_INBOX_MAX);
+        let (peers, peer_inbox) = queue::bounded(PEER_INBOX_MAX);
+        let (writes, write_inbox) = queue::bounded(CLIENT_INBOX_MAX);
+        let (reads, read_inbox) = queue::bounded(CLIENT_INBOX_MAX);
+        let (transfers, transfer_inbox) = queue::bounded(TRANSFER_INBOX_MAX);
         let bell = Bell::default();
         let inboxes = Inboxes {
             bell: bell.clone(),
@@ -244,7 +232,7 @@ impl NodeHandle {
     /// Passes a peer's message, or a report about a peer, to the node. Waits while the queue is full, which slows down
     /// the peer's stream.
     pub async fn peer(&self, input: Input<Waiter>) -> Result<(), Refused> {
-        self.peers.send(input).await.map_err(|_| Refused::Stopped)?;
+        self.peers.send(input).await?;
         self.bell.ring();
         Ok(())
     }

@@ -7,6 +7,7 @@ pub mod inbox;
 pub mod log;
 pub mod open;
 pub mod pool;
+mod queue;
 pub mod reader;
 pub mod start;
 pub mod successor;

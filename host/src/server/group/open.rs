@@ -18,11 +18,17 @@ use crate::server::state::{beat, group::GroupState};
 const KEPT_OPEN: usize = 64;
 /// Time without a write or read after which a machine is idle.
 const IDLE_AFTER: Duration = Duration::from_secs(30);
+/// The same for a machine with so few entries that it may only have been created. Thousands may be created at once, and much of
+/// the memory that they have had at the same time cannot be returned.
+const NEW_IDLE_AFTER: Duration = Duration::from_secs(1);
+const NEW_ENTRIES_MAX: u64 = 8;
 /// Interval between two searches for idle machines.
-const INTERVAL: Duration = Duration::from_secs(5);
+const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of closed machines whose memory is worth returning to the operating system.
 const CLOSED_MIN: usize = 32;
+/// Number of searches between two returns of memory.
+const RETURN_ROUNDS: u32 = 5;
 
 /// The open machines of a host. Cheap to clone.
 #[derive(Clone)]
@@ -89,15 +95,17 @@ impl OpenMachines {
 
     /// Closes idle machines, as long as the host lives.
     pub async fn close_idle(self) {
-        loop {
+        for round in (0..RETURN_ROUNDS).cycle() {
             beat::wait(INTERVAL).await;
-            if self.0.closed.load(Relaxed) >= CLOSED_MIN {
+            if round == 0 && self.0.closed.load(Relaxed) >= CLOSED_MIN {
                 self.0.closed.store(0, Relaxed);
                 drop(tokio::task::spawn_blocking(telegraft_machine::return_free_memory).await);
             }
             let state = self.lock();
             let surplus = state.open.len().saturating_sub(KEPT_OPEN);
-            let idle = state.open.values().filter(|group| group.files.idle_for() >= IDLE_AFTER);
+            let idle_after =
+                |group: &GroupState| if group.applied_index() > NEW_ENTRIES_MAX { IDLE_AFTER } else { NEW_IDLE_AFTER };
+            let idle = state.open.values().filter(|group| group.files.idle_for() >= idle_after(group));
             idle.take(surplus).for_each(|group| group.files.ask_to_close());
         }
     }

@@ -7,16 +7,13 @@ use anyhow::{Context as _, bail};
 use telegraft_directory::ModuleFiles;
 use telegraft_log::KEEP_DATA;
 use telegraft_machine::{MachineOptions, MachineReader, SqliteMachine};
-use telegraft_node::NodeConfig;
-use telegraft_ports::{ConfAt, LogReader, LogWrite};
-use telegraft_raft::{ConfState, Config, HardState, Index, NodeId, ReadOnly, SnapshotMeta};
+use telegraft_node::{Beginning, NodeConfig, UnusableLog};
+use telegraft_ports::{LogReader, LogWrite};
+use telegraft_raft::{Config, Index, NodeId, ReadOnly};
 use telegraft_wasm::Compiler;
 
 use crate::{
-    server::state::{
-        given_up::{self, GivenUp},
-        identity::Identity,
-    },
+    server::state::{given_up, identity::Identity},
     settings::Settings,
 };
 
@@ -93,90 +90,27 @@ pub fn open_machine(
         .with_context(|| format!("cannot open the machine in {}", path.display()))
 }
 
-/// Prepares a group's log. A new log gets the group's first members. An existing one is compared with the machine,
-/// which has applied `applied` and was last restored from `restored_from`.
+/// Prepares a group's log; see [`telegraft_node::prepare_log`].
 ///
 /// # Errors
 ///
 /// Fails if log and machine do not belong together, or if `write` fails.
 pub fn prepare_log(
-    first_voters: &[NodeId],
     reader: &impl LogReader,
-    write: &mut dyn FnMut(LogWrite) -> anyhow::Result<()>,
-    applied: Index,
-    restored_from: Option<SnapshotMeta>,
-) -> anyhow::Result<()> {
-    if let Some(meta) = restored_from
-        && meta.index == applied
-        && lacks(reader, &meta)
-    {
-        tracing::info!(index = meta.index, "the log is truncated to the snapshot that the machine was restored from");
-        begin_after(reader, write, meta)?;
-    }
-    let (hard_state, conf_state) = reader.initial_state()?;
-    if conf_state == ConfState::default() {
-        let conf_state = ConfState { voters: first_voters.to_vec(), ..ConfState::default() };
-        let first = ConfAt { index: 0, conf_state };
-        write(LogWrite { conf_state: Some(first), must_sync: true, ..LogWrite::default() })?;
-    }
-    if applied > reader.last_index() {
-        bail!(
-            "the machine has applied entry {applied}, but the log ends at {}: the log lost entries, or log and machine are not \
-             of the same host (then put those together that are). {KEEP_DATA}",
-            reader.last_index()
-        );
-    }
-    // The commit index is written without a sync, together with the next entries. After a power loss the machine's
-    // index may be higher.
-    if applied > hard_state.commit {
-        let hard_state = HardState { commit: applied, ..hard_state };
-        write(LogWrite { hard_state: Some(hard_state), must_sync: true, ..LogWrite::default() })?;
-    }
-    Ok(())
-}
-
-/// Makes a new log begin in a later term than the one that this host gave up. So it casts no vote twice, and the current
-/// leader, which may count on entries that are gone, is replaced.
-///
-/// # Errors
-///
-/// Fails if the log cannot be read, or if `write` fails.
-pub fn begin_later(
-    given_up: &GivenUp,
-    reader: &impl LogReader,
+    beginning: Beginning<'_>,
     write: &mut dyn FnMut(LogWrite) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let (hard_state, _) = reader.initial_state()?;
-    if hard_state.term > given_up.term {
-        return Ok(());
-    }
-    let hard_state = HardState { term: given_up.term + 1, vote: 0, commit: hard_state.commit };
-    write(LogWrite { hard_state: Some(hard_state), must_sync: true, ..LogWrite::default() })
-}
-
-/// Whether the log lacks a snapshot: it begins before the snapshot's end, and does not contain the snapshot's last
-/// entry.
-fn lacks(reader: &impl LogReader, meta: &SnapshotMeta) -> bool {
-    let begins_later = reader.first_index() > meta.index + 1;
-    !begins_later && reader.term(meta.index).ok() != Some(meta.term)
-}
-
-/// Makes the log begin after a snapshot. The node would have written this if the host had not stopped directly after
-/// the machine was restored.
-fn begin_after(
-    reader: &impl LogReader,
-    write: &mut dyn FnMut(LogWrite) -> anyhow::Result<()>,
-    meta: SnapshotMeta,
-) -> anyhow::Result<()> {
-    let (old, _) = reader.initial_state()?;
-    // The term in which the snapshot arrived may be lost too. This host promised nothing in that term, and did not
-    // vote.
-    let hard_state = HardState {
-        term: old.term.max(meta.term),
-        vote: if meta.term > old.term { 0 } else { old.vote },
-        commit: old.commit.max(meta.index),
+    let writes = match telegraft_node::prepare_log(reader, beginning) {
+        Err(behind @ UnusableLog::Behind { .. }) => bail!(
+            "{behind}: the log lost entries, or log and machine are not of the same host (then put those together that are). \
+             {KEEP_DATA}"
+        ),
+        writes => writes?,
     };
-    write(LogWrite { hard_state: Some(hard_state), snapshot: Some(meta), must_sync: true, ..LogWrite::default() })
+    for meta in writes.iter().filter_map(|write| write.snapshot.as_ref()) {
+        tracing::info!(index = meta.index, "the log is truncated to the snapshot that the machine was restored from");
+    }
+    writes.into_iter().try_for_each(write)
 }
 
 /// The settings of the Raft core.
@@ -219,14 +153,19 @@ pub fn node_config(settings: &Settings) -> NodeConfig {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use telegraft_node::Promised;
     use telegraft_ports::{LogWriter as _, chain};
-    use telegraft_raft::{Entry, EntryKind, Storage};
+    use telegraft_raft::{ConfState, Entry, EntryKind, HardState, SnapshotMeta, Storage};
     use telegraft_wasm::CompilerOptions;
 
     use super::*;
 
     fn meta(index: Index, term: u64) -> SnapshotMeta {
         SnapshotMeta { conf_state: ConfState { voters: vec![1], ..ConfState::default() }, index, term }
+    }
+
+    fn new_group() -> Beginning<'static> {
+        Beginning { first_voters: &[1], ..Beginning::default() }
     }
 
     fn entries(indexes: std::ops::RangeInclusive<Index>, term: u64) -> Vec<Entry> {
@@ -241,10 +180,12 @@ mod tests {
     ) -> anyhow::Result<(HardState, Index, Index)> {
         let (store, mut writer) = telegraft_log::memory();
         let reader = store.group(0);
-        prepare_log(&[1], &reader, &mut |write| Ok(writer.write(&[write])?), 0, None)?;
+        prepare_log(&reader, new_group(), &mut |write| Ok(writer.write(&[write])?))?;
         let hard_state = Some(HardState { term: 2, vote: 3, commit: 1 });
         writer.write(&[LogWrite { hard_state, entries: entries(held, 2), must_sync: true, ..LogWrite::default() }])?;
-        prepare_log(&[1], &reader, &mut |write| Ok(writer.write(&[write])?), applied, restored_from)?;
+        prepare_log(&reader, Beginning { applied, restored_from, ..new_group() }, &mut |write| {
+            Ok(writer.write(&[write])?)
+        })?;
         let (hard_state, conf_state) = reader.initial_state()?;
         assert_eq!(conf_state.voters, [1]);
         Ok((hard_state, reader.first_index(), reader.last_index()))
@@ -295,10 +236,11 @@ mod tests {
     fn a_replica_that_returns_votes_in_none_of_its_earlier_terms() {
         let (store, mut writer) = telegraft_log::memory();
         let reader = store.group(0);
-        prepare_log(&[1], &reader, &mut |write| Ok(writer.write(&[write])?), 0, None).unwrap();
-        let given_up = GivenUp { term: 7, log_term: 6, log_index: 9, is_removed: true };
-        for (given_up, term) in [(given_up, 8), (given_up, 8), (GivenUp { term: 8, ..given_up }, 9)] {
-            begin_later(&given_up, &reader, &mut |write| Ok(writer.write(&[write])?)).unwrap();
+        prepare_log(&reader, new_group(), &mut |write| Ok(writer.write(&[write])?)).unwrap();
+        for (promised_term, term) in [(7, 8), (7, 8), (8, 9)] {
+            let promised = Some(Promised { term: promised_term, last_entry: (6, 9) });
+            prepare_log(&reader, Beginning { promised, ..new_group() }, &mut |write| Ok(writer.write(&[write])?))
+                .unwrap();
             assert_eq!(reader.initial_state().unwrap().0, HardState { term, vote: 0, commit: 0 });
         }
     }

@@ -55,6 +55,8 @@ const THREADS_MIN: usize = 2;
 pub struct Pools {
     faults: Faults,
     machines: Pool,
+    /// One thread for the directory, which machines that compute for long must not delay.
+    directory: Pool,
     clock: Clock,
     /// The machines whose files are open.
     pub open: OpenMachines,
@@ -72,6 +74,7 @@ impl Pools {
         Ok(Self {
             faults: faults.clone(),
             machines: Pool::start("apply", threads, faults)?,
+            directory: Pool::start("directory", 1, faults)?,
             clock: Clock::start(tick, faults),
             open: OpenMachines::new(open_max),
         })
@@ -136,7 +139,8 @@ impl Tasks {
         let (to_machine, machine_inbox) = mpsc::unbounded_channel();
         let open = (pools.open.clone(), place);
         let applying = apply_loop(machine, machine_inbox, done, group.clone(), proposals, next_alarm, open);
-        let apply = pools.machines.run(until_damaged(applying, host.clone(), group.clone()));
+        let pool = if group.id == DIRECTORY_GROUP { &pools.directory } else { &pools.machines };
+        let apply = pool.run(until_damaged(Box::pin(applying), host.clone(), group.clone()));
         let ports = HostPorts::new(host.clone(), group.id, log, to_machine);
         let turn = Turn {
             node,

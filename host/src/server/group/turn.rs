@@ -113,8 +113,8 @@ impl Ports for HostPorts {
         }
         let (to, is_snapshot) = (message.to, message.kind == MessageKind::Snapshot);
         let peers = self.host.peers();
-        let Some((_, outbox)) = peers.get(&to) else { return };
-        if outbox.try_send((self.group, message)).is_err() {
+        let Some((_, outboxes)) = peers.get(&to) else { return };
+        if !outboxes.send(self.group, message) {
             self.was_full(to, is_snapshot);
         }
     }
@@ -128,7 +128,7 @@ impl Ports for HostPorts {
     }
 
     fn restore(&mut self, snapshot: Snapshot) {
-        let _ = self.to_machine.send(MachineWork::Restore(snapshot));
+        let _ = self.to_machine.send(MachineWork::Restore(Box::new(snapshot)));
     }
 }
 
@@ -190,6 +190,10 @@ impl<S: LogReader> Turn<S> {
                 self.inbox.retain(|input| !matches!(input, Input::Peer(message) if adds_calls(message)));
             }
             if self.inbox.is_empty() {
+                if self.node.is_quiescent() {
+                    self.inbox = Vec::new();
+                    self.inboxes.shrink();
+                }
                 self.inboxes.bell.rung().await;
                 if !self.inboxes.writes.is_empty() || !self.inboxes.reads.is_empty() {
                     // Let the calls that have arrived together join this one.
@@ -241,9 +245,9 @@ impl<S: LogReader> Turn<S> {
         while !self.stop.load(Relaxed) {
             self.collect();
             self.inbox.clear();
-            while self.inboxes.transfers.try_recv().is_ok() {}
-            while self.inboxes.reads.try_recv().is_ok() {}
-            while self.inboxes.writes.try_recv().is_ok() {}
+            while self.inboxes.transfers.take().is_some() {}
+            while self.inboxes.reads.take().is_some() {}
+            while self.inboxes.writes.take().is_some() {}
             self.inboxes.bell.rung().await;
         }
         Ok(())
@@ -284,24 +288,24 @@ impl<S: LogReader> Turn<S> {
 
     fn collect(&mut self) {
         self.inbox.extend(self.done.try_iter().map(Input::from));
-        let peers = std::iter::from_fn(|| self.inboxes.peers.try_recv().ok());
+        let peers = std::iter::from_fn(|| self.inboxes.peers.take());
         self.inbox.extend(peers.take(PEER_INBOX_MAX));
     }
 
     fn collect_of_clients(&mut self, now: Instant) {
         let has_ticked = matches!(self.inbox.last(), Some(Input::Tick));
-        while let Ok(order) = self.inboxes.transfers.try_recv() {
+        while let Some(order) = self.inboxes.transfers.take() {
             self.hand_over(order);
         }
         if has_ticked || !self.node.is_confirming_reads() {
             for _ in 0..READS_PER_TURN_MAX {
-                let Ok(read) = self.inboxes.reads.try_recv() else { break };
+                let Some(read) = self.inboxes.reads.take() else { break };
                 self.take_read(read, now);
             }
         }
         if has_ticked || self.is_batch_due() {
             for _ in 0..WRITES_PER_TURN_MAX {
-                let Ok(write) = self.inboxes.writes.try_recv() else { break };
+                let Some(write) = self.inboxes.writes.take() else { break };
                 self.take_write(write, now);
             }
         }

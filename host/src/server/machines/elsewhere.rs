@@ -6,13 +6,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use telegraft_directory::{DIRECTORY_GROUP, has_replica, is_everywhere};
+use telegraft_directory::{DIRECTORY_GROUP, GroupMembers, State, has_replica, is_everywhere};
 use telegraft_proto::internal::MachineRecord;
 use tokio::task::spawn_blocking;
 
 use super::Machines;
 use crate::server::{
-    operations::group_members::{GroupMembers, members_elsewhere},
+    operations::group_members::members_elsewhere,
     state::{
         host::PeerState,
         refusal::{Cause, Refusal},
@@ -21,8 +21,18 @@ use crate::server::{
 
 /// Time limit for learning whether a group still counts on this host's replica.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limit for learning whether a machine that this host does not know exists.
+const DIRECTORY_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Machines {
+    /// The directory with everything that was committed before this call; or, if no majority confirms that soon, as this host has it.
+    pub(super) async fn newest_directory(&self) -> Arc<State> {
+        if let Some(directory) = self.replica(DIRECTORY_GROUP) {
+            let _ = directory.until_current(&self.shared.host, Instant::now() + DIRECTORY_TIMEOUT).await;
+        }
+        self.shared.host.directory.current()
+    }
+
     /// Whether some machines have no replica on this host.
     pub fn some_are_elsewhere(&self) -> bool {
         self.some_are_elsewhere.load(Relaxed)
@@ -140,7 +150,6 @@ impl Machines {
     async fn is_needed(&self, group: u64) -> bool {
         let host = &self.shared.host;
         let members = members_elsewhere(host, &[group], Instant::now() + MEMBERS_TIMEOUT).await;
-        members.first().is_none_or(|members| members.has_replica(host.id()))
-            || host.directory.current().machines.get(&group).is_none_or(|record| has_replica(record, host.id()))
+        host.directory.current().needs_replica(host.id(), group, members.first())
     }
 }

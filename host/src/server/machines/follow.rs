@@ -8,7 +8,7 @@ use std::{
 
 use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use imbl::ordmap::DiffItem;
-use telegraft_directory::{DIRECTORY_GROUP, State, has_replica};
+use telegraft_directory::{DIRECTORY_GROUP, Duty, State, has_replica};
 use telegraft_ports::chain;
 use telegraft_proto::internal::MachineRecord;
 use tokio::{task::spawn_blocking, time::Instant};
@@ -23,13 +23,10 @@ const RETRY_PAUSE: Duration = Duration::from_secs(2);
 /// What is to be done with a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Job {
-    Start,
+    /// What the directory requires.
+    Duty(Duty),
     /// Stop it, and start it with rebuilt data: the data was found to be damaged.
     Rebuild,
-    /// Remove this host's replica as soon as the group's other members do not count on it.
-    Leave,
-    /// Stop it, and remove its data: the machine was dropped.
-    Drop,
 }
 
 /// Starts and stops the machines of this host as the directory changes, forever.
@@ -110,19 +107,14 @@ impl Follower {
     fn consider(&mut self, group: u64) {
         self.failed.remove(&group);
         self.elsewhere.remove(&group);
-        let runs = self.machines.replica(group).is_some();
-        let job = match self.known.machines.get(&group) {
-            _ if group == DIRECTORY_GROUP => None,
-            None => Some(Job::Drop),
-            Some(_) if self.machines.shared.host.damage.concerns(group) => Some(Job::Rebuild),
-            Some(record) if has_replica(record, self.machines.shared.host.id()) => (!runs).then_some(Job::Start),
-            Some(_) => {
-                self.elsewhere.insert(group);
-                match runs {
-                    true => Some(Job::Leave),
-                    // The group's other members may still need it.
-                    false => self.machines.has_data(group).then_some(Job::Start),
+        let (host, runs) = (&self.machines.shared.host, self.machines.replica(group).is_some());
+        let job = match self.known.machines.get(&group).filter(|_| group != DIRECTORY_GROUP) {
+            Some(_) if host.damage.concerns(group) => Some(Job::Rebuild),
+            record => {
+                if record.is_some_and(|record| !has_replica(record, host.id())) {
+                    self.elsewhere.insert(group);
                 }
+                self.known.duty(host.id(), group, runs, || self.machines.stored(group)).map(Job::Duty)
             }
         };
         match job {
@@ -174,14 +166,14 @@ impl Follower {
 async fn run(machines: Arc<Machines>, job: Job, group: u64, record: Option<Arc<MachineRecord>>) -> bool {
     let starter = machines.clone();
     match (job, record) {
-        (Job::Start, Some(record)) => {
+        (Job::Duty(Duty::Start), Some(record)) => {
             let started = spawn_blocking(move || starter.start_one(&record)).await;
             let started = started.map_err(anyhow::Error::from).and_then(|started| started);
             started.inspect_err(|error| machines.set_failed(group, chain(&**error))).is_ok()
         }
         (Job::Rebuild, Some(record)) => machines.rebuild(record).await,
-        (Job::Start | Job::Rebuild, None) => true,
-        (Job::Leave, _) => machines.leave(group).await.unwrap_or_else(|error| {
+        (Job::Duty(Duty::Start) | Job::Rebuild, None) => true,
+        (Job::Duty(Duty::Leave), _) => machines.leave(group).await.unwrap_or_else(|error| {
             tracing::warn!(
                 group,
                 error = chain(&*error),
@@ -189,6 +181,6 @@ async fn run(machines: Arc<Machines>, job: Job, group: u64, record: Option<Arc<M
             );
             false
         }),
-        (Job::Drop, _) => spawn_blocking(move || starter.drop_one(group)).await.is_ok(),
+        (Job::Duty(Duty::Drop), _) => spawn_blocking(move || starter.drop_one(group)).await.is_ok(),
     }
 }

@@ -8,6 +8,7 @@ pub mod elsewhere;
 pub mod engines;
 pub mod follow;
 mod frozen;
+pub mod leaders;
 pub mod modules;
 pub mod overview;
 mod place;
@@ -27,7 +28,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use telegraft_directory::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, ModuleFiles, State, has_replica};
+use telegraft_directory::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, ModuleFiles, State, Stored, has_replica};
 use telegraft_log::{MemoryStore, Store};
 use telegraft_machine::{ActiveModule, MachineOptions, MachineReader, SnapshotFolder};
 use telegraft_ports::{LogReader, MachineFault, chain};
@@ -331,9 +332,13 @@ impl Machines {
         GivenUp { is_removed: true, ..given_up }.write(&self.shared.host.settings.data_dir, group)
     }
 
-    /// Whether this host has data of a machine, which may be on other hosts now.
-    fn has_data(&self, group: u64) -> bool {
-        self.folder().join(group.to_string()).exists()
+    /// What this host has of a machine, which may be on other hosts now.
+    fn stored(&self, group: u64) -> Stored {
+        match GivenUp::read(&self.shared.host.settings.data_dir, group) {
+            _ if self.folder().join(group.to_string()).exists() => Stored::Data,
+            Ok(None) => Stored::Nothing,
+            Ok(Some(_)) | Err(_) => Stored::Promises,
+        }
     }
 
     /// The size of a machine's database on this host.
@@ -457,7 +462,11 @@ impl Machines {
     ///
     /// Fails if no machine has this name, or if it cannot be started on this host.
     pub async fn named_for_calls(&self, name: &str) -> Result<Arc<Machine>, Refusal> {
-        let state = self.shared.host.directory.current();
+        let mut state = self.shared.host.directory.current();
+        if state.machine(name).is_none() {
+            // It may have been created through another host just now.
+            state = Box::pin(self.newest_directory()).await;
+        }
         let Some(record) = state.machine(name) else {
             return Err(self.shared.host.unknown_machine(name));
         };

@@ -6,8 +6,8 @@ use std::{
     time::Instant,
 };
 
-use telegraft_directory::DIRECTORY_GROUP;
-use telegraft_node::Node;
+use telegraft_directory::{DIRECTORY_GROUP, first_leader};
+use telegraft_node::{Beginning, Node};
 use telegraft_ports::{LogReader, Machine};
 use telegraft_raft::{Config, Index, NodeId, Raft};
 use tokio::{sync::mpsc, task::AbortHandle};
@@ -57,12 +57,6 @@ pub struct Shared {
     pub faults: Faults,
 }
 
-/// The host that should lead a new group.
-fn first_leader(first_voters: &[NodeId], group: u64) -> Option<NodeId> {
-    let position = usize::try_from(group).unwrap_or_default().checked_rem(first_voters.len())?;
-    first_voters.get(position).copied()
-}
-
 /// The replica of a group on this host.
 pub struct Replica {
     /// The group's state.
@@ -100,11 +94,9 @@ impl Replica {
         let Shared { host, groups, log, pools, forward, faults } = shared;
         let applied = machine.applied_index();
         let group = GroupState::new(id, applied);
-        let mut write = |write| log.write_now(&group, write);
-        start::prepare_log(first_voters, &reader, &mut write, applied, machine.restored_from())?;
-        if let Some(given_up) = &given_up {
-            start::begin_later(given_up, &reader, &mut write)?;
-        }
+        let promised = given_up.map(GivenUp::promised);
+        let beginning = Beginning { first_voters, applied, restored_from: machine.restored_from(), promised };
+        start::prepare_log(&reader, beginning, &mut |write| log.write_now(&group, write))?;
         if let Some(why) = forks::recorded(&host.settings.data_dir, id)? {
             group.halt_forked(why);
         }
@@ -116,7 +108,7 @@ impl Replica {
         let log_reader = Arc::new(reader.clone());
         let conf_index = reader.conf_index();
         let config = Config {
-            given_up: given_up.map_or((0, 0), |old| (old.log_term, old.log_index)),
+            given_up: promised.unwrap_or_default().last_entry,
             // A machine without data gets the entries before the log's beginning with another host's state.
             ..start::raft_config(&host.settings, host.id(), applied.max(reader.first_index().saturating_sub(1)))
         };

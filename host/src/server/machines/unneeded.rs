@@ -13,7 +13,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use telegraft_directory::{COMPACTION_LEVEL, DIRECTORY_GROUP, command, has_replica};
+use telegraft_directory::{COMPACTION_LEVEL, DIRECTORY_GROUP, Stored, command, has_replica};
 use telegraft_ports::{Digest, chain};
 use telegraft_proto::internal::{
     HostState as Standing, NeededModulesRequest, RemoveModule, directory_command::Body, peer_client::PeerClient,
@@ -124,7 +124,7 @@ pub async fn needed_here(machines: &Arc<Machines>, asked: &BTreeSet<Digest>) -> 
     let mut digests = BTreeSet::new();
     for record in state.machines.values().filter(|record| record.group != DIRECTORY_GROUP) {
         let Some(machine) = machines.of_group(record.group) else {
-            may_need_any |= has_replica(record, host.id()) || machines.has_data(record.group);
+            may_need_any |= has_replica(record, host.id()) || machines.stored(record.group) == Stored::Data;
             continue;
         };
         // If any may be needed, nothing is removed, and there is no reason to wait.

@@ -53,35 +53,31 @@ pub async fn propose_checkpoints(host: Arc<HostState>, group: Arc<GroupState>, w
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // Checkpoints of other leaders count too: what matters is when the newest one was applied.
     let (mut newest, mut since) = (0, Instant::now());
-    let mut applied = group.applied.subscribe();
+    let (mut applied, mut leadership) = (group.applied.subscribe(), group.leadership.subscribe());
     loop {
         look.tick().await;
         applied.mark_unchanged();
+        leadership.mark_unchanged();
         let positions = &group.positions;
         let (work, checkpoint) = (positions.work.load(Relaxed), positions.checkpoint.load(Relaxed));
         if checkpoint != newest {
             (newest, since) = (checkpoint, Instant::now());
         }
         let unsettled = group.unsettled().is_some();
-        if work <= checkpoint && !unsettled {
-            // There is nothing to compare until another entry is applied.
-            let _ = applied.changed().await;
-            continue;
-        }
-        if !is_due(work, checkpoint, since.elapsed(), interval, unsettled) || !group.leads() || group.halted().is_some()
-        {
-            continue;
-        }
         let voters = || u32::try_from(group.members().voters.len()).unwrap_or(u32::MAX);
-        if voters() > 1 && !unsettled {
+        // A single replica has nothing to compare with.
+        if work <= checkpoint && !unsettled || voters() < 2 || !group.leads() {
+            tokio::select! { _ = applied.changed() => {}, _ = leadership.changed() => {} }
+            continue;
+        }
+        if !is_due(work, checkpoint, since.elapsed(), interval, unsettled) || group.halted().is_some() {
+            continue;
+        }
+        if !unsettled {
             Box::pin(wait_for_turn(&host, &group)).await;
         }
         since = Instant::now();
-        let voters = voters();
-        // A single replica has nothing to compare with.
-        if voters < 2 {
-            continue;
-        }
+        let voters @ 2.. = voters() else { continue };
         let command = Command { body: Some(Body::Checkpoint(Checkpoint { voters })), ..Command::default() };
         // If the checkpoint is not proposed, the next one replaces it.
         if let Some(Err(refusal)) = Box::pin(writes.submit_here(command, writes.deadline(None))).await {

@@ -5,43 +5,15 @@ use std::{
     time::{Duration, Instant},
 };
 
+use telegraft_directory::GroupMembers;
 use telegraft_ports::conf_state;
-use telegraft_proto::internal::{MachineRecord, MembersRequest, peer_client::PeerClient};
-use telegraft_raft::{ConfState, NodeId};
+use telegraft_proto::internal::{MembersRequest, peer_client::PeerClient};
 use tonic::Request;
 
 use crate::server::{peers::identity::introduce, state::host::HostState};
 
 /// Time limit for one host's answer, so that there is time left to ask another one.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The members of one group.
-#[derive(Clone, Debug)]
-pub struct GroupMembers {
-    /// The group's number.
-    pub group: u64,
-    /// Its members.
-    pub members: ConfState,
-}
-
-impl GroupMembers {
-    /// The members that the group should have.
-    pub fn wanted(record: &MachineRecord) -> Self {
-        let (voters, learners) = (record.voters.clone(), record.learners.clone());
-        Self { group: record.group, members: ConfState { voters, learners, ..ConfState::default() } }
-    }
-
-    /// Whether a host is a member in any way.
-    pub fn has_replica(&self, id: NodeId) -> bool {
-        let ConfState { learners, learners_next, .. } = &self.members;
-        self.has_vote(id) || learners.contains(&id) || learners_next.contains(&id)
-    }
-
-    /// Whether a host votes.
-    pub fn has_vote(&self, id: NodeId) -> bool {
-        self.members.voters.contains(&id) || self.members.voters_outgoing.contains(&id)
-    }
-}
 
 /// Asks the other hosts for the current members of `groups`. The result lacks the groups of which no host knows them for
 /// certain.

@@ -2,12 +2,13 @@
 //! to know which hosts are up.
 
 use std::{
-    sync::Arc,
+    collections::BTreeSet,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
 use prost::Message as _;
-use telegraft_directory::{ACCESS_LEVEL, BALANCE_LEVEL, State, command, command_by, is_everywhere};
+use telegraft_directory::{ACCESS_LEVEL, BALANCE_LEVEL, CONDITIONS_LEVEL, GroupMembers, State, command, command_by};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{
     Actor, AdmitHost, BalanceReplicas, BalancedReplicas, HostRecord, HostState as Standing, JoinReply, JoinRequest,
@@ -15,7 +16,6 @@ use telegraft_proto::internal::{
 };
 use telegraft_raft::NodeId;
 
-use super::group_members::GroupMembers;
 use crate::server::{
     calls::writes::Writes,
     peers::{identity::timing, join::Candidate},
@@ -32,6 +32,8 @@ const HOSTS_MAX: usize = 64;
 /// Time limit for the directory to record this host's addresses, and pause before the next attempt.
 const KNOWN_TIMEOUT: Duration = Duration::from_secs(5);
 const KNOWN_PAUSE: Duration = Duration::from_secs(1);
+/// How long a drain's progress is reported from this host's own knowledge, before all groups are asked again.
+const CONFIRMATION_LASTS: Duration = Duration::from_secs(3);
 
 /// A change to a host's part in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +48,15 @@ pub enum Change {
     Replace,
 }
 
+/// What is left to do of a change.
+#[derive(Clone, Debug, Default)]
+pub struct Left {
+    /// Number of groups in which the host still votes.
+    pub votes: usize,
+    /// The other hosts of these groups that are down.
+    pub down: BTreeSet<NodeId>,
+}
+
 /// Adds, drains and removes hosts. Cheap to clone.
 #[derive(Clone)]
 pub struct Hosts {
@@ -53,12 +64,14 @@ pub struct Hosts {
     directory: Writes,
     /// Who requests the changes, for the audit log.
     actor: Option<Actor>,
+    /// When all groups have last confirmed their members for a drain.
+    confirmed: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Hosts {
     /// Creates the operations of `host`. `directory` submits writes to the directory.
     pub fn new(host: Arc<HostState>, directory: Writes) -> Self {
-        Self { host, directory, actor: None }
+        Self { host, directory, actor: None, confirmed: Arc::default() }
     }
 
     /// The same operations, recorded in the audit log as those of `actor`.
@@ -149,7 +162,9 @@ impl Hosts {
     async fn announce_through_others(&self, own: &HostRecord) {
         let settings = &self.host.settings;
         let request = JoinRequest { host: Some(own.clone()), timing: timing(settings) };
-        for address in settings.join.iter().chain(settings.hosts.iter().map(|host| &host.peer)) {
+        let peers = self.host.peers();
+        let connected = peers.values().filter(|(peer, _)| peer.connected()).map(|(peer, _)| &peer.address.peer);
+        for address in connected.chain(&settings.join).chain(settings.hosts.iter().map(|host| &host.peer)) {
             if *address != own.peer_address
                 && let Ok(candidate) = Candidate::new(address, &self.host.ports.peer)
                 && candidate.ask(&request).await.is_ok()
@@ -170,49 +185,88 @@ impl Hosts {
         HostRecord::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e))
     }
 
-    /// Changes a host's part in the cluster. Returns the number of groups in which the host still votes. A host is not
-    /// removed while it has votes: it drains, and the request must be repeated. `known` are the groups' members as this
-    /// host knows them; `current` fetches the current ones.
+    /// Changes a host's part in the cluster. A host is not removed while it has votes: it drains, and the request must be
+    /// repeated, with `continues` set. `known` are the groups' members as this host knows them; `current` fetches the current ones.
     ///
     /// # Errors
     ///
     /// Returns the refusal to send to the operator.
     pub async fn change<F: Future<Output = Result<Vec<GroupMembers>, Refusal>>>(
         &self,
-        id: NodeId,
-        change: Change,
+        (id, change, continues): (NodeId, Change, bool),
         known: &[GroupMembers],
         current: impl Fn() -> F,
         deadline: Instant,
-    ) -> Result<usize, Refusal> {
-        let to = match change {
-            Change::Resume => Standing::Active,
+    ) -> Result<Left, Refusal> {
+        let (to, checked) = match change {
+            Change::Resume => (Standing::Active, None),
             Change::Replace => {
                 // If there is no majority, only this host's own knowledge can explain the refusal.
                 self.check_lost(id, known)?;
                 self.check_lost(id, &current().await?)?;
-                Standing::Removed
+                (Standing::Removed, None)
             }
             Change::Drain | Change::Remove => {
-                let mut groups = current().await?;
-                let state = self.host.directory.current();
-                let standing = state.hosts.get(&id).map(|host| host.state());
-                if change == Change::Drain || matches!(standing, Some(Standing::Active | Standing::Draining)) {
-                    self.check_others(id, &state)?;
-                    if standing != Some(Standing::Draining) {
-                        self.set(id, Standing::Draining, deadline).await?;
-                        // From here on the host gets no new votes.
-                        groups = current().await?;
-                    }
-                    let left = groups.iter().filter(|group| group.has_vote(id)).count();
-                    if left > 0 || change == Change::Drain {
-                        return Ok(left);
-                    }
+                let (left, checked) = self.drain((id, continues), known, current, deadline).await?;
+                let is_draining = checked.host(id).is_some_and(|host| host.state() == Standing::Draining);
+                if is_draining && (left.votes > 0 || change == Change::Drain) {
+                    return Ok(left);
                 }
-                Standing::Removed
+                // The directory refuses to drain a host that is no member, and says why.
+                (if change == Change::Drain { Standing::Draining } else { Standing::Removed }, Some(checked))
             }
         };
-        self.set(id, to, deadline).await.map(|()| 0)
+        self.set(id, to, checked.as_deref(), deadline).await.map(|()| Left::default())
+    }
+
+    /// Lets a host drain, unless it does. Returns what is left, and the directory's state in which it was draining.
+    async fn drain<F: Future<Output = Result<Vec<GroupMembers>, Refusal>>>(
+        &self,
+        (id, continues): (NodeId, bool),
+        known: &[GroupMembers],
+        current: impl Fn() -> F,
+        deadline: Instant,
+    ) -> Result<(Left, Arc<State>), Refusal> {
+        let is_active = |state: &State| state.active().any(|host| host.id == id);
+        let state = self.host.directory.current();
+        if !continues {
+            // If there is no majority, only this host's own knowledge can explain the refusal.
+            state.check_drain(id, |id| self.is_up(id)).map_err(not_changed)?;
+        } else if let left @ Left { votes: 1.., .. } = self.left(id, known)
+            && !is_active(&state)
+            && self.confirmed().is_some_and(|at| at.elapsed() < CONFIRMATION_LASTS)
+        {
+            // Asking all groups would keep them awake.
+            return Ok((left, state));
+        }
+        let mut groups = current().await?;
+        *self.confirmed() = Some(Instant::now());
+        let mut state = self.host.directory.current();
+        if is_active(&state) && !continues {
+            state.check_drain(id, |id| self.is_up(id)).map_err(not_changed)?;
+            self.set(id, Standing::Draining, Some(&state), deadline).await?;
+            // From here on the host gets no new votes.
+            groups = current().await?;
+            state = self.host.directory.current();
+        }
+        if is_active(&state) {
+            return Err(not_changed(state.changed_by_another(id)));
+        }
+        Ok((self.left(id, &groups), state))
+    }
+
+    fn confirmed(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.confirmed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn left(&self, id: NodeId, groups: &[GroupMembers]) -> Left {
+        let (state, mut left) = (self.host.directory.current(), Left::default());
+        for group in groups.iter().filter(|group| group.has_vote(id)) {
+            left.votes += 1;
+            left.down.extend(state.machines.get(&group.group).into_iter().flat_map(|record| &record.voters));
+        }
+        left.down.retain(|other| !self.is_up(*other));
+        left
     }
 
     /// Spreads the replicas of the machines evenly over the hosts. Returns the number of machines that do not have the members
@@ -256,7 +310,7 @@ impl Hosts {
         let changes =
             std::iter::once((self.host.id(), Standing::Active)).chain(lost.iter().map(|id| (*id, Standing::Removed)));
         for (id, to) in changes {
-            while let Err(refusal) = self.set(id, to, Instant::now() + KNOWN_TIMEOUT).await {
+            while let Err(refusal) = self.set(id, to, None, Instant::now() + KNOWN_TIMEOUT).await {
                 tracing::warn!(refusal = %chain(&refusal), host = id, "the recovery is not complete yet");
                 tokio::time::sleep(KNOWN_PAUSE).await;
             }
@@ -264,9 +318,11 @@ impl Hosts {
         tracing::info!(hosts = ?lost, "the cluster was recovered from this host: the others were removed");
     }
 
-    /// Sets a host's state, also if this host's copy of the directory has it already: that copy may be outdated.
-    async fn set(&self, id: NodeId, to: Standing, deadline: Instant) -> Result<(), Refusal> {
-        let set = Body::SetHostState(SetHostState { host_id: id, state: to.into() });
+    /// Sets a host's state, also if this host's copy of the directory has it already: that copy may be outdated. Fails if another
+    /// operator has changed hosts since the state in which the request was `checked`.
+    async fn set(&self, id: NodeId, to: Standing, checked: Option<&State>, deadline: Instant) -> Result<(), Refusal> {
+        let active = checked.filter(|state| state.level >= CONDITIONS_LEVEL).map(State::active_ids).unwrap_or_default();
+        let set = Body::SetHostState(SetHostState { host_id: id, state: to.into(), active });
         self.directory.submit(command_by(self.actor.clone(), set), deadline).await.map(drop)
     }
 
@@ -274,59 +330,11 @@ impl Hosts {
         id == self.host.id() || self.host.peer(id).is_some_and(|peer| peer.connected())
     }
 
-    /// Refuses to replace a host that is up, and a host without which a group has no majority.
     fn check_lost(&self, id: NodeId, groups: &[GroupMembers]) -> Result<(), Refusal> {
-        if self.is_up(id) {
-            let message = format!(
-                "host {id} is up: use `telegraft cluster remove {id}`, which first moves its replicas to other hosts. If its log \
-                 has forked or has lost entries, stop it, move its data folder away and keep it, start the host with an empty \
-                 one, and repeat this command"
-            );
-            return Err(Refusal::new(Cause::NotChanged, message));
-        }
-        for GroupMembers { group, members } in groups {
-            let voters = &members.voters;
-            let (needed, up) = (voters.len() / 2 + 1, voters.iter().filter(|voter| self.is_up(**voter)).count());
-            if !voters.contains(&id) || up >= needed {
-                continue;
-            }
-            let name = match self.host.machine_name(*group) {
-                name if name.is_empty() => "the directory".to_owned(),
-                name => format!("the machine {name}"),
-            };
-            let message = if voters.len() > needed {
-                format!(
-                    "to replace host {id}, {needed} of the {} voters of {name} must be up (now {up}): start the others first",
-                    voters.len()
-                )
-            } else {
-                let record = self.host.directory.current().machines.get(group).cloned();
-                let other = match record {
-                    Some(record) if !is_everywhere(&record) => ", or drop the machine if its data is permanently lost",
-                    _ => "",
-                };
-                format!(
-                    "{name} has no majority without host {id}, so no other host is certain to have all of its data: start host {id} \
-                     with its data folder{other}"
-                )
-            };
-            return Err(Refusal::new(Cause::NotChanged, message));
-        }
-        Ok(())
+        self.host.directory.current().check_replace(id, groups, |id| self.is_up(id)).map_err(not_changed)
     }
+}
 
-    /// Refuses to drain a host unless most of the others are up to take over its replicas.
-    fn check_others(&self, id: NodeId, state: &State) -> Result<(), Refusal> {
-        let others: Vec<NodeId> = state.active().map(|host| host.id).filter(|other| *other != id).collect();
-        let up = others.iter().filter(|other| self.is_up(**other)).count();
-        // The directory itself refuses an unknown host and the last one, and says why.
-        if state.host(id).is_none() || others.is_empty() || up * 2 > others.len() {
-            return Ok(());
-        }
-        let message = format!(
-            "most of the {} hosts other than host {id} must be up (now {up}): start the others first",
-            others.len()
-        );
-        Err(Refusal::new(Cause::NotChanged, message))
-    }
+fn not_changed(message: String) -> Refusal {
+    Refusal::new(Cause::NotChanged, message)
 }

@@ -1,36 +1,32 @@
 //! Makes the members of a group follow the directory: the group's leader changes them, one step at a time, until they
-//! are those that the directory wants. Owns when a step is taken; [`telegraft_directory::next_change`] decides which
-//! one.
+//! are those that the directory wants. Owns when a step is taken, and how many replicas move at a time;
+//! [`Leader::next_step`] decides which one.
 
 use std::{
-    cmp::Reverse,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
 use imbl::ordmap::DiffItem;
-use telegraft_directory::{DIRECTORY_GROUP, Members, next_change};
+use telegraft_directory::{DIRECTORY_GROUP, Leader, Members, Step, is_everywhere};
 use telegraft_node::{ReadOutcome, WriteOutcome};
-use telegraft_raft::{ConfChangeKind, ConfChangeV2, Index, NodeId};
+use telegraft_raft::NodeId;
 
 use crate::server::{
     group::{
         groups::Groups,
         inbox::{Answer, NodeHandle, Refused},
     },
-    state::{
-        group::GroupState,
-        host::{HostState, PeerState},
-    },
+    state::{group::GroupState, host::HostState},
 };
 
 /// Interval at which a leader checks for the next step while there is one.
 const INTERVAL: Duration = Duration::from_millis(100);
 /// Time limit for one step. After that the step is attempted again if it is still needed.
 const STEP_TIME_MAX: Duration = Duration::from_secs(10);
-/// Number of entries by which a learner's log may be behind the leader's when the learner becomes a voter. The learner
-/// gets that many within a heartbeat or two.
-const LAG_MAX: Index = 1_000;
+
+/// Time after which a new voter that has not caught up no longer keeps the replicas of other groups from moving.
+const MOVE_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Tells each group of this host when its record in the directory changes. Runs as long as the host. (There may be
 /// thousands of groups: they do not all wake with each change.)
@@ -53,13 +49,24 @@ pub async fn watch_directory(host: Arc<HostState>, groups: Groups) {
 /// Changes a group's members while this host leads it. Runs as long as the group.
 pub async fn follow_directory(host: Arc<HostState>, group: Arc<GroupState>, node: NodeHandle, groups: Groups) {
     let mut leadership = group.leadership.subscribe();
+    // When the current move got its permit, and the permit while it counts.
+    let mut moving = None;
     loop {
+        match &mut moving {
+            _ if !gets_a_voter(&host, &group) => moving = None,
+            None => {
+                let permit = Box::pin(host.moves.acquire()).await.ok();
+                moving = Some((Instant::now(), permit));
+            }
+            Some((begun, permit)) => drop(permit.take_if(|_| begun.elapsed() > MOVE_TIME_MAX)),
+        }
         let is_due = group.leads() && next_step(&host, &group).is_some();
         // Check that the directory is current: an outdated copy could add a host that has left.
-        let change = if is_due && Box::pin(is_current(&groups)).await { next_step(&host, &group) } else { None };
-        let busy = is_due || (group.leads() && wanted(&host, &group).is_some_and(|w| !has(&group, &w)));
-        if let Some(change) = change
-            && !Box::pin(step(&host, &group, &node, change)).await
+        let next = if is_due && Box::pin(is_current(&groups)).await { next_step(&host, &group) } else { None };
+        let busy =
+            is_due || moving.is_some() || (group.leads() && wanted(&host, &group).is_some_and(|w| !has(&group, &w)));
+        if let Some(next) = next
+            && !Box::pin(take(&group, &node, next)).await
         {
             return;
         }
@@ -75,6 +82,15 @@ pub async fn follow_directory(host: Arc<HostState>, group: Arc<GroupState>, node
 /// The members that the directory wants for the group. `None` if it does not know the group.
 fn wanted(host: &HostState, group: &GroupState) -> Option<Members> {
     host.directory.current().machines.get(&group.id).map(|machine| Members::from(&**machine))
+}
+
+/// Whether this host leads a machine that is moving to a host that is up. The directory and `main` never wait for others.
+fn gets_a_voter(host: &HostState, group: &GroupState) -> bool {
+    let directory = host.directory.current();
+    let is_coming =
+        |id: &NodeId| !group.members().voters.contains(id) && host.peer(*id).is_some_and(|peer| peer.connected());
+    let record = directory.machines.get(&group.id).filter(|record| group.leads() && !is_everywhere(record));
+    record.is_some_and(|record| record.voters.iter().any(is_coming))
 }
 
 /// Whether the group's members already are those wanted.
@@ -93,31 +109,17 @@ async fn is_current(groups: &Groups) -> bool {
     matches!(answer, Ok(Ok(Answer::Outcome(ReadOutcome::At { .. }))))
 }
 
-fn next_step(host: &HostState, group: &GroupState) -> Option<ConfChangeV2> {
-    let last = group.positions.last.load(Relaxed);
-    let has_log = |id: NodeId| {
-        let has = group.match_index(id);
-        host.peer(id).is_some_and(|peer: Arc<PeerState>| peer.connected())
-            && has > 0
-            && last.saturating_sub(has) <= LAG_MAX
-    };
-    next_change(&group.members(), &wanted(host, group)?, has_log)
-}
-
-/// The next leader if this host is to leave the group: the voter with the most complete log among those that stay and
-/// are connected.
-fn next_leader(host: &HostState, group: &GroupState) -> Option<NodeId> {
-    let (now, wanted) = (group.members().voters, wanted(host, group)?.voters);
-    let stays = |id: &NodeId| wanted.contains(id) && host.peer(*id).is_some_and(|peer| peer.connected());
-    now.into_iter().filter(stays).max_by_key(|id| (group.match_index(*id), Reverse(*id)))
+fn next_step(host: &HostState, group: &GroupState) -> Option<Step> {
+    let match_index = |id| host.peer(id).filter(|peer| peer.connected()).map(|_| group.match_index(id));
+    let (members, last_index) = (&group.members(), group.positions.last.load(Relaxed));
+    Leader { id: host.id(), members, last_index, match_index: &match_index }.next_step(&wanted(host, group)?)
 }
 
 /// Takes one step. Returns `false` if the group has stopped.
-async fn step(host: &HostState, group: &GroupState, node: &NodeHandle, mut change: ConfChangeV2) -> bool {
-    let leaves = change.changes.iter().any(|one| one.node == host.id() && one.kind != ConfChangeKind::AddNode);
-    if leaves {
-        // Transfer leadership before this host loses its vote, so that no election is needed.
-        if let Some(to) = next_leader(host, group) {
+async fn take(group: &GroupState, node: &NodeHandle, step: Step) -> bool {
+    let change = match step {
+        Step::Change(change) => change,
+        Step::Transfer(to) => {
             let handed = node.hand_over(Some(to)).await;
             tracing::info!(
                 group = group.id,
@@ -126,12 +128,7 @@ async fn step(host: &HostState, group: &GroupState, node: &NodeHandle, mut chang
             );
             return handed != Err(Refused::Stopped);
         }
-        // None of the hosts that stay has a vote yet, so only add members.
-        change.changes.retain(|one| one.kind == ConfChangeKind::AddNode);
-        if change.changes.is_empty() {
-            return true;
-        }
-    }
+    };
     tracing::info!(group = group.id, changes = ?change.changes, "changing the members");
     let Ok(answer) = node.change_members(change).await else { return false };
     match tokio::time::timeout(STEP_TIME_MAX, answer).await {

@@ -94,10 +94,7 @@ mod tests {
     };
     use telegraft_wasm::CompilerOptions;
     use tempfile::TempDir;
-    use tokio::{
-        net::TcpListener,
-        sync::{mpsc, watch},
-    };
+    use tokio::{net::TcpListener, sync::watch};
     use tonic::{
         Response, Status, Streaming,
         transport::{Server, server::TcpIncoming},
@@ -234,7 +231,7 @@ mod tests {
             let channel =
                 identity::channel(&address.to_string(), crate::server::peers::dial::Callee::member(&host, id)).unwrap();
             let address = HostAddress { id, client: String::new(), peer: address.to_string() };
-            (id, (Arc::new(PeerState::new(address, 0, channel)), mpsc::channel(1).0))
+            (id, (Arc::new(PeerState::new(address, 0, channel)), crate::server::state::outboxes::Outboxes::new().0))
         });
         *host.peers.write().unwrap() = Arc::new(peers.collect());
         (Readiness::new(host, GroupState::new(1, APPLIED), compiler), folder)

@@ -35,6 +35,8 @@ const UNFIT_PAUSE: Duration = Duration::from_millis(500);
 const CONDITION_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often the others are asked before a command is refused because none has answered.
 const CONDITION_ATTEMPTS: u32 = 4;
+/// Number of entries by which another host's machine may be behind to get leadership that this host need not give up.
+const OFFER_LAG_MAX: u64 = 1_000;
 
 /// A completed transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -256,6 +258,16 @@ impl Transfers {
             }
         }
         false
+    }
+
+    /// Transfers leadership to a voter, if its machine runs and has kept up. Does not wait for the result.
+    pub async fn offer_to(&self, id: NodeId) {
+        let needed = self.group.applied_index().saturating_sub(OFFER_LAG_MAX).max(1);
+        let Some(peer) = self.host.peer(id).filter(|_| self.group.match_index(id) >= needed) else { return };
+        let condition = self.condition(id, peer.channel.clone()).await;
+        if condition.is_some_and(|(_, other)| !other.halted && other.applied_index >= needed) {
+            let _ = self.node.hand_over(Some(id)).await;
+        }
     }
 
     /// Whether another voter answers that its machine is not halted.

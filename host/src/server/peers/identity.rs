@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use http::HeaderMap;
+use telegraft_directory::{FEATURE_LEVEL, NotMember};
 use telegraft_machine::engine_name;
-use telegraft_proto::internal::HostState as Standing;
 use telegraft_raft::{Index, NodeId};
 use tonic::{
     Request,
@@ -33,6 +33,12 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval at which a silent connection is probed, and time limit for the answer.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same interval for the connection of appends, which is closed when that of urgent messages fails.
+const APPENDS_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Version of the protocol between hosts. Raise it only with a change that older hosts would misunderstand; for additions, raise
+/// the feature level.
+const PROTOCOL: u64 = 1;
 
 /// Metadata at the head of every call and stream between hosts: the caller's cluster, identity, addresses and engine.
 const CLUSTER_KEY: &str = "telegraft-cluster";
@@ -42,6 +48,8 @@ const CLIENT_ADDRESS_KEY: &str = "telegraft-client-address";
 const PEER_ADDRESS_KEY: &str = "telegraft-peer-address";
 const DIRECTORY_KEY: &str = "telegraft-directory";
 const TIMING_KEY: &str = "telegraft-timing";
+const PROTOCOL_KEY: &str = "telegraft-protocol";
+const LEVEL_KEY: &str = "telegraft-level";
 const ENGINE_KEY: &str = "telegraft-engine";
 
 /// A host that has identified itself.
@@ -62,7 +70,16 @@ pub const RELAY_WINDOW_BYTES: u32 = 1 << 20;
 ///
 /// Fails if the address is malformed.
 pub fn channel(address: &str, callee: Callee) -> anyhow::Result<Channel> {
-    channel_with(address, callee, (STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES))
+    channel_with(address, callee, (STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES), KEEP_ALIVE_INTERVAL)
+}
+
+/// Like [`channel`], for appends.
+///
+/// # Errors
+///
+/// Fails if the address is malformed.
+pub fn append_channel(address: &str, callee: Callee) -> anyhow::Result<Channel> {
+    channel_with(address, callee, (STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES), APPENDS_KEEP_ALIVE_INTERVAL)
 }
 
 /// Like [`channel`], for the calls of this host's clients. Its window is the largest that HTTP/2 has, so that streams that are not
@@ -72,13 +89,18 @@ pub fn channel(address: &str, callee: Callee) -> anyhow::Result<Channel> {
 ///
 /// Fails if the address is malformed.
 pub fn relay_channel(address: &str, callee: Callee) -> anyhow::Result<Channel> {
-    channel_with(address, callee, (RELAY_WINDOW_BYTES, i32::MAX.unsigned_abs()))
+    channel_with(address, callee, (RELAY_WINDOW_BYTES, i32::MAX.unsigned_abs()), KEEP_ALIVE_INTERVAL)
 }
 
-fn channel_with(address: &str, callee: Callee, (stream_window, window): (u32, u32)) -> anyhow::Result<Channel> {
+fn channel_with(
+    address: &str,
+    callee: Callee,
+    (stream_window, window): (u32, u32),
+    probe: Duration,
+) -> anyhow::Result<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .with_context(|| format!("`{address}` is not a host and a port"))?
-        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+        .http2_keep_alive_interval(probe)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(stream_window)
@@ -136,6 +158,8 @@ pub fn add_identity(metadata: &mut MetadataMap, host: &HostState) {
         }
     }
     metadata.insert(FROM_KEY, host.id().into());
+    metadata.insert(PROTOCOL_KEY, PROTOCOL.into());
+    metadata.insert(LEVEL_KEY, FEATURE_LEVEL.into());
     metadata.insert(DIRECTORY_KEY, host.directory.current().index.into());
 }
 
@@ -148,7 +172,8 @@ pub fn engine(metadata: &MetadataMap) -> &str {
 ///
 /// # Errors
 ///
-/// Refuses a host of another cluster, one that was removed from this one, and one whose timing settings differ.
+/// Refuses a host of another cluster, one that was removed from this one, one whose version does not fit, and one whose
+/// timing settings differ.
 pub fn identify(metadata: &MetadataMap, host: &HostState) -> Result<Caller, Refusal> {
     let refuse = |message: String| {
         // Log with a limited rate: a refused host repeats its call.
@@ -175,17 +200,14 @@ pub fn identify(metadata: &MetadataMap, host: &HostState) -> Result<Caller, Refu
     if id == 0 || id == host.id() {
         return Err(refuse(format!("the caller claims to be host {id}, which is this host")));
     }
-    let directory = host.directory.current();
-    if let Some(known) = directory.hosts.get(&id) {
-        if known.state() == Standing::Removed {
-            return Err(removed(id));
-        }
-        let folder = text(FOLDER_KEY)?;
-        if !known.folder_id.is_empty() && known.folder_id != folder {
+    host.directory.current().check_caller(id, text(FOLDER_KEY)?).map_err(|why| match why {
+        NotMember::Removed => removed(id),
+        NotMember::OtherFolder => {
             let message = format!("another process runs as host {id}, with another data folder: stop one of the two");
-            return Err(Refusal::new(Cause::NoMember, message));
+            Refusal::new(Cause::NoMember, message)
         }
-    }
+    })?;
+    check_version(metadata, id, host.directory.current().level)?;
     let (timing_theirs, timing_ours) = (text(TIMING_KEY)?, timing(&host.settings));
     if timing_theirs != timing_ours {
         let message = format!(
@@ -199,12 +221,31 @@ pub fn identify(metadata: &MetadataMap, host: &HostState) -> Result<Caller, Refu
     Ok(Caller { address: HostAddress { id, client, peer }, as_of: number(DIRECTORY_KEY)? })
 }
 
+/// Refuses a host with another protocol, or without the cluster's feature `level`. Versions before feature level 9 name neither:
+/// they have the first protocol, and stop by themselves when the cluster uses what they lack.
+fn check_version(metadata: &MetadataMap, id: NodeId, level: u32) -> Result<(), Refusal> {
+    let number = |key| metadata.get(key).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
+    let message = match (number(PROTOCOL_KEY).unwrap_or(1), number(LEVEL_KEY)) {
+        (PROTOCOL, Some(theirs)) if theirs < u64::from(level) => {
+            format!(
+                "host {id} has the feature level {theirs}, and this cluster uses level {level}: run a newer version there"
+            )
+        }
+        (PROTOCOL, _) => return Ok(()),
+        (theirs, _) => format!(
+            "host {id} has version {theirs} of the protocol between hosts, and this host has version {PROTOCOL}: run the same \
+             version of Telegraft on both"
+        ),
+    };
+    Err(Refusal::new(Cause::NoMember, message))
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
 
     use telegraft_directory::State;
-    use telegraft_proto::internal::{DirectoryState, HostRecord};
+    use telegraft_proto::internal::{DirectoryState, HostRecord, HostState as Standing};
 
     use super::*;
     use crate::settings::ReadKind;
@@ -242,6 +283,20 @@ mod tests {
         let host = HostState::alone(Settings::default());
         identify(&MetadataMap::new(), &host).unwrap_err();
         assert!(!host.ports.peer.may_log(), "the next one comes too soon");
+    }
+
+    #[test]
+    fn a_host_with_another_protocol_or_too_few_features_is_refused() {
+        let check = |protocol: u64, level: u32| {
+            let mut metadata = MetadataMap::new();
+            metadata.insert(PROTOCOL_KEY, protocol.into());
+            metadata.insert(LEVEL_KEY, level.into());
+            check_version(&metadata, 2, 9).map_err(|refusal| refusal.message)
+        };
+        assert_eq!((check(PROTOCOL, 9), check(PROTOCOL, 10)), (Ok(()), Ok(())));
+        assert!(check(PROTOCOL, 8).unwrap_err().contains("run a newer version there"));
+        assert!(check(PROTOCOL + 1, 9).unwrap_err().contains("of the protocol between hosts"));
+        assert!(check_version(&MetadataMap::new(), 2, 8).is_ok());
     }
 
     #[test]

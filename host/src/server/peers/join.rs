@@ -18,8 +18,9 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub struct NotAdmitted {
     /// The reason, as text.
     pub why: String,
-    /// Whether the other host may be a member of a cluster: it answered as one, or did not answer.
-    pub is_member: bool,
+    /// Whether the other host may be a member of a cluster: it answered as one, or did not answer. `None` if it cannot be
+    /// reached.
+    pub is_member: Option<bool>,
 }
 
 /// A host that may admit this one.
@@ -49,25 +50,25 @@ impl Candidate {
         match asked {
             Ok(Ok(reply)) => Ok(reply.into_inner()),
             Ok(Err(status)) => Err(refused(&status)),
-            Err(_) => Err(NotAdmitted { why: "it does not answer".to_owned(), is_member: true }),
+            Err(_) => Err(NotAdmitted { why: "it does not answer".to_owned(), is_member: Some(true) }),
         }
     }
 }
 
 fn refused(status: &Status) -> NotAdmitted {
     if let Some(error) = status.source().and_then(HandshakeError::within) {
-        return NotAdmitted { why: error.to_string(), is_member: true };
+        return NotAdmitted { why: error.to_string(), is_member: Some(true) };
     }
     match refusals::said_by_host(status) {
-        Some(refusal) => NotAdmitted { is_member: refusal.cause != Cause::NoCluster, why: refusal.message },
+        Some(refusal) => NotAdmitted { is_member: Some(refusal.cause != Cause::NoCluster), why: refusal.message },
         None if status.code() == Code::Unimplemented => {
             let why = "this is not the port for other hosts: give the peer address (`peer_listen`)";
-            NotAdmitted { why: why.to_owned(), is_member: true }
+            NotAdmitted { why: why.to_owned(), is_member: Some(true) }
         }
         // A status without a source comes from the other side: its port accepts only TLS.
         None if status.code() == Code::Unavailable && status.source().is_none() => {
-            NotAdmitted { why: status.message().to_owned(), is_member: true }
+            NotAdmitted { why: status.message().to_owned(), is_member: Some(true) }
         }
-        None => NotAdmitted { why: format!("it cannot be reached ({})", status.message()), is_member: false },
+        None => NotAdmitted { why: format!("it cannot be reached ({})", status.message()), is_member: None },
     }
 }

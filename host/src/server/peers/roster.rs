@@ -10,14 +10,13 @@ use telegraft_directory::{DIRECTORY_GROUP, State};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{ConditionRequest, HostState as Standing, peer_client::PeerClient};
 use telegraft_raft::Index;
-use tokio::sync::mpsc;
 use tonic::Request;
 
 use super::{
     dial::Callee,
     identity::{Caller, channel, introduce},
     silence,
-    streams::{OUTBOX_MAX, Sender},
+    streams::Sender,
 };
 use crate::{
     server::{
@@ -26,6 +25,7 @@ use crate::{
             beat,
             faults::{Faults, spawn_task},
             host::{HostState, PeerState},
+            outboxes::Outboxes,
             refusal::{Cause, Refusal},
         },
     },
@@ -154,7 +154,7 @@ impl Roster {
             Some((known, _)) => known.moved(address.clone(), as_of, of_calls),
             None => PeerState::new(address.clone(), as_of, of_calls),
         });
-        let (outbox, messages) = mpsc::channel(OUTBOX_MAX);
+        let (outbox, messages) = Outboxes::new();
         let sender = Sender::new(self.host.clone(), self.groups.clone(), peer.clone(), of_messages);
         Arc::make_mut(&mut list).insert(address.id, (peer, outbox));
         spawn_task("peer", self.faults.clone(), sender.run(messages));
@@ -175,6 +175,7 @@ mod tests {
     use std::sync::atomic::Ordering::Relaxed;
 
     use telegraft_proto::internal::{DirectoryState, HostRecord};
+    use tokio::sync::mpsc;
 
     use super::*;
     use crate::settings::Settings;

@@ -1,5 +1,5 @@
-//! Raft messages between hosts. Owns one long-lived stream to each peer, which all groups share, and receives the
-//! streams that peers open.
+//! Raft messages between hosts. Owns two long-lived streams to each peer, which all groups share
+//! ([`outboxes`](crate::server::state::outboxes)), and receives the streams that peers open.
 //!
 //! A silent peer never blocks a node: the queue to it is bounded, messages that do not fit are dropped and reported to
 //! the core, and a broken stream is opened again after increasing pauses.
@@ -18,9 +18,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status, transport::Channel};
 
 use super::{
+    dial::Callee,
     fetch::Fetches,
     frame,
-    identity::{introduce, removed},
+    identity::{append_channel, introduce, removed},
     plausible, refusals, wire,
 };
 use crate::{
@@ -28,7 +29,8 @@ use crate::{
         group::groups::Groups,
         state::{
             beat, condition,
-            host::{HostState, Outgoing, PeerState},
+            host::{HostState, PeerState},
+            outboxes::{Outgoing, Queued},
             refusal::{Cause, Refusal},
             telemetry::entries,
         },
@@ -36,8 +38,6 @@ use crate::{
     tls::dial::HandshakeError,
 };
 
-/// Maximum number of messages that wait for a peer's stream.
-pub const OUTBOX_MAX: usize = 4_096;
 /// Maximum number of messages in one frame.
 const FRAME_MESSAGES_MAX: usize = 256;
 /// Maximum number of frames that are buffered in a stream.
@@ -54,6 +54,7 @@ pub struct Sender {
     host: Arc<HostState>,
     groups: Groups,
     peer: Arc<PeerState>,
+    /// The connection for urgent messages.
     channel: Channel,
 }
 
@@ -71,11 +72,19 @@ impl Sender {
     }
 
     /// Sends messages until the host stops, or the peer leaves or moves.
-    pub async fn run(self, mut outbox: mpsc::Receiver<Outgoing>) {
+    pub async fn run(self, Queued { mut urgent, mut appends }: Queued) {
         let mut pause = RECONNECT_PAUSE_MIN;
-        while !outbox.is_closed() {
-            let begun = Instant::now();
-            let mut lost = self.carry(&mut outbox).await;
+        while !urgent.is_closed() {
+            let (begun, mut lost) = (Instant::now(), Lost::new());
+            // The address was checked when the other channel was created.
+            let Ok(channel) = append_channel(&self.peer.address.peer, Callee::member(&self.host, self.id())) else {
+                return;
+            };
+            // If one stream ends, so does the other: the connection for appends is rarely probed.
+            tokio::select! {
+                () = self.carry(self.channel.clone(), &mut urgent, None) => {}
+                () = self.carry(channel, &mut appends, Some(&mut lost)) => {}
+            }
             // Quiescent nodes have sent nothing that could be lost, but the peer's followers may need another leader. The
             // others are informed if the peer falls silent.
             Groups::tell(self.groups.awake_or_led_by(self.id()), || Input::Unreachable(self.id())).await;
@@ -83,61 +92,55 @@ impl Sender {
             pause = if lasted { RECONNECT_PAUSE_MIN } else { (pause * 2).min(RECONNECT_PAUSE_MAX) };
             tokio::time::sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
             // Drop the messages that waited meanwhile: they are outdated, and the core sends what is needed now.
-            while let Ok((group, message)) = outbox.try_recv() {
+            while urgent.try_recv().is_ok() {}
+            while let Ok((group, message)) = appends.try_recv() {
                 lost.extend((message.kind == MessageKind::Snapshot).then_some(group));
             }
             self.report_lost(&lost).await;
         }
     }
 
-    /// Runs one stream until it ends. Returns the snapshots that could not be sent.
-    async fn carry(&self, outbox: &mut mpsc::Receiver<Outgoing>) -> Lost {
-        let mut client = PeerClient::new(self.channel.clone()).max_encoding_message_size(usize::MAX);
+    /// Runs one stream until it ends. That of appends has `unsent`, which then lists the snapshots that could not be sent. The
+    /// other one carries this host's heartbeats.
+    async fn carry(&self, channel: Channel, outbox: &mut mpsc::Receiver<Outgoing>, mut unsent: Option<&mut Lost>) {
+        let mut client = PeerClient::new(channel).max_encoding_message_size(usize::MAX);
         let (frames, stream) = mpsc::channel(FRAMES_UNDER_WAY_MAX);
         let mut request = Request::new(ReceiverStream::new(stream));
         introduce(&mut request, &self.host);
         // Send an empty frame to open the stream, so that the peer learns that this host is up.
         let _ = frames.try_send(self.in_frames(std::iter::empty()));
         let mut call = std::pin::pin!(client.raft(request));
-        let mut messages = Vec::with_capacity(FRAME_MESSAGES_MAX);
+        let (mut messages, mut carried) = (Vec::with_capacity(FRAME_MESSAGES_MAX), frame::Carried::default());
         let heartbeat = self.host.settings.raft.host_heartbeat();
         let mut heartbeats = tokio::time::interval_at(beat::next(heartbeat), heartbeat);
         heartbeats.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
             let count = tokio::select! {
                 biased;
-                end = &mut call => {
-                    self.ended(end);
-                    return Lost::new();
-                }
+                end = &mut call => return self.ended(end),
                 count = outbox.recv_many(&mut messages, FRAME_MESSAGES_MAX) => count,
-                _ = heartbeats.tick() => {
+                _ = heartbeats.tick(), if unsent.is_none() => {
                     // If the queue is full, another frame is on its way.
                     let _ = frames.try_send(self.in_frames(std::iter::empty()));
                     continue;
                 }
             };
             if count == 0 {
-                return Lost::new();
+                return;
             }
             if frame::can_wait(&messages) {
                 let _ = tokio::time::timeout(frame::HOLD, more_urgent(outbox, &mut messages)).await;
             }
             frame::drop_repeated(&mut messages);
+            carried.drop_copies(&mut messages);
             let is_snapshot = |(group, message): &Outgoing| (message.kind == MessageKind::Snapshot).then_some(*group);
-            let snapshots: Lost = messages.iter().filter_map(is_snapshot).collect();
+            unsent.iter_mut().for_each(|unsent| unsent.extend(messages.iter().filter_map(is_snapshot)));
             tokio::select! {
                 biased;
-                end = &mut call => {
-                    self.ended(end);
-                    return snapshots;
-                }
-                sent = frames.send(self.in_frames(messages.drain(..))) => {
-                    if sent.is_err() {
-                        return snapshots;
-                    }
-                }
+                end = &mut call => return self.ended(end),
+                sent = frames.send(self.in_frames(messages.drain(..))) => if sent.is_err() { return },
             }
+            unsent.iter_mut().for_each(|unsent| unsent.clear());
         }
     }
 

@@ -2,7 +2,12 @@
 //! clocks agree. Hosts tell it to each other with their Raft messages. Owns whether a group may take clients' writes, whether
 //! an entry may get this host's time, and whether this host should lead.
 
-use std::{fs, path::Path, sync::Arc, time::Duration};
+use std::{
+    fs,
+    path::Path,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use telegraft_machine::free_bytes;
 use telegraft_proto::internal::HostCondition;
@@ -84,12 +89,14 @@ fn free_in_all(data_dir: &Path) -> Option<u64> {
 
 /// This host's condition, for the others.
 pub fn of(host: &HostState) -> HostCondition {
-    HostCondition { disk_full: host.space.is_full(), clock_us: host.clock.now_us() }
+    let leads = (!host.stopping.load(Relaxed)).then(|| host.leads.load(Relaxed));
+    HostCondition { disk_full: host.space.is_full(), clock_us: host.clock.now_us(), leads }
 }
 
 /// Takes in what another host says of its condition.
 pub fn heard(host: &HostState, peer: &PeerState, condition: &HostCondition) {
     peer.set_full(condition.disk_full);
+    peer.leads.store(condition.leads.unwrap_or(u32::MAX), Relaxed);
     let clock = host.clock.origin(condition.clock_us);
     // A host that has just been elected must know the clocks of its voters before its first entry.
     if peer.set_clock(clock).is_none_or(|before| clock.abs_diff(before) > CLOCK_CHANGE_US) {
@@ -166,11 +173,13 @@ fn full_voters(
 
 #[cfg(test)]
 mod tests {
-    use tokio::sync::mpsc;
     use tonic::transport::Endpoint;
 
     use super::*;
-    use crate::settings::{DiskSettings, HostAddress, Settings};
+    use crate::{
+        server::state::outboxes::Outboxes,
+        settings::{DiskSettings, HostAddress, Settings},
+    };
 
     fn full(voters: &[NodeId], outgoing: &[NodeId], full: &[NodeId], silent: &[NodeId]) -> Vec<NodeId> {
         let members = ConfState { voters: voters.to_vec(), voters_outgoing: outgoing.to_vec(), ..ConfState::default() };
@@ -215,13 +224,13 @@ mod tests {
         let peer = |id| {
             let channel = Endpoint::from_static("http://127.0.0.1:1").connect_lazy();
             let address = HostAddress { id, ..host.address.clone() };
-            (id, (Arc::new(PeerState::new(address, 0, channel)), mpsc::channel(1).0))
+            (id, (Arc::new(PeerState::new(address, 0, channel)), Outboxes::new().0))
         };
         *host.peers.write().unwrap() = Arc::new([2, 3].map(peer).into());
         let second = host.peer(2).unwrap();
         let set = |peer: &PeerState, ahead_s: i64| {
             let clock_us = host.clock.now_us().saturating_add_signed(ahead_s * 1_000_000);
-            heard(&host, peer, &HostCondition { disk_full: false, clock_us });
+            heard(&host, peer, &HostCondition { clock_us, ..HostCondition::default() });
         };
         let off = || clock_off(&host, host.clock.now_us());
         assert!(off().is_none() && is_fit(&host, &second), "nothing is known of the others");

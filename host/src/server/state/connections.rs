@@ -32,7 +32,7 @@ const FILES_PER_MACHINE: u64 = 3;
 const FILES_PER_IDLE_READER: u64 = 2;
 /// Files reserved for each thread that answers reads.
 const FILES_PER_READER: u64 = 8;
-/// Maximum number of connections from other hosts. Each host has two, and twice as many while it reconnects.
+/// Maximum number of connections from other hosts. Each host has three or four, and twice as many while it reconnects.
 const PEER_CONNECTIONS_MAX: u64 = 512;
 /// Maximum number of connections for monitoring.
 const HTTP_CONNECTIONS_MAX: u64 = 32;

@@ -64,10 +64,11 @@ pub fn spawn(
 
 /// Starts a task. If it panics, the host stops. The task runs until it is aborted or the host stops.
 pub fn spawn_task(name: &'static str, faults: Faults, body: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
-    let task = tokio::spawn(async move {
-        if AssertUnwindSafe(body).catch_unwind().await.is_err() {
+    // An async block would have room for `body` twice, and each group has several tasks.
+    let task = tokio::spawn(AssertUnwindSafe(body).catch_unwind().map(move |ended| {
+        if ended.is_err() {
             let _ = faults.send(Fault::Panic(format!("{name} task")));
         }
-    });
+    }));
     task.abort_handle()
 }

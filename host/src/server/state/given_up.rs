@@ -1,6 +1,5 @@
 //! What this host still knows of the replicas that it has given up, because the directory has placed their machines on other
-//! hosts. If such a machine returns to this host, the new replica must not contradict what the old one promised: it may
-//! have voted, and acknowledged entries that are now in the logs of fewer hosts.
+//! hosts: their promises, which a new replica must keep if the machine returns ([`Promised`]).
 //!
 //! Each group has a file in the folder `given-up` of the data folder.
 
@@ -8,6 +7,7 @@ use std::{fs, io, path::Path};
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
+use telegraft_node::Promised;
 use telegraft_ports::LogReader;
 use telegraft_raft::{Index, Term};
 
@@ -37,10 +37,13 @@ impl GivenUp {
     ///
     /// Fails if the log cannot be read.
     pub fn of(log: &impl LogReader, earlier: Option<Self>) -> anyhow::Result<Self> {
-        let earlier = earlier.map_or((0, (0, 0)), |old| (old.term, (old.log_term, old.log_index)));
-        let last = log.last_index();
-        let (log_term, log_index) = earlier.1.max((log.term(last)?, last));
-        Ok(Self { term: earlier.0.max(log.initial_state()?.0.term), log_term, log_index, is_removed: false })
+        let Promised { term, last_entry: (log_term, log_index) } = Promised::of(log, earlier.map(Self::promised))?;
+        Ok(Self { term, log_term, log_index, is_removed: false })
+    }
+
+    /// The promises, as a node takes them.
+    pub fn promised(self) -> Promised {
+        Promised { term: self.term, last_entry: (self.log_term, self.log_index) }
     }
 
     /// Reads the promises that this host made in a group. `None` if it has given up no replica of it.

@@ -5,13 +5,13 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc, Mutex, OnceLock, PoisonError, RwLock,
-        atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
 
-use telegraft_raft::{Index, Message, NodeId};
-use tokio::sync::{mpsc, watch};
+use telegraft_raft::{Index, NodeId};
+use tokio::sync::{Semaphore, watch};
 use tonic::transport::Channel;
 
 use super::{
@@ -21,6 +21,7 @@ use super::{
     damage::Damage,
     directory::DirectoryCopy,
     identity::{Id, Membership},
+    outboxes::Outboxes,
     refusal::{Cause, Refusal},
     space::Space,
     subscribers::Subscribers,
@@ -29,6 +30,9 @@ use crate::settings::{HostAddress, Settings};
 
 /// How long a refusal by another host stays valid. That host is asked again at least every second.
 const REFUSAL_LASTS: Duration = Duration::from_secs(2);
+
+/// Maximum number of groups that a host leads and in which replicas move at the same time.
+const MOVES_MAX: usize = 8;
 
 /// The origin of a clock that is not known.
 const UNKNOWN: Origin = Origin::MIN;
@@ -43,7 +47,7 @@ pub struct PeerState {
     pub channel: Channel,
     /// A connection for the calls of this host's clients, which may read their answers slowly. Made when it is needed.
     pub for_clients: OnceLock<Channel>,
-    /// Number of open streams of Raft messages from this peer: one, or briefly more while it reconnects.
+    /// Number of open streams of Raft messages from this peer: two, or briefly more while it reconnects.
     pub streams: Arc<AtomicU64>,
     /// When the peer was last heard from, in milliseconds after this host's start.
     heard_ms: Arc<AtomicU64>,
@@ -53,6 +57,8 @@ pub struct PeerState {
     clock: Arc<AtomicI64>,
     /// The name of the peer's engine. Empty until it has opened a stream.
     engine: Arc<Mutex<Arc<str>>>,
+    /// Number of groups that the peer leads; `u32::MAX` if it wants no more of them.
+    pub leads: AtomicU32,
     /// Why the peer refuses this host, and when it last did.
     refusal: Mutex<Option<(Arc<str>, Instant)>>,
 }
@@ -62,7 +68,8 @@ impl PeerState {
     pub fn new(address: HostAddress, as_of: Index, channel: Channel) -> Self {
         let (streams, heard_ms, full, engine) = (Arc::default(), Arc::default(), Arc::default(), Arc::default());
         let (for_clients, clock) = (OnceLock::new(), Arc::new(AtomicI64::new(UNKNOWN)));
-        Self { address, as_of, channel, for_clients, streams, heard_ms, full, clock, engine, refusal: Mutex::default() }
+        let (leads, refusal) = (AtomicU32::new(u32::MAX), Mutex::default());
+        Self { address, as_of, channel, for_clients, streams, heard_ms, full, clock, engine, leads, refusal }
     }
 
     /// The same peer with a new address. The streams that it has opened stay.
@@ -123,11 +130,8 @@ impl PeerState {
     }
 }
 
-/// A Raft message to another host, with the number of its group.
-pub type Outgoing = (u64, Message);
-
 /// The other hosts by id, with the queues of messages to them.
-pub type Peers = BTreeMap<NodeId, (Arc<PeerState>, mpsc::Sender<Outgoing>)>;
+pub type Peers = BTreeMap<NodeId, (Arc<PeerState>, Outboxes)>;
 
 /// The state of a host.
 pub struct HostState {
@@ -164,6 +168,10 @@ pub struct HostState {
     pub damaged_table: watch::Sender<Option<String>>,
     /// Held by the machine whose checkpoint is next. The others wait in the order of their arrival.
     pub checkpoint_turn: tokio::sync::Mutex<()>,
+    /// A permit for each group that this host leads, and in which a new voter is catching up.
+    pub moves: Semaphore,
+    /// Number of groups that this host leads, as of a moment ago.
+    pub leads: AtomicU32,
     /// Whether this host was told to stop. Then it must not get leadership again.
     pub stopping: AtomicBool,
     /// Whether other hosts should lead instead of this one.
@@ -196,6 +204,8 @@ impl HostState {
             damage: Damage::default(),
             damaged_table: watch::Sender::new(None),
             checkpoint_turn: tokio::sync::Mutex::default(),
+            moves: Semaphore::new(MOVES_MAX),
+            leads: AtomicU32::new(0),
             stopping: AtomicBool::new(false),
             unfit: watch::Sender::default(),
         })
@@ -313,7 +323,7 @@ mod tests {
         let channel = Endpoint::from_static("http://127.0.0.1:1").connect_lazy();
         let peer = |id| {
             let address = HostAddress { id, ..host.address.clone() };
-            (id, (Arc::new(PeerState::new(address, 0, channel.clone())), mpsc::channel(1).0))
+            (id, (Arc::new(PeerState::new(address, 0, channel.clone())), Outboxes::new().0))
         };
         *host.peers.write().unwrap() = Arc::new([2, 3].map(peer).into());
         assert_eq!(host.shut_out(), None);

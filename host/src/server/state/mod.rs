@@ -25,6 +25,7 @@ pub mod host;
 pub mod identity;
 pub mod memory;
 pub mod next_alarm;
+pub mod outboxes;
 pub mod queue;
 pub mod queue_time;
 pub mod refusal;

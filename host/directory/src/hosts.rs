@@ -1,0 +1,228 @@
+//! What a host concludes from its copy of the directory: whose connections it accepts, which replicas it starts and removes,
+//! and whether it carries out an operator's request to drain or replace a host. Hosts and the simulator both ask these functions.
+
+use telegraft_proto::internal::{HostRecord, HostState, MachineRecord};
+use telegraft_raft::{
+    ConfState, NodeId,
+    defects::{self, Defect},
+};
+
+use crate::{
+    audit::actor_name,
+    placement::place_all,
+    state::{DIRECTORY_GROUP, State, has_replica, is_everywhere},
+};
+
+/// Why a caller is not the member that it claims to be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NotMember {
+    /// The host was removed from the cluster.
+    Removed,
+    /// The member with this id has another data folder.
+    OtherFolder,
+}
+
+/// What a host must do with its replica of a machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Duty {
+    /// Start it.
+    Start,
+    /// Remove it as soon as the group's other members do not count on it.
+    Leave,
+    /// Stop it, and remove its data: the machine was dropped.
+    Drop,
+}
+
+/// What a host's data folder has of a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stored {
+    /// Nothing: the host has never had a replica.
+    Nothing,
+    /// A replica.
+    Data,
+    /// The promises of a replica that it has given up.
+    Promises,
+}
+
+/// The members of one group.
+#[derive(Clone, Debug)]
+pub struct GroupMembers {
+    /// The group's number.
+    pub group: u64,
+    /// Its members.
+    pub members: ConfState,
+}
+
+impl GroupMembers {
+    /// The members that the group should have.
+    #[must_use]
+    pub fn wanted(record: &MachineRecord) -> Self {
+        let (voters, learners) = (record.voters.clone(), record.learners.clone());
+        Self { group: record.group, members: ConfState { voters, learners, ..ConfState::default() } }
+    }
+
+    /// Whether a host is a member in any way.
+    #[must_use]
+    pub fn has_replica(&self, id: NodeId) -> bool {
+        let ConfState { learners, learners_next, .. } = &self.members;
+        self.has_vote(id) || learners.contains(&id) || learners_next.contains(&id)
+    }
+
+    /// Whether a host votes.
+    #[must_use]
+    pub fn has_vote(&self, id: NodeId) -> bool {
+        self.members.voters.contains(&id) || self.members.voters_outgoing.contains(&id)
+    }
+}
+
+impl State {
+    /// Checks a caller of this cluster. One with an unknown id is accepted: it may have joined since this state.
+    ///
+    /// # Errors
+    ///
+    /// Returns why the caller must be refused.
+    pub fn check_caller(&self, id: NodeId, folder_id: &str) -> Result<(), NotMember> {
+        let Some(known) = self.hosts.get(&id) else { return Ok(()) };
+        if known.state() == HostState::Removed && !defects::active(Defect::RemovedHostAdmitted) {
+            return Err(NotMember::Removed);
+        }
+        let is_its_folder = known.folder_id.is_empty() || known.folder_id == folder_id;
+        if is_its_folder || defects::active(Defect::LostFolderKeepsItsId) {
+            Ok(())
+        } else {
+            Err(NotMember::OtherFolder)
+        }
+    }
+
+    /// What host `own` must do with a group, whose replica there `runs` or not. `stored` tells what its data folder has of the group.
+    pub fn duty(&self, own: NodeId, group: u64, runs: bool, stored: impl FnOnce() -> Stored) -> Option<Duty> {
+        match self.machines.get(&group) {
+            _ if group == DIRECTORY_GROUP => None,
+            None => Some(Duty::Drop),
+            Some(record) if has_replica(record, own) => (!runs).then_some(Duty::Start),
+            Some(_) if runs => Some(Duty::Leave),
+            // The group's other members may still need it. A new group needs its first voters even to replace them.
+            Some(record) => match stored() {
+                Stored::Data => Some(Duty::Start),
+                Stored::Nothing if !defects::active(Defect::FirstVoterNeverStarts) => {
+                    record.first_voters.contains(&own).then_some(Duty::Start)
+                }
+                Stored::Nothing | Stored::Promises => None,
+            },
+        }
+    }
+
+    /// Whether host `own` must keep its replica of a group. `now` are the group's members according to another host; `None` if
+    /// none has answered.
+    #[must_use]
+    pub fn needs_replica(&self, own: NodeId, group: u64, now: Option<&GroupMembers>) -> bool {
+        now.is_none_or(|members| members.has_replica(own))
+            || self.machines.get(&group).is_none_or(|record| has_replica(record, own))
+    }
+
+    /// Refuses to replace a host that is up, and a host without which one of the `groups` has no majority.
+    ///
+    /// # Errors
+    ///
+    /// Returns the message for the operator.
+    pub fn check_replace(
+        &self,
+        id: NodeId,
+        groups: &[GroupMembers],
+        is_up: impl Fn(NodeId) -> bool,
+    ) -> Result<(), String> {
+        if is_up(id) {
+            return Err(format!(
+                "host {id} is up: use `telegraft cluster remove {id}`, which first moves its replicas to other hosts. If its log \
+                 has forked or has lost entries, stop it, move its data folder away and keep it, start the host with an empty \
+                 one, and repeat this command"
+            ));
+        }
+        for GroupMembers { group, members } in groups {
+            let voters = &members.voters;
+            let (needed, up) = (voters.len() / 2 + 1, voters.iter().filter(|voter| is_up(**voter)).count());
+            if !voters.contains(&id) || up >= needed {
+                continue;
+            }
+            let record = self.machines.get(group);
+            let name = record.map_or_else(|| "a machine".to_owned(), |record| described(record));
+            if voters.len() > needed {
+                return Err(format!(
+                    "to replace host {id}, {needed} of the {} voters of {name} must be up (now {up}): start the others first",
+                    voters.len()
+                ));
+            }
+            let other = match record {
+                Some(record) if !is_everywhere(record) => ", or drop the machine if its data is permanently lost",
+                _ => "",
+            };
+            return Err(format!(
+                "{name} has no majority without host {id}, so no other host is certain to have all of its data: start host {id} \
+                 with its data folder{other}"
+            ));
+        }
+        Ok(())
+    }
+
+    /// Refuses to drain a host if a group in which it votes would then have no majority that is up.
+    ///
+    /// # Errors
+    ///
+    /// Returns the message for the operator.
+    pub fn check_drain(&self, id: NodeId, is_up: impl Fn(NodeId) -> bool) -> Result<(), String> {
+        // The directory itself refuses an unknown host and the last one, and says why.
+        let Some(host) = self.active().find(|host| host.id == id) else { return Ok(()) };
+        let mut after = self.clone();
+        after.put_host(HostRecord { state: HostState::Draining.into(), ..HostRecord::clone(host) });
+        place_all(&mut after);
+        let changed = after.machines.values().filter(|record| self.machines.get(&record.group) != Some(record));
+        for record in changed {
+            let (up, down): (Vec<NodeId>, Vec<NodeId>) = record.voters.iter().partition(|voter| is_up(**voter));
+            let (voters, needed) = (record.voters.len(), record.voters.len() / 2 + 1);
+            if let Some(first) = down.first().filter(|_| up.len() < needed) {
+                return Err(format!(
+                    "without host {id}, {} would have {voters} voter{}, of which {needed} must be up (now {}): start host {first} \
+                     first, or replace it if its data is lost",
+                    described(record),
+                    if voters == 1 { "" } else { "s" },
+                    up.len()
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// The ids of the active hosts.
+    #[must_use]
+    pub fn active_ids(&self) -> Vec<NodeId> {
+        self.active().map(|host| host.id).collect()
+    }
+
+    /// Refuses a change of host `id` that was checked while the hosts `active` were active, if another operator has drained or
+    /// removed one of them since, or has resumed this one. An empty list is no condition.
+    pub(crate) fn check_unchanged(&self, id: NodeId, active: &[NodeId]) -> Result<(), String> {
+        let now = self.active_ids();
+        let resumed = Some(&id).filter(|id| !active.is_empty() && now.contains(id) && !active.contains(id));
+        resumed.or(active.iter().find(|one| !now.contains(one))).map_or(Ok(()), |id| Err(self.changed_by_another(*id)))
+    }
+
+    /// The message for an operator whose command conflicts with another one's change of host `id`.
+    #[must_use]
+    pub fn changed_by_another(&self, id: NodeId) -> String {
+        let record = self.audit.recent(|record| record.action.starts_with("host.") && record.target == id.to_string());
+        let who = record.and_then(actor_name).unwrap_or_else(|| "another operator".to_owned());
+        let what = match self.hosts.get(&id).map(|host| host.state()) {
+            Some(HostState::Draining) => "drained",
+            Some(HostState::Active) => "resumed",
+            _ => "removed",
+        };
+        format!(
+            "{who} has {what} host {id} meanwhile: see `telegraft cluster hosts`, and run the command again if it is still right"
+        )
+    }
+}
+
+/// A group in words.
+fn described(record: &MachineRecord) -> String {
+    if record.group == DIRECTORY_GROUP { "the directory".to_owned() } else { format!("the machine {}", record.name) }
+}

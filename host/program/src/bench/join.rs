@@ -1,0 +1,87 @@
+//! The scenario `join`: what it costs the writes to many machines that a new host gets its share of their data.
+
+use std::{
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use serde_json::{Value, json};
+use telegraft_proto::v1::{BalanceMachines, ListHosts, cluster_client::ClusterClient};
+
+use super::{
+    aging,
+    cluster::Cluster,
+    many, measure,
+    plan::Plan,
+    report::{Run, median, milliseconds, rounded},
+    workload::{Api, Data, Workload, machine_name},
+};
+use crate::cli::{Connection, Failure, Timeout, stderr_line};
+
+/// Time limit for the new host to get its replicas.
+const JOIN_LIMIT: Duration = Duration::from_secs(1_800);
+/// Pause between two questions whether it has them.
+const POLL: Duration = Duration::from_millis(200);
+
+/// Fills `machines` with `megabytes` of values in all. Runs the load `rounds` times, and then again while a host joins and the
+/// machines are balanced, until that is done. Returns the results, and the runs.
+pub async fn run(
+    cluster: &mut Cluster,
+    data: Data,
+    (machines, megabytes): (u32, u32),
+    (plan, rounds): (Plan, u32),
+    timeout: Timeout,
+) -> Result<(Value, Vec<Run>), Failure> {
+    let (hosts, count) = (cluster.addresses.len(), machines as usize);
+    many::create(&cluster.addresses, machines, hosts as u32, timeout).await?;
+    aging::fill(&cluster.addresses, megabytes, &|number| machine_name(number % count)).await?;
+    let workload = Workload::set_up(Api::Stores(count), data, &cluster.addresses).await?;
+    let mut before = Vec::new();
+    for _ in 0..rounds {
+        before.push(measure::load(cluster, &workload, plan).await?.named("before the join"));
+    }
+    let (connection, is_done) = (Connection::to_any(&cluster.addresses, timeout).await?, AtomicBool::new(false));
+    cluster.add_host()?;
+    let load = async {
+        let mut during = Vec::new();
+        while !is_done.load(Relaxed) {
+            during.push(measure::load(cluster, &workload, plan).await?.named("during the join"));
+        }
+        Ok(during)
+    };
+    let join = async { balance(&connection, hosts + 1).await.inspect(|_| is_done.store(true, Relaxed)) };
+    let (mut during, (took, replicas)) = tokio::try_join!(load, join)?;
+    let [p99_before, p99_during] =
+        [&before, &during].map(|runs| runs.iter().filter_map(|run| run.figure("p99_ms")).collect::<Vec<_>>());
+    let (without, with) = (median(p99_before.clone()), p99_during.iter().copied().fold(0.0, f64::max));
+    let ratio = rounded(with / without, 2);
+    stderr_line(format_args!(
+        "the new host had {replicas} replicas after {took:.1?}; p99 was at most {with:.2} ms meanwhile, and {without:.2} ms before: \
+         {ratio} times as much"
+    ));
+    before.append(&mut during);
+    let results = json!({
+        "p99_ratio": ratio, "p99_ms_without": p99_before, "p99_ms_with": p99_during, "rate": plan.rate(),
+        "errors": before.iter().filter_map(|run| run.figures["errors"].as_u64()).sum::<u64>(),
+        "joined_ms": milliseconds(took), "replicas": replicas, "machines": machines, "megabytes": megabytes,
+    });
+    Ok((results, before))
+}
+
+/// Waits until the cluster has so many hosts, and balances its machines. Returns how long that took, and the number of the last
+/// host's replicas.
+async fn balance(connection: &Connection, hosts: usize) -> Result<(Duration, u32), Failure> {
+    let (mut client, begun) = (ClusterClient::new(connection.channel.clone()), Instant::now());
+    while begun.elapsed() < JOIN_LIMIT {
+        tokio::time::sleep(POLL).await;
+        let listed = client.hosts(connection.request(ListHosts {})).await;
+        let listed = listed.map_err(|status| Failure::of_read("listing the hosts", &status))?.into_inner().hosts;
+        // A refusal is temporary here: the new host is not connected yet, or a leader has changed.
+        if let Some(new) = listed.get(hosts - 1)
+            && client.balance(connection.request(BalanceMachines {})).await.is_ok_and(|left| left.get_ref().moving == 0)
+        {
+            return Ok((begun.elapsed(), new.replicas));
+        }
+    }
+    Err(Failure::refused(format!("the new host has not got its replicas within {} s", JOIN_LIMIT.as_secs())))
+}

@@ -1,0 +1,215 @@
+//! Whole-cluster tests that kill a host in the middle of each command that changes the cluster: before and after each sync of its
+//! log and of its directory, one after the other. The command is repeated until it succeeds, and no acknowledged write is lost.
+//!
+//! All steps take some minutes, so by default only the first one of each command is tried; `make test-steps` tries all.
+
+use std::{fs, time::Duration};
+
+use anyhow::{Result, ensure};
+use telegraft_disk::{Call, Failpoint, Failure, FileKind};
+use telegraft_proto::{
+    kv::{GetReply, GetRequest, PutReply, PutRequest},
+    v1::{Consistency, ReadCall},
+};
+use telegraft_tests::{
+    client::{HostClient, Session, decoded},
+    cluster::{Cluster, Plan},
+    command::at,
+    polling::{PATIENCE, until},
+};
+use tokio::sync::oneshot;
+
+/// The host that gets the commands, and is never killed; and the one that they are about.
+const OPERATOR: u64 = 2;
+const SUBJECT: u64 = 3;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verb {
+    Create,
+    Rename,
+    Drop,
+    Transfer,
+    Drain,
+    Resume,
+    Remove,
+    Replace,
+}
+
+/// The kills that are tried, and at how many syncs each at most.
+fn kills(files: &[FileKind]) -> (Vec<Failpoint>, u32) {
+    let at = |file: &FileKind| {
+        [Failure::KillAfter, Failure::KillBefore].map(|failure| Failpoint { file: *file, call: Call::Sync, failure })
+    };
+    let all = files.iter().flat_map(at);
+    if std::env::var_os("TELEGRAFT_TEST_ALL_STEPS").is_some() {
+        (all.collect(), 100)
+    } else {
+        (all.take(1).collect(), 1)
+    }
+}
+
+/// Runs a command until it succeeds, or fails because an earlier attempt has succeeded.
+async fn insist(host: &HostClient, command: &[&str]) -> Result<()> {
+    until(&command.join(" "), PATIENCE, async || {
+        let ran = at(host, command).await?;
+        let is_done =
+            ["already exists", "already is host", "there is no machine"].iter().any(|it| ran.stderr.contains(it));
+        ensure!(ran.code == 0 || is_done, "{ran:?}");
+        Ok(())
+    })
+    .await
+}
+
+/// Runs a command while `victim` has a failpoint, and starts that host again. Returns whether the failpoint was hit.
+async fn run_with_kill(cluster: &mut Cluster, (operator, command): (u64, &[&str]), victim: u64) -> Result<bool> {
+    let (client, disk) = (cluster.client(operator)?.clone(), cluster.host(victim)?.disk()?);
+    let mut run = std::pin::pin!(insist(&client, command));
+    let mut is_done = false;
+    while !disk.is_hit() && !is_done {
+        is_done = tokio::time::timeout(Duration::from_millis(10), &mut run).await.ok().transpose()?.is_some();
+    }
+    if is_done {
+        // Some steps follow the answer.
+        tokio::time::sleep(Duration::from_millis(300)).await;
+    }
+    let host = cluster.host_mut(victim)?;
+    let was_hit = disk.is_hit();
+    if was_hit {
+        host.wait_for_end(PATIENCE)?;
+    }
+    host.end();
+    disk.repair()?;
+    host.start()?;
+    if !is_done {
+        run.await?;
+    }
+    Ok(was_hit)
+}
+
+/// Starts the subject with an empty data folder.
+fn wipe(cluster: &mut Cluster) -> Result<()> {
+    let host = cluster.host_mut(SUBJECT)?;
+    host.end();
+    fs::remove_dir_all(host.data_dir())?;
+    host.start()
+}
+
+/// Prepares what a verb needs, runs it with a kill, and restores three voters. Returns whether the failpoint was hit.
+async fn try_step(cluster: &mut Cluster, verb: Verb, victim: u64, (kill, spared): (Failpoint, u32)) -> Result<bool> {
+    let operator = cluster.client(OPERATOR)?.clone();
+    let id = &*cluster.client(SUBJECT)?.status(false).await?.host_id.to_string();
+    let (create, drop) = (["machine", "create", "new"], ["machine", "drop", "new", "--yes"]);
+    let (before, command, after): (&[&str], &[&str], &[&str]) = match verb {
+        Verb::Create => (&[], &create, &drop),
+        Verb::Rename => (&["machine", "create", "old"], &["machine", "rename", "old", "new"], &drop),
+        Verb::Drop => (&create, &drop, &[]),
+        Verb::Transfer => {
+            (&["cluster", "transfer-leader", "--to", "2"], &["cluster", "transfer-leader", "--to", "1"], &[])
+        }
+        Verb::Drain => (&[], &["cluster", "drain", id], &["cluster", "resume", id]),
+        Verb::Resume => (&["cluster", "drain", id], &["cluster", "resume", id], &[]),
+        Verb::Remove => (&[], &["cluster", "remove", id], &[]),
+        Verb::Replace => (&[], &["cluster", "replace", id], &[]),
+    };
+    if !before.is_empty() {
+        insist(&operator, before).await?;
+    }
+    if verb == Verb::Replace {
+        wipe(cluster)?;
+    }
+    cluster.host(victim)?.disk()?.set(kill, spared)?;
+    let was_hit = run_with_kill(cluster, (OPERATOR, command), victim).await?;
+    if matches!(verb, Verb::Create | Verb::Rename | Verb::Drop) {
+        let expected = if verb == Verb::Drop { ["main", "orders"].as_slice() } else { &["main", "new", "orders"] };
+        until("the machines on the host that was killed", PATIENCE, async || {
+            let mut names: Vec<_> =
+                cluster.client(victim)?.status(false).await?.machines.into_iter().map(|it| it.machine).collect();
+            names.sort();
+            ensure!(names == expected, "{names:?}");
+            Ok(())
+        })
+        .await?;
+    }
+    if !after.is_empty() {
+        insist(&operator, after).await?;
+    }
+    if verb == Verb::Remove {
+        wipe(cluster)?;
+    }
+    cluster.wait_for_members(3).await?;
+    Ok(was_hit)
+}
+
+/// Writes keys until it is stopped. Returns how many were acknowledged.
+async fn write_keys(hosts: Vec<HostClient>, mut stop: oneshot::Receiver<()>) -> Result<usize> {
+    let (mut session, mut count) = (Session::with_machine("steps", "orders"), 0);
+    while tokio::time::timeout(Duration::from_millis(250), &mut stop).await.is_err() {
+        let put = PutRequest { key: count.to_string(), value: "kept".into() };
+        session.write::<PutReply>(&hosts, count, "kv.v1.Kv/Put", &put, PATIENCE).await?;
+        count += 1;
+    }
+    Ok(count)
+}
+
+async fn start_on_simulated_disks(hosts: u64) -> Result<Cluster> {
+    let mut cluster = Cluster::prepare(Plan { hosts, ..Plan::default() }).await?;
+    cluster.ids().into_iter().try_for_each(|id| cluster.host_mut(id)?.simulate_disk())?;
+    cluster.start_all().await?;
+    Ok(cluster)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_command_survives_a_kill_at_each_of_its_steps() -> Result<()> {
+    use Verb::{Create, Drain, Drop, Remove, Rename, Replace, Resume, Transfer};
+    let mut cluster = start_on_simulated_disks(3).await?;
+    let module = cluster.folder()?.join("kv.wasm");
+    fs::write(&module, telegraft_modules::KV)?;
+    insist(cluster.client(OPERATOR)?, &["machine", "create", "orders", "--module", &module.to_string_lossy()]).await?;
+    let (stop, stopped) = oneshot::channel();
+    let writer = tokio::spawn(write_keys(cluster.clients()[..2].to_vec(), stopped));
+    let (failpoints, steps) = kills(&[FileKind::LogWal, FileKind::Directory]);
+    let of_others = [Create, Rename, Drop, Transfer, Drain, Resume, Remove, Replace].map(|verb| (verb, 1));
+    for (verb, victim) in of_others.into_iter().chain([(Drain, SUBJECT), (Resume, SUBJECT)]) {
+        let mut hits = 0;
+        for kill in &failpoints {
+            for spared in 0..steps {
+                if !try_step(&mut cluster, verb, victim, (*kill, spared)).await? {
+                    break;
+                }
+                hits += 1;
+            }
+        }
+        println!("{verb:?}: host {victim} was killed at {hits} steps");
+        ensure!(hits > 0, "{verb:?} has no durable step on host {victim}");
+    }
+    drop(stop);
+    for key in 0..writer.await?? {
+        let payload = prost::Message::encode_to_vec(&GetRequest { key: key.to_string() }).into();
+        let (machine, method) = ("orders".to_owned(), "kv.v1.Kv/Get".to_owned());
+        let read = ReadCall { machine, method, payload, consistency: Consistency::Linearizable.into(), min_index: 0 };
+        decoded::<GetReply>(cluster.client(SUBJECT)?.query(read, PATIENCE).await?)?;
+    }
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_creation_of_a_cluster_survives_a_kill_at_each_of_its_steps() -> Result<()> {
+    let mut cluster = start_on_simulated_disks(1).await?;
+    let (failpoints, steps) = kills(&[FileKind::Identity, FileKind::LogWal, FileKind::Directory]);
+    for kill in failpoints {
+        for spared in 0..steps {
+            let host = cluster.host_mut(1)?;
+            host.end();
+            fs::remove_dir_all(host.data_dir())?;
+            host.disk()?.set(kill, spared)?;
+            host.start()?;
+            let was_hit = run_with_kill(&mut cluster, (1, &["cluster", "init"]), 1).await?;
+            cluster.wait_for_members(1).await?;
+            ensure!(was_hit || spared > 0, "{kill} is no step");
+            if !was_hit {
+                break;
+            }
+        }
+    }
+    cluster.passed()
+}
