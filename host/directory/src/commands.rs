@@ -11,7 +11,6 @@ use telegraft_proto::internal::{
 use telegraft_raft::NodeId;
 
 use crate::{
-    audit::actor_name,
     certificates::name_to_record,
     placement::{PLACEMENT_LEVEL, balance, place_all, place_new, place_one},
     state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, State, StoredModule},
@@ -170,7 +169,8 @@ fn admit(state: &mut State, host: HostRecord) -> Outcome {
         place_all(state);
     }
     let level = state.level.max(state.lowest_level());
-    let moves_replicas = state.level < PLACEMENT_LEVEL && level >= PLACEMENT_LEVEL;
+    let moves_replicas =
+        [PLACEMENT_LEVEL, CONDITIONS_LEVEL].iter().any(|first| state.level < *first && level >= *first);
     state.level = level;
     if moves_replicas {
         place_all(state);
@@ -262,12 +262,7 @@ fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
         return refuse(Code::InvalidArgument, format!("a machine has 1, 3 or 5 replicas, not {replicas}"));
     }
     if state.machine(&name).is_some() {
-        let by = state
-            .audit
-            .recent(|record| record.action == "machine.create" && record.target == name)
-            .and_then(actor_name);
-        let by = by.map_or_else(String::new, |by| format!(": {by} has created it"));
-        return refuse(Code::AlreadyExists, format!("the machine {name} already exists{by}"));
+        return refuse(Code::AlreadyExists, format!("the machine {name} already exists"));
     }
     let max = if state.level >= MODULES_LEVEL { MACHINES_MAX } else { MACHINES_MAX_BEFORE };
     if state.machines.len() > max {

@@ -67,7 +67,7 @@ impl<S: Storage> Raft<S> {
                 self.send(Message { term, ..vote });
                 continue;
             }
-            let mut message = Message { term, index, log_term, ..self.message(request, id) };
+            let mut message = self.with_commit(Message { term, index, log_term, ..self.message(request, id) });
             if campaign == Campaign::Transfer {
                 message.context = CAMPAIGN_TRANSFER.into();
             }
@@ -95,11 +95,7 @@ impl<S: Storage> Raft<S> {
                 self.become_follower(m.term, m.from);
                 self.hear_leader(m);
             }
-            MessageKind::PreVoteResponse | MessageKind::VoteResponse if self.proves_a_change(&m) => {
-                // The next campaign uses the new configuration.
-                self.log.commit_to(m.commit);
-                self.become_follower(self.term, 0);
-            }
+            MessageKind::PreVoteResponse | MessageKind::VoteResponse if self.learn_of_change(&m) => {}
             // This pre-vote was granted for a term that has begun since, so it does not count for the next one.
             MessageKind::PreVoteResponse if !m.reject && m.term != self.term + 1 => {}
             MessageKind::PreVoteResponse if self.role == Role::PreCandidate => self.count_vote(&m),
@@ -108,14 +104,28 @@ impl<S: Storage> Raft<S> {
         }
     }
 
-    /// Whether a refusal shows that a configuration change in this node's log is committed; see
-    /// [`Config::commit_in_refusals`](crate::Config::commit_in_refusals).
-    fn proves_a_change(&self, m: &Message) -> bool {
-        let is_news = m.reject && (self.log.committed() + 1..=self.log.last_index()).contains(&m.commit);
-        is_news
-            && self.log.term(m.commit) == Ok(m.log_term)
+    /// Adds the newest committed entry to a request for a vote, or to its refusal; see
+    /// [`Config::commit_in_votes`](crate::Config::commit_in_votes).
+    pub(crate) fn with_commit(&self, message: Message) -> Message {
+        let commit = if self.config.commit_in_votes { self.log.committed() } else { return message };
+        Message { commit, reject_hint: self.log.term(commit).unwrap_or(0), ..message }
+    }
+
+    /// Commits the entry that such a message names, if that commits a configuration change. Returns whether it did.
+    pub(crate) fn learn_of_change(&mut self, m: &Message) -> bool {
+        let is_news = self.role != Role::Leader
+            && (self.log.committed() + 1..=self.log.last_index()).contains(&m.commit)
+            && self.log.term(m.commit) == Ok(m.reject_hint)
             && self.log.has_conf_change_through(m.commit)
-            && !defects::active(Defect::CommittedChangeForgotten)
+            && !defects::active(Defect::CommittedChangeForgotten);
+        if is_news {
+            self.log.commit_to(m.commit);
+        }
+        if is_news && self.role != Role::Follower {
+            // The next campaign uses the new configuration.
+            self.become_follower(self.term, 0);
+        }
+        is_news
     }
 
     fn count_vote(&mut self, m: &Message) {

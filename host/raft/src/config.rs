@@ -49,14 +49,14 @@ pub struct Config {
     pub proposal_forwarding: bool,
     /// Whether a leader refuses a configuration change that cannot be applied now. Only tests turn this off.
     pub conf_change_validation: bool,
-    /// Whether a node without pre-vote and check-quorum tells a leader of an earlier term what the current term is.
-    /// This matters only if other nodes of the group refuse votes while they hear from that leader: without the answer,
-    /// this node would stay isolated.
-    pub answer_stale_leaders: bool,
-    /// Whether the refusal of a vote names the newest committed entry. A restarted node may have forgotten that a configuration
-    /// change is committed. If that change took the vote of the only other voter, whose log is longer, no node could win an
-    /// election otherwise.
-    pub commit_in_refusals: bool,
+    /// Whether a node tells the leaders and candidates of earlier terms what the current term is, also without pre-vote and
+    /// check-quorum. Without the answer, the node stays isolated if the others refuse votes while they hear from that leader.
+    /// A candidate that the node does not know as a voter would never reach the node's term.
+    pub answer_stale: bool,
+    /// Whether requests for votes, and their refusals, name the newest committed entry. A node that has restarted or missed a
+    /// message may not know that a configuration change in its log is committed. It may then need the vote of a removed voter
+    /// whose log is longer, or have the longest log and take itself for a learner: no node could win an election.
+    pub commit_in_votes: bool,
     /// The index up to which entries were applied before this start; 0 if unknown.
     pub applied: Index,
     /// Term and index of the last entry that this node had when it gave up an earlier log of the same group; both 0 if it
@@ -86,8 +86,8 @@ impl Config {
             step_down_on_removal: true,
             proposal_forwarding: false,
             conf_change_validation: true,
-            answer_stale_leaders: true,
-            commit_in_refusals: true,
+            answer_stale: true,
+            commit_in_votes: true,
             applied: 0,
             given_up: (0, 0),
             seed,

@@ -63,6 +63,7 @@ pub enum Defect {
     CommittedChangeForgotten,
     FirstVoterNeverStarts,
     QuiescentWithoutTelling,
+    StaleCandidateIgnored,
 }
 
 #[cfg(feature = "defects")]

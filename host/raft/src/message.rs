@@ -145,7 +145,7 @@ pub struct Message {
     pub snapshot: Option<Box<Snapshot>>,
     /// Whether the request is refused.
     pub reject: bool,
-    /// See [`MessageKind::AppendResponse`].
+    /// See [`MessageKind::AppendResponse`]. In a request for a vote and in its refusal: the term of the entry at `commit`.
     pub reject_hint: Index,
     /// Identifies a request or a round.
     pub context: Bytes,

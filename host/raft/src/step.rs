@@ -94,7 +94,10 @@ impl<S: Storage> Raft<S> {
                 let answer = self.message(MessageKind::AppendResponse, m.from);
                 self.send(answer);
             }
-            MessageKind::PreVote => {
+            // Class 114: a new voter never catches up with the term of a candidate that does not know it.
+            MessageKind::Vote if !self.config.answer_stale || defects::active(Defect::StaleCandidateIgnored) => {}
+            // Not a `VoteResponse`: the sender may campaign in the current term by now, and would count it as a refusal.
+            MessageKind::PreVote | MessageKind::Vote => {
                 let answer = self.message(MessageKind::PreVoteResponse, m.from);
                 self.send(Message { reject: true, ..answer });
             }
@@ -103,7 +106,7 @@ impl<S: Storage> Raft<S> {
     }
 
     fn answers_stale_leaders(&self) -> bool {
-        self.config.check_quorum || self.config.pre_vote || self.config.answer_stale_leaders
+        self.config.check_quorum || self.config.pre_vote || self.config.answer_stale
     }
 
     /// Handles a term that is newer than this node's. Returns whether to continue with the message.
@@ -132,6 +135,7 @@ impl<S: Storage> Raft<S> {
     /// Answers a vote request (Raft §5.2, §5.4.1). Learners vote too, because they may already be voters in a
     /// configuration that they have not applied yet.
     fn handle_vote_request(&mut self, m: &Message) {
+        self.learn_of_change(m);
         let pre = m.kind == MessageKind::PreVote;
         // Class 33: a vote is granted once, even if the response was lost.
         let again = self.vote == m.from && !defects::active(Defect::RepeatedVoteDenied);
@@ -149,11 +153,8 @@ impl<S: Storage> Raft<S> {
                 self.election_elapsed = 0;
                 self.vote = m.from;
             }
-        } else if self.config.commit_in_refusals {
-            let commit = self.log.committed();
-            self.send(Message { reject: true, commit, log_term: self.log.term(commit).unwrap_or(0), ..answer });
         } else {
-            self.send(Message { reject: true, ..answer });
+            self.send(self.with_commit(Message { reject: true, ..answer }));
         }
     }
 

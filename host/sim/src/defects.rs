@@ -91,7 +91,7 @@ pub const FOUND_HERE: &[Class] = &[
     )),
     cluster(class(
         111,
-        "the last voter of two forgets that the other has left, and needs its vote",
+        "no leader, because a voter does not know that a change is committed",
         Defect::CommittedChangeForgotten,
     )),
     cluster(class(
@@ -104,6 +104,7 @@ pub const FOUND_HERE: &[Class] = &[
         "a group becomes quiescent without telling a member that is about to respond",
         Defect::QuiescentWithoutTelling,
     )),
+    cluster(class(114, "a candidate of an earlier term is not told the term", Defect::StaleCandidateIgnored)),
 ];
 
 /// Finds the class whose defect has this name.

@@ -158,8 +158,8 @@ impl Environment {
         config.async_storage_writes = false;
         config.step_down_on_removal = false;
         config.proposal_forwarding = true;
-        config.answer_stale_leaders = false;
-        config.commit_in_refusals = false;
+        config.answer_stale = false;
+        config.commit_in_votes = false;
         let mut snapshot = Snapshot::default();
         let mut empty = true;
         for argument in directive.keyed() {

@@ -187,8 +187,9 @@ impl Cluster {
             let now = world.judge.newest_members();
             let concerned: BTreeSet<NodeId> = now.all().into_iter().chain(record.voters.iter().copied()).collect();
             let count = concerned.intersection(&lost).count();
-            // A voter that does not know yet that it votes cannot help to elect a leader.
-            let is_known = now.voters.difference(&lost).all(|voter| world.disks[voter].conf_index() == now.index);
+            // If only lost hosts know who the voters are, the others wait for a majority of the earlier ones.
+            let is_known =
+                now.voters.difference(&lost).any(|voter| world.disks[voter].hard_state().commit >= now.index);
             count == 0 || is_known && !now.is_joint() && count * 2 < now.voters.len().min(record.voters.len())
         };
         let Some(host) = self.host_of(id).filter(|_| self.live_groups().into_iter().all(survives)) else { return };

@@ -12,6 +12,7 @@ use crate::{
     judge::{self, Violation, violation},
     network::Conditions,
     settings::Micros,
+    world::Event,
 };
 
 /// Time limit for the cluster's recovery after the faults have ended.
@@ -110,12 +111,22 @@ impl Cluster {
         if (&now.voters, &now.learners) != (&wanted.voters, &wanted.learners) {
             return Some(format!("the members are {now:?} instead of {wanted:?}"));
         }
-        world.missing()
+        // A late message wakes a quiescent follower, which then campaigns.
+        let is_late = |((at, _), event): (&(Micros, u64), &Event)| {
+            matches!(event, Event::Deliver(_)) && *at > self.now + SETTLING / 2
+        };
+        world.missing().or_else(|| world.queue.iter().any(is_late).then(|| "a message is on its way".to_owned()))
     }
 
     fn missing_on(&self, host: &Host) -> Option<String> {
-        let Some(id) = host.folder.id else { return Some(format!("the host at {} has not joined", host.address)) };
-        let record = self.committed.hosts.get(&id).filter(|record| record.state() != HostState::Removed)?;
+        let record = self.committed.hosts.values().find(|record| record.folder_id == host.folder.number.to_string());
+        // A host may be removed before it has learned that it was admitted.
+        if record.is_some_and(|record| record.state() == HostState::Removed) {
+            return None;
+        }
+        let Some((id, record)) = host.folder.id.zip(record) else {
+            return Some(format!("the host at {} has not joined", host.address));
+        };
         if record.peer_address != host.address {
             return Some(format!("the directory lacks the address of host {id}"));
         }

@@ -126,6 +126,9 @@ async fn answer<F: Future<Output = Response>>(
 ) -> Response {
     let comes_from_host = is_introduced(request.headers());
     let (name, mut request) = machine_of(request).await;
+    if let Some(name) = &name {
+        machines.directory_with(name).await;
+    }
     let Some(peer) = name.and_then(|name| machines.elsewhere(&name, comes_from_host)) else {
         return next(request).await;
     };

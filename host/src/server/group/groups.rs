@@ -10,7 +10,7 @@ use futures::FutureExt as _;
 use telegraft_node::Input;
 use telegraft_raft::{Message, MessageKind, NodeId};
 
-use super::inbox::{NodeHandle, Waiter};
+use super::inbox::NodeHandle;
 
 /// Maximum number of groups that wait to be started first. The others start in their order.
 const WANTED_MAX: usize = 4_096;
@@ -88,16 +88,24 @@ impl Groups {
         self.0.nodes.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
     }
 
-    /// Sends an input to each of `nodes`, a few at a time: first to those that are awake.
-    pub async fn tell(nodes: Vec<NodeHandle>, input: impl Fn() -> Input<Waiter>) {
-        let (quiescent, mut nodes): (Vec<_>, Vec<_>) = nodes.into_iter().partition(NodeHandle::is_quiescent);
-        nodes.extend(quiescent);
-        for (number, some) in nodes.chunks(TOLD_AT_ONCE).enumerate() {
-            if number > 0 {
-                tokio::time::sleep(TELLING_PAUSE).await;
-            }
-            // A node that has stopped does not need the input.
-            futures::future::join_all(some.iter().map(|node| node.peer(input()))).await;
+    /// Tells each of `nodes` that `peer` cannot be reached. Tells a few at a time, first those that it leads, and leaves the
+    /// others to a task.
+    pub async fn tell_unreachable(mut nodes: Vec<NodeHandle>, peer: NodeId) {
+        nodes.sort_by_cached_key(|node| (node.group().leader() != peer, node.is_quiescent()));
+        let later = nodes.split_off(nodes.len().min(TOLD_AT_ONCE));
+        tell(&nodes, peer).await;
+        if !later.is_empty() {
+            tokio::spawn(async move {
+                for some in later.chunks(TOLD_AT_ONCE) {
+                    tokio::time::sleep(TELLING_PAUSE).await;
+                    tell(some, peer).await;
+                }
+            });
         }
     }
+}
+
+async fn tell(nodes: &[NodeHandle], unreachable: NodeId) {
+    // A node that has stopped does not need the input.
+    futures::future::join_all(nodes.iter().map(|node| node.peer(Input::Unreachable(unreachable)))).await;
 }

@@ -314,7 +314,9 @@ impl<S: LogReader> Turn<S> {
     /// Whether the waiting writes are to be proposed. A few of them gain nothing while the machine is busy with many.
     fn is_batch_due(&self) -> bool {
         let waiting = self.inboxes.writes.len();
-        waiting >= WRITES_HELD_MAX || (!self.node.is_replicating() && waiting >= self.node.pending_writes())
+        // A quiescent node gets no tick that would end the wait, and may have pending writes whose entries were replaced.
+        let is_busy = self.node.is_replicating() || waiting < self.node.pending_writes();
+        waiting >= WRITES_HELD_MAX || !is_busy || self.node.is_quiescent()
     }
 
     fn take_write(&mut self, write: QueuedWrite, now: Instant) {

@@ -25,11 +25,14 @@ const MEMBERS_TIMEOUT: Duration = Duration::from_secs(5);
 const DIRECTORY_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Machines {
-    /// The directory with everything that was committed before this call; or, if no majority confirms that soon, as this host has it.
-    pub(super) async fn newest_directory(&self) -> Arc<State> {
-        if let Some(directory) = self.replica(DIRECTORY_GROUP) {
-            let _ = directory.until_current(&self.shared.host, Instant::now() + DIRECTORY_TIMEOUT).await;
-        }
+    /// The directory's state. If this host knows no machine of this name, first asks a majority for a moment: the machine may have
+    /// been created through another host just now.
+    pub async fn directory_with(&self, name: &str) -> Arc<State> {
+        let state = self.shared.host.directory.current();
+        let Some(directory) = state.machine(name).is_none().then(|| self.replica(DIRECTORY_GROUP)).flatten() else {
+            return state;
+        };
+        let _ = Box::pin(directory.until_current(&self.shared.host, Instant::now() + DIRECTORY_TIMEOUT)).await;
         self.shared.host.directory.current()
     }
 

@@ -462,11 +462,7 @@ impl Machines {
     ///
     /// Fails if no machine has this name, or if it cannot be started on this host.
     pub async fn named_for_calls(&self, name: &str) -> Result<Arc<Machine>, Refusal> {
-        let mut state = self.shared.host.directory.current();
-        if state.machine(name).is_none() {
-            // It may have been created through another host just now.
-            state = Box::pin(self.newest_directory()).await;
-        }
+        let state = self.directory_with(name).await;
         let Some(record) = state.machine(name) else {
             return Err(self.shared.host.unknown_machine(name));
         };

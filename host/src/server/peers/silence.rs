@@ -3,7 +3,6 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use telegraft_node::Input;
 use telegraft_raft::NodeId;
 
 use crate::server::{
@@ -21,7 +20,7 @@ pub async fn watch(host: Arc<HostState>, groups: Groups) {
             if host.silence(peer) < raft.election_min {
                 silent.remove(id);
             } else if silent.insert(*id) {
-                Groups::tell(groups.all(), || Input::Unreachable(*id)).await;
+                Groups::tell_unreachable(groups.all(), *id).await;
             }
         }
     }

@@ -87,7 +87,7 @@ impl Sender {
             }
             // Quiescent nodes have sent nothing that could be lost, but the peer's followers may need another leader. The
             // others are informed if the peer falls silent.
-            Groups::tell(self.groups.awake_or_led_by(self.id()), || Input::Unreachable(self.id())).await;
+            Groups::tell_unreachable(self.groups.awake_or_led_by(self.id()), self.id()).await;
             let lasted = begun.elapsed() >= STREAM_LIFE_MIN;
             pause = if lasted { RECONNECT_PAUSE_MIN } else { (pause * 2).min(RECONNECT_PAUSE_MAX) };
             tokio::time::sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
