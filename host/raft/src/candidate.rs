@@ -116,6 +116,8 @@ impl<S: Storage> Raft<S> {
         let is_news = self.role != Role::Leader
             && (self.log.committed() + 1..=self.log.last_index()).contains(&m.commit)
             && self.log.term(m.commit) == Ok(m.reject_hint)
+            // Not while a snapshot is being installed: the entries before it cannot be read.
+            && self.log.applied() + 1 >= self.log.first_index()
             && self.log.has_conf_change_through(m.commit)
             && !defects::active(Defect::CommittedChangeForgotten);
         if is_news {
@@ -136,5 +138,54 @@ impl<S: Storage> Raft<S> {
             (VoteResult::Lost, _) => self.become_follower(self.term, 0),
             (VoteResult::Pending, _) => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{ConfState, Config, Entry, EntryKind, MemStorage, Message, MessageKind, Raft, Snapshot, SnapshotMeta};
+
+    fn members() -> ConfState {
+        ConfState { voters: vec![1, 2, 3], ..ConfState::default() }
+    }
+
+    fn follower() -> Raft<MemStorage> {
+        let config = Config { check_quorum: false, ..Config::new(1, 7) };
+        Raft::new(config, MemStorage::with_conf_state(members())).unwrap()
+    }
+
+    /// Node 2 leads term 1, and appends a configuration change after `index`.
+    fn append_change(raft: &mut Raft<MemStorage>, index: u64) {
+        let entries =
+            vec![Entry { term: 1, index: index + 1, kind: EntryKind::ConfChangeV2, data: [].as_slice().into() }];
+        let append =
+            Message { term: 1, index, log_term: index.min(1), entries, ..Message::new(MessageKind::Append, 2, 1) };
+        raft.step(append).unwrap();
+        assert_eq!(raft.last_index(), index + 1);
+    }
+
+    /// Node 3 knows that the entry at `commit` is committed, and asks for a pre-vote.
+    fn ask(raft: &mut Raft<MemStorage>, term: u64, commit: u64) {
+        let request = Message::new(MessageKind::PreVote, 3, 1);
+        raft.step(Message { term, index: commit, log_term: 1, commit, reject_hint: 1, ..request }).unwrap();
+    }
+
+    #[test]
+    fn a_node_that_learns_of_a_commit_enters_the_term_in_which_it_is_known() {
+        let mut raft = follower();
+        append_change(&mut raft, 0);
+        ask(&mut raft, 5, 1);
+        assert_eq!((raft.commit_index(), raft.term()), (1, 4));
+    }
+
+    #[test]
+    fn a_node_that_installs_a_snapshot_does_not_read_the_entries_before_it() {
+        let mut raft = follower();
+        let meta = SnapshotMeta { conf_state: members(), index: 10, term: 1 };
+        let snapshot = Some(Box::new(Snapshot { meta, ..Snapshot::default() }));
+        raft.step(Message { term: 1, snapshot, ..Message::new(MessageKind::Snapshot, 2, 1) }).unwrap();
+        append_change(&mut raft, 10);
+        ask(&mut raft, 2, 11);
+        assert!(raft.fault().is_none(), "{:?}", raft.fault());
     }
 }

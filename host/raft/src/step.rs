@@ -135,7 +135,10 @@ impl<S: Storage> Raft<S> {
     /// Answers a vote request (Raft §5.2, §5.4.1). Learners vote too, because they may already be voters in a
     /// configuration that they have not applied yet.
     fn handle_vote_request(&mut self, m: &Message) {
-        self.learn_of_change(m);
+        if self.learn_of_change(m) && m.term > self.term + 1 {
+            // A pre-vote has not raised the term, but a leader of this node's term may lack the committed entry.
+            self.become_follower(m.term - 1, 0);
+        }
         let pre = m.kind == MessageKind::PreVote;
         // Class 33: a vote is granted once, even if the response was lost.
         let again = self.vote == m.from && !defects::active(Defect::RepeatedVoteDenied);
