@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
 use prost::Message;
-use telegraft_modules::KV;
+use telegraft_modules::{CHAT, KV};
 use telegraft_proto::{
     chat::{CreateChatRequest, CreateUserRequest, GetChatUsersRequest, GetMessagesRequest, JoinChatRequest},
     v1::{ReadCall, telegraft_client::TelegraftClient},
@@ -120,6 +120,32 @@ async fn the_modules_service_refuses_bad_calls_like_the_generic_one() -> Result<
     cluster.install(KV).await?;
     let answer = client.create_user(CreateUserRequest { name: "dave".to_owned() }).await;
     ensure!(answer.as_ref().is_err_and(|status| status.code() == Code::Unimplemented), "{answer:?}");
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_that_has_missed_an_activation_does_not_deny_its_methods() -> Result<()> {
+    let mut cluster = Cluster::start().await?;
+    cluster.install(KV).await?;
+    cluster.kill(3)?;
+    cluster.install(CHAT).await?;
+    cluster.kill(1)?;
+    cluster.kill(2)?;
+    cluster.start_host(3).await?;
+    let client = cluster.client(3)?.chat();
+    let create =
+        async || client.clone().create_user(in_session(CreateUserRequest { name: "erin".to_owned() }, 1)).await;
+    let refusal = until("host 3 runs the machine", PATIENCE, async || {
+        create()
+            .await
+            .err()
+            .filter(|status| status.message().contains("has no method") || status.code() == Code::Unimplemented)
+            .context("another answer")
+    });
+    let status = refusal.await?;
+    ensure!(status.code() == Code::Unavailable, "{status:?}");
+    cluster.start_host(1).await?;
+    answered(create).await?;
     cluster.passed()
 }
 

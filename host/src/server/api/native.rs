@@ -1,7 +1,11 @@
 //! The module's own gRPC service: an unmodified client calls `chat.v1.Chat/SendMessage` on any host. Methods marked
 //! `idempotency_level = NO_SIDE_EFFECTS` are reads, those that stream are subscriptions, and the others are writes.
 
-use std::{num::ParseIntError, sync::Arc, time::Instant};
+use std::{
+    num::ParseIntError,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use telegraft_directory::Permission;
@@ -27,6 +31,7 @@ use super::{
 };
 use crate::server::{
     access::who::Who,
+    calls::{deadline::deadline, reads::until_linearizable},
     machines::Machines,
     state::refusal::{Cause, Refusal},
 };
@@ -39,6 +44,9 @@ const REQUEST_ID: &str = "telegraft-request-id";
 const EXPIRES_INDEX: &str = "telegraft-expires-index";
 /// Metadata of a reply: the log index at which the call was applied or read.
 const INDEX: &str = "telegraft-index";
+
+/// Time limit for confirming that a method which this replica does not know does not exist.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The gRPC services of all active modules. Gets every call whose service is not one of the host's own.
 #[derive(Clone)]
@@ -71,7 +79,7 @@ impl NativeService {
         let (who, host) = (Who::of(request.extensions()), &self.machines.shared().host);
         let machine = text(request.metadata(), MACHINE_METADATA)?.unwrap_or_default();
         let calls = Calls(self.machines.named_for_calls(machine).await?);
-        let is_query = is_query(&calls, &method)?;
+        let is_query = is_query(&calls, &method, timeout).await?;
         let caller = who.calling(host, if is_query { Permission::Read } else { Permission::Write }, machine)?;
         if is_query && calls.is_subscription(&method) {
             let end = timeout.and_then(|time| Instant::now().checked_add(time));
@@ -113,8 +121,25 @@ impl NativeService {
 ///
 /// # Errors
 ///
-/// Fails if there is no such method, or if this host cannot tell.
-pub fn is_query(calls: &Calls, method: &str) -> Result<bool, Refusal> {
+/// Fails if there is no such method, or if this host cannot tell within `timeout`.
+pub async fn is_query(calls: &Calls, method: &str, timeout: Option<Duration>) -> Result<bool, Refusal> {
+    match is_query_here(calls, method) {
+        // Clients do not retry this refusal, and this replica may not have applied the newest activation yet.
+        Err(refusal) if refusal.cause == Cause::NotServed => {
+            let deadline = deadline(&calls.host.settings, timeout).min(Instant::now() + CATCH_UP_TIMEOUT);
+            Box::pin(until_linearizable(&calls.host, &calls.group, &calls.node, deadline)).await.map_err(
+                |refusal| {
+                    let message = format!("this host has no method `{method}`, but may be behind: ask another host");
+                    Refusal::new(Cause::NotCaughtUp, message).with_leader(&refusal.leader)
+                },
+            )?;
+            is_query_here(calls, method)
+        }
+        known => known,
+    }
+}
+
+fn is_query_here(calls: &Calls, method: &str) -> Result<bool, Refusal> {
     // Writes are forwarded to the leader even if this machine has halted, and reads if it waits for a change of the engine.
     // But its module may be outdated, so this host cannot tell which methods exist and which are reads.
     if let Some(why) = calls.group.halted() {

@@ -1,11 +1,23 @@
 //! A thread pool for the machines of all groups. A task occupies a thread only while it has work. Tasks run in the order
-//! in which they became ready; a long-running task leaves the others one thread less.
+//! in which they became ready. A guest's call cannot be interrupted, so tasks that keep a thread for long get threads of their
+//! own: however many of them there are, the operating system shares the cores between them and the other tasks.
 
-use std::{convert::Infallible, io, panic::AssertUnwindSafe, sync::Arc};
+use std::{
+    convert::Infallible,
+    future::poll_fn,
+    io,
+    panic::AssertUnwindSafe,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use async_task::{Runnable, ScheduleInfo, WithInfo};
 use crossbeam_channel::{Receiver, bounded};
 use futures::FutureExt as _;
+use nix::time::{ClockId, clock_gettime};
 use tokio::runtime::Handle;
 
 use crate::server::state::{
@@ -13,31 +25,36 @@ use crate::server::state::{
     queue::Queue,
 };
 
+/// A task is slow while it has recently spent its CPU time in runs that are longer than this, on average.
+const SLOW_RUN: Duration = Duration::from_millis(10);
+/// About how much of a task's CPU time is recent.
+const RECENT: Duration = Duration::from_millis(40);
+
 /// A thread pool for tasks. Cheap to clone.
 #[derive(Clone)]
 pub struct Pool {
     name: &'static str,
-    // Each task is in the queue at most once.
-    ready: Arc<Queue<Runnable>>,
+    /// The queues of the quick tasks and of the slow ones. Each task is in one of them at most once.
+    ready: Arc<[Queue<Runnable>; 2]>,
     faults: Faults,
 }
 
 impl Pool {
-    /// Starts the threads, which live as long as the process. Tasks can use timers if this is called within the async
-    /// runtime.
+    /// Starts so many threads for quick tasks, and as many for slow ones. They live as long as the process. Tasks can use timers
+    /// if this is called within the async runtime.
     ///
     /// # Errors
     ///
     /// Returns the operating system's error if a thread cannot be started.
     pub fn start(name: &'static str, threads: usize, faults: &Faults) -> io::Result<Self> {
-        let ready = Arc::<Queue<Runnable>>::default();
+        let ready = Arc::<[Queue<Runnable>; 2]>::default();
         let runtime = Handle::try_current().ok();
-        for _ in 0..threads {
-            let (queue, runtime) = (ready.clone(), runtime.clone());
+        for number in 0..threads * ready.len() {
+            let (queues, runtime) = (ready.clone(), runtime.clone());
             spawn(name, faults.clone(), move || {
                 let _entered = runtime.as_ref().map(Handle::enter);
                 loop {
-                    queue.pop().run();
+                    queues[number / threads].pop().run();
                 }
             })?;
         }
@@ -47,16 +64,39 @@ impl Pool {
     /// Runs a task to its end. If the task fails or panics, the host stops.
     pub fn run(&self, body: impl Future<Output = Result<(), Fault>> + Send + 'static) -> Task {
         let (task, body) = Task::watch(self.name, self.faults.clone(), Box::pin(body));
-        let ready = self.ready.clone();
-        let schedule = move |runnable, info: ScheduleInfo| match info.woken_while_running {
-            true => ready.push_own(runnable),
-            false => ready.push(runnable),
+        let (ready, is_slow, was_slow) = (self.ready.clone(), Arc::<AtomicBool>::default(), AtomicBool::default());
+        let body = timed(body, is_slow.clone());
+        let schedule = move |runnable, info: ScheduleInfo| {
+            let is_slow = is_slow.load(Relaxed);
+            let (queue, stays) = (&ready[usize::from(is_slow)], was_slow.swap(is_slow, Relaxed) == is_slow);
+            if stays && info.woken_while_running { queue.push_own(runnable) } else { queue.push(runnable) }
         };
         let (runnable, handle) = async_task::spawn(body, WithInfo(schedule));
         runnable.schedule();
         handle.detach();
         task
     }
+}
+
+/// Runs `body`, and publishes after each run whether it is slow.
+async fn timed(body: impl Future<Output = ()>, is_slow: Arc<AtomicBool>) {
+    let (mut body, mut mean) = (std::pin::pin!(body), Duration::ZERO);
+    poll_fn(|context| {
+        let begun = cpu_time();
+        let polled = body.as_mut().poll(context);
+        let run = cpu_time().saturating_sub(begun).min(RECENT);
+        // A run counts by its length, so that the many short runs between two long ones do not hide these.
+        let weight = run.div_duration_f64(RECENT);
+        mean = mean.mul_f64(1.0 - weight) + run.mul_f64(weight);
+        is_slow.store(mean > SLOW_RUN, Relaxed);
+        polled
+    })
+    .await;
+}
+
+/// The CPU time that this thread has used. Unlike elapsed time, it does not grow when other threads take the core.
+fn cpu_time() -> Duration {
+    clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map_or(Duration::ZERO, Duration::from)
 }
 
 /// A handle to a running task.
@@ -121,6 +161,26 @@ mod tests {
         ping.join();
         pong.join();
         assert!(failed.try_recv().is_err());
+    }
+
+    #[test]
+    fn a_slow_task_leaves_its_thread_to_the_quick_ones() {
+        let (faults, _failed) = mpsc::unbounded_channel();
+        let pool = Pool::start("test", 1, &faults).unwrap();
+        let ((blocks, is_blocking), (release, released), (told, ran)) = (bounded(1), bounded(1), bounded(1));
+        pool.run(async move {
+            let end = cpu_time() + RECENT;
+            while cpu_time() < end {}
+            for _ in 0..20 {
+                tokio::task::yield_now().await;
+            }
+            blocks.send(()).unwrap();
+            told.send(released.recv_timeout(Duration::from_secs(10))).unwrap();
+            Ok(())
+        });
+        is_blocking.recv().unwrap();
+        pool.run(async move { release.send(()).map_err(|_| Fault::Panic(String::new())) });
+        assert_eq!(ran.recv(), Ok(Ok(())));
     }
 
     #[tokio::test]

@@ -24,6 +24,12 @@ pub const DIRECTORY_FOLDER: &str = "directory";
 /// Folder of the machines, in the data folder. Each machine has a folder in it, named after its group's number.
 pub const MACHINES_FOLDER: &str = "machines";
 
+/// The size of the file of a machine's database on this host.
+pub fn database_bytes(settings: &Settings, group: u64) -> u64 {
+    let path = settings.data_dir.join(MACHINES_FOLDER).join(group.to_string()).join("machine.db");
+    std::fs::metadata(path).map_or(0, |file| file.len())
+}
+
 /// Removes the data that an earlier run with an in-memory log has left: no state may outlive the log it came from.
 ///
 /// # Errors

@@ -44,7 +44,7 @@ use crate::server::state::{
     next_alarm::NextAlarm,
 };
 
-/// Maximum number of threads for machines. More threads would only compete for the cores.
+/// Maximum number of threads for quick machines, and for slow ones. More threads would only compete for the cores.
 const THREADS_MAX: usize = 4;
 /// Minimum number of threads for machines: even on one core, a machine that computes for long must not delay all
 /// others.
@@ -55,7 +55,7 @@ const THREADS_MIN: usize = 2;
 pub struct Pools {
     faults: Faults,
     machines: Pool,
-    /// One thread for the directory, which machines that compute for long must not delay.
+    /// The threads of the directory, which machines that compute for long must not delay.
     directory: Pool,
     clock: Clock,
     /// The machines whose files are open.

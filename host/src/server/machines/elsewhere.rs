@@ -53,7 +53,7 @@ impl Machines {
             return None;
         }
         let leader = replica.as_ref().map_or(0, |replica| replica.group.leader());
-        let serves = replica.is_some_and(|replica| replica.votes(host.id()));
+        let serves = replica.as_ref().is_some_and(|replica| replica.votes(host.id()));
         if leader == host.id() || (serves && has_replica(record, host.id())) {
             return None;
         }
@@ -63,6 +63,11 @@ impl Machines {
         let mut peers: Vec<_> = record.voters.iter().filter_map(|id| host.peer(*id)).collect();
         if comes_from_host || peers.is_empty() {
             return None;
+        }
+        // A host to which the machine is still moving has no data yet, and knows no leader.
+        let voters = replica.map(|replica| replica.group.members().voters.clone()).unwrap_or_default();
+        if peers.iter().any(|peer| voters.contains(&peer.address.id) && peer.connected()) {
+            peers.retain(|peer| voters.contains(&peer.address.id));
         }
         // Spread the calls of this host's clients over the hosts that have the machine.
         let start = usize::try_from(host.id()).unwrap_or_default() % peers.len();

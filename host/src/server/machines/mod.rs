@@ -343,7 +343,7 @@ impl Machines {
 
     /// The size of a machine's database on this host.
     pub fn database_bytes(&self, group: u64) -> u64 {
-        fs::metadata(self.folder().join(group.to_string()).join("machine.db")).map_or(0, |file| file.len())
+        start::database_bytes(&self.shared.host.settings, group)
     }
 
     fn folder(&self) -> PathBuf {

@@ -16,8 +16,12 @@ use crate::server::{
     group::{
         groups::Groups,
         inbox::{Answer, NodeHandle, Refused},
+        start::database_bytes,
     },
-    state::{group::GroupState, host::HostState},
+    state::{
+        group::GroupState,
+        host::{HostState, MOVES_MAX},
+    },
 };
 
 /// Interval at which a leader checks for the next step while there is one.
@@ -27,6 +31,9 @@ const STEP_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Time after which a new voter that has not caught up no longer keeps the replicas of other groups from moving.
 const MOVE_TIME_MAX: Duration = Duration::from_secs(60);
+
+/// A machine counts as one more move for each of so many bytes, up to [`MOVES_MAX`]: large ones move one at a time.
+const MOVE_BYTES: u64 = 1 << 20;
 
 /// Tells each group of this host when its record in the directory changes. Runs as long as the host. (There may be
 /// thousands of groups: they do not all wake with each change.)
@@ -55,7 +62,7 @@ pub async fn follow_directory(host: Arc<HostState>, group: Arc<GroupState>, node
         match &mut moving {
             _ if !gets_a_voter(&host, &group) => moving = None,
             None => {
-                let permit = Box::pin(host.moves.acquire()).await.ok();
+                let permit = Box::pin(host.moves.acquire_many(weight(&host, &group))).await.ok();
                 moving = Some((Instant::now(), permit));
             }
             Some((begun, permit)) => drop(permit.take_if(|_| begun.elapsed() > MOVE_TIME_MAX)),
@@ -77,6 +84,13 @@ pub async fn follow_directory(host: Arc<HostState>, group: Arc<GroupState>, node
         };
         let _ = tokio::time::timeout(pause, woken).await;
     }
+}
+
+/// As how many moves that of this machine counts.
+fn weight(host: &HostState, group: &GroupState) -> u32 {
+    // The newest writes are not in the database's file yet.
+    let bytes = database_bytes(&host.settings, group.id).max(group.positions.applied_bytes.load(Relaxed));
+    u32::try_from(1 + bytes / MOVE_BYTES).map_or(MOVES_MAX, |weight| weight.min(MOVES_MAX))
 }
 
 /// The members that the directory wants for the group. `None` if it does not know the group.

@@ -32,7 +32,7 @@ use crate::settings::{HostAddress, Settings};
 const REFUSAL_LASTS: Duration = Duration::from_secs(2);
 
 /// Maximum number of groups that a host leads and in which replicas move at the same time.
-const MOVES_MAX: usize = 8;
+pub const MOVES_MAX: u32 = 8;
 
 /// The origin of a clock that is not known.
 const UNKNOWN: Origin = Origin::MIN;
@@ -204,7 +204,7 @@ impl HostState {
             damage: Damage::default(),
             damaged_table: watch::Sender::new(None),
             checkpoint_turn: tokio::sync::Mutex::default(),
-            moves: Semaphore::new(MOVES_MAX),
+            moves: Semaphore::new(MOVES_MAX as usize),
             leads: AtomicU32::new(0),
             stopping: AtomicBool::new(false),
             unfit: watch::Sender::default(),

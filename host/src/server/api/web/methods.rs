@@ -106,7 +106,7 @@ impl Methods {
     pub async fn here(&self, machine: &str, method: &str) -> Result<MethodDescriptor, Refusal> {
         let starting = || Refusal::new(Cause::NoCluster, "this host runs no machines yet");
         let calls = Calls(self.machines.as_ref().ok_or_else(starting)?.named_for_calls(machine).await?);
-        native::is_query(&calls, method)?;
+        native::is_query(&calls, method, None).await?;
         let active = calls.reader.active().ok_or_else(|| not_served(method))?;
         let pool = active.service.pool.clone();
         method_in(&self.checked(active.record.digest.to_string(), move || Ok(pool)).await?, method)
