@@ -133,6 +133,12 @@ async fn a_host_joins_and_another_leaves_while_the_cluster_serves() -> Result<()
         Ok(())
     })
     .await?;
+    until("the removed host not to be ready", PATIENCE, async || {
+        let ready = http::get(cluster.host(leader)?.addresses().http, "/readyz").await?;
+        ensure!(ready.status == 503 && ready.body.contains("was removed from the cluster"), "{ready:?}");
+        Ok(())
+    })
+    .await?;
     cluster.kill(leader)?;
     cluster.wait_for_members(3).await?;
     cluster.wait_for_agreement().await?;
@@ -155,7 +161,7 @@ async fn a_host_joins_and_another_leaves_while_the_cluster_serves() -> Result<()
 async fn a_host_that_drains_keeps_its_place_and_gets_replicas_again() -> Result<()> {
     let mut cluster = Cluster::start_with_chat().await?;
     let drained = at(cluster.client(1)?, &["cluster", "drain", "2"]).await?;
-    ensure!(drained.code == 0, "{drained:?}");
+    ensure!(drained.code == 0 && drained.stderr.contains("only two hosts vote now"), "{drained:?}");
     let hosts = at(cluster.client(1)?, &["--json", "cluster", "hosts"]).await?.json()?;
     let second = hosts["hosts"].as_array().context("no hosts")?.iter().find(|host| host["host_id"] == 2);
     ensure!(second.is_some_and(|host| host["state"] == "draining" && host["votes"] == 0), "{hosts}");

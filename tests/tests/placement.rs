@@ -71,7 +71,7 @@ fn data_of(cluster: &Cluster, id: u64, group: u64) -> Result<PathBuf> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_host_serves_a_machine_that_is_on_one_of_them() -> Result<()> {
-    let (cluster, module) = four_hosts().await?;
+    let (mut cluster, module) = four_hosts().await?;
     run(&cluster, 1, &["machine", "create", "solo", "--replicas", "1", "--module", &module]).await?.json()?;
     let (group, voters) = placed(&cluster, "solo").await?;
     ensure!(voters.len() == 1, "{voters:?}");
@@ -110,6 +110,15 @@ async fn every_host_serves_a_machine_that_is_on_one_of_them() -> Result<()> {
     }
     let status = at(cluster.client(1)?, &["status", "--machine", "solo"]).await?;
     ensure!(status.code == 0 && status.stdout.matches("no replica").count() == 3, "{status:?}");
+    // When its only host is down, the others name the machine.
+    let lost = *voters.first().context("no voter")?;
+    cluster.kill(lost)?;
+    until("status to name the machine", PATIENCE, async || {
+        let status = at(cluster.client(lost % 4 + 1)?, &["status"]).await?;
+        ensure!(format!("{status:?}").contains("no host of the machine solo is connected"), "{status:?}");
+        Ok(())
+    })
+    .await?;
     cluster.passed()
 }
 

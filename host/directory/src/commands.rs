@@ -234,7 +234,9 @@ fn set_host_state(state: &mut State, set: &SetHostState) -> Outcome {
         _ => {}
     }
     if from != to {
-        state.check_unchanged(id, &set.active).or_else(|message| refuse(Code::Aborted, message))?;
+        state
+            .changed_since(id, &set.active)
+            .map_or(Ok(()), |other| refuse(Code::Aborted, state.changed_by_another(other)))?;
         let host = HostRecord { state: to.into(), ..HostRecord::clone(host) };
         state.put_host(host);
         place_all(state);

@@ -13,6 +13,39 @@ use crate::{
     state::{DIRECTORY_GROUP, State, has_replica, is_everywhere},
 };
 
+/// Why a host cannot be drained or replaced now. `id` is that host, and `name` describes a group. Of the group's `voters`,
+/// `needed` are a majority, and `up` are connected.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the type's comment describes the fields")]
+pub enum RefusedChange {
+    /// The host to replace is up.
+    #[error(
+        "host {id} is up: use `telegraft cluster remove {id}`, which first moves its replicas to other hosts. If its log \
+         has forked or has lost entries, stop it, move its data folder away and keep it, start the host with an empty \
+         one, and repeat this command"
+    )]
+    HostIsUp { id: NodeId },
+    /// Too many other voters are down.
+    #[error(
+        "to replace host {id}, {needed} of the {voters} voters of {name} must be up (now {up}): start the others first"
+    )]
+    VotersDown { id: NodeId, name: String, voters: usize, needed: usize, up: usize },
+    /// The other voters are no majority. `may_drop` is whether the group is a machine that can be dropped.
+    #[error(
+        "{name} has no majority without host {id}, so no other host is certain to have all of its data: start host {id} \
+         with its data folder{}",
+        if *.may_drop { ", or drop the machine if its data is permanently lost" } else { "" }
+    )]
+    NoMajorityWithout { id: NodeId, name: String, may_drop: bool },
+    /// After the drain, too few voters would be up. Host `down` is one that is not.
+    #[error(
+        "without host {id}, {name} would have {voters} voter{}, of which {needed} must be up (now {up}): start host {down} \
+         first, or replace it if its data is lost",
+        if *.voters == 1 { "" } else { "s" }
+    )]
+    LeavesNoMajority { id: NodeId, name: String, voters: usize, needed: usize, up: usize, down: NodeId },
+}
+
 /// Why a caller is not the member that it claims to be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotMember {
@@ -124,19 +157,15 @@ impl State {
     ///
     /// # Errors
     ///
-    /// Returns the message for the operator.
+    /// Returns why the change is refused.
     pub fn check_replace(
         &self,
         id: NodeId,
         groups: &[GroupMembers],
         is_up: impl Fn(NodeId) -> bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), RefusedChange> {
         if is_up(id) {
-            return Err(format!(
-                "host {id} is up: use `telegraft cluster remove {id}`, which first moves its replicas to other hosts. If its log \
-                 has forked or has lost entries, stop it, move its data folder away and keep it, start the host with an empty \
-                 one, and repeat this command"
-            ));
+            return Err(RefusedChange::HostIsUp { id });
         }
         for GroupMembers { group, members } in groups {
             let voters = &members.voters;
@@ -147,19 +176,10 @@ impl State {
             let record = self.machines.get(group);
             let name = record.map_or_else(|| "a machine".to_owned(), |record| described(record));
             if voters.len() > needed {
-                return Err(format!(
-                    "to replace host {id}, {needed} of the {} voters of {name} must be up (now {up}): start the others first",
-                    voters.len()
-                ));
+                return Err(RefusedChange::VotersDown { id, name, voters: voters.len(), needed, up });
             }
-            let other = match record {
-                Some(record) if !is_everywhere(record) => ", or drop the machine if its data is permanently lost",
-                _ => "",
-            };
-            return Err(format!(
-                "{name} has no majority without host {id}, so no other host is certain to have all of its data: start host {id} \
-                 with its data folder{other}"
-            ));
+            let may_drop = record.is_some_and(|record| !is_everywhere(record));
+            return Err(RefusedChange::NoMajorityWithout { id, name, may_drop });
         }
         Ok(())
     }
@@ -168,8 +188,8 @@ impl State {
     ///
     /// # Errors
     ///
-    /// Returns the message for the operator.
-    pub fn check_drain(&self, id: NodeId, is_up: impl Fn(NodeId) -> bool) -> Result<(), String> {
+    /// Returns why the change is refused.
+    pub fn check_drain(&self, id: NodeId, is_up: impl Fn(NodeId) -> bool) -> Result<(), RefusedChange> {
         // The directory itself refuses an unknown host and the last one, and says why.
         let Some(host) = self.active().find(|host| host.id == id) else { return Ok(()) };
         let mut after = self.clone();
@@ -180,13 +200,8 @@ impl State {
             let (up, down): (Vec<NodeId>, Vec<NodeId>) = record.voters.iter().partition(|voter| is_up(**voter));
             let (voters, needed) = (record.voters.len(), record.voters.len() / 2 + 1);
             if let Some(first) = down.first().filter(|_| up.len() < needed) {
-                return Err(format!(
-                    "without host {id}, {} would have {voters} voter{}, of which {needed} must be up (now {}): start host {first} \
-                     first, or replace it if its data is lost",
-                    described(record),
-                    if voters == 1 { "" } else { "s" },
-                    up.len()
-                ));
+                let (name, up, down) = (described(record), up.len(), *first);
+                return Err(RefusedChange::LeavesNoMajority { id, name, voters, needed, up, down });
             }
         }
         Ok(())
@@ -198,12 +213,12 @@ impl State {
         self.active().map(|host| host.id).collect()
     }
 
-    /// Refuses a change of host `id` that was checked while the hosts `active` were active, if another operator has drained or
-    /// removed one of them since, or has resumed this one. An empty list is no condition.
-    pub(crate) fn check_unchanged(&self, id: NodeId, active: &[NodeId]) -> Result<(), String> {
+    /// The host that another operator has changed since a change of host `id` was checked against the hosts `active`: one of them
+    /// that was drained or removed, or this one if it was resumed. An empty list is no condition.
+    pub(crate) fn changed_since(&self, id: NodeId, active: &[NodeId]) -> Option<NodeId> {
         let now = self.active_ids();
         let resumed = Some(&id).filter(|id| !active.is_empty() && now.contains(id) && !active.contains(id));
-        resumed.or(active.iter().find(|one| !now.contains(one))).map_or(Ok(()), |id| Err(self.changed_by_another(*id)))
+        resumed.or(active.iter().find(|one| !now.contains(one))).copied()
     }
 
     /// The message for an operator whose command conflicts with another one's change of host `id`.
@@ -217,7 +232,8 @@ impl State {
             _ => "removed",
         };
         format!(
-            "{who} has {what} host {id} meanwhile: see `telegraft cluster hosts`, and run the command again if it is still right"
+            "{who} has {what} host {id} while this command was running: check `telegraft cluster hosts`, and repeat the \
+             command if you still want the change"
         )
     }
 }

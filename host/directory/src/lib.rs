@@ -47,7 +47,7 @@ pub use commands::{
     ACCESS_LEVEL, BALANCE_LEVEL, COMPACTION_LEVEL, CONDITIONS_LEVEL, ENGINES_LEVEL, FEATURE_LEVEL, MACHINES_MAX,
     MODULES_LEVEL, REPLACEMENT_LEVEL, SNAPSHOTS_LEVEL,
 };
-pub use hosts::{Duty, GroupMembers, NotMember, Stored};
+pub use hosts::{Duty, GroupMembers, NotMember, RefusedChange, Stored};
 pub use machine::{Directory, command, command_by};
 pub use members::{Leader, Members, Step, first_leader};
 pub use modules::ModuleFiles;

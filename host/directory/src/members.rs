@@ -80,7 +80,7 @@ impl Leader<'_> {
         (!change.changes.is_empty()).then_some(Step::Change(change))
     }
 
-    /// Whether a change leaves a majority that is up, and takes no margin that voters who are down should have given.
+    /// Whether all voters are up after a change, or else a majority is up and the group tolerates as many further failures as before.
     fn keeps_its_margin(&self, change: &ConfChangeV2) -> bool {
         let before: BTreeSet<NodeId> = self.members.voters.iter().copied().collect();
         let mut after = before.clone();

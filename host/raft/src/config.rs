@@ -55,7 +55,7 @@ pub struct Config {
     pub answer_stale: bool,
     /// Whether requests for votes, and their refusals, name the newest committed entry. A node that has restarted or missed a
     /// message may not know that a configuration change in its log is committed. It may then need the vote of a removed voter
-    /// whose log is longer, or have the longest log and take itself for a learner: no node could win an election.
+    /// whose log is longer, or have the longest log and consider itself a learner: no node could win an election.
     pub commit_in_votes: bool,
     /// The index up to which entries were applied before this start; 0 if unknown.
     pub applied: Index,

@@ -183,7 +183,7 @@ fn a_drain_that_would_leave_a_group_without_a_majority_is_refused_with_the_numbe
     let mut state = new_cluster();
     (2..=3).for_each(|id| assert_eq!(join(&mut state, host(id, &format!("f{id}"), id as u16 * 10)), Ok(id)));
     assert_eq!((state.check_drain(2, |_| true), state.check_drain(3, |id| id != 3)), (Ok(()), Ok(())));
-    let message = state.check_drain(2, |id| id != 3).unwrap_err();
+    let message = state.check_drain(2, |id| id != 3).unwrap_err().to_string();
     assert!(
         message.contains("the directory would have 2 voters, of which 2 must be up (now 1): start host 3"),
         "{message}"

@@ -53,7 +53,7 @@ pub(super) struct Slice {
 }
 
 impl Slice {
-    /// That of a batch whose first entry is at this position, which is applied in any case.
+    /// Creates the time limit of a batch. Its first entry, at this position, is always applied.
     pub fn new(end: Option<Instant>, reached: usize) -> Slice {
         Slice { end, reached }
     }

@@ -60,7 +60,8 @@ pub(crate) fn is_sound(dir: &Path, at: Index) -> bool {
     has_state_before(&path(dir, at), at).unwrap_or(false)
 }
 
-/// The same for a file. Fails if that cannot be found out now, such as for lack of file descriptors.
+/// Whether the file at `path` is undamaged, and has the state from before the activation at `at`. Fails if the check cannot
+/// run, for example for lack of file descriptors.
 fn has_state_before(path: &Path, at: Index) -> Result<bool, MachineFault> {
     let bytes = fs::metadata(path).map_err(|error| file_fault("read", path, error))?.len();
     // Open it with a module's SQL functions: the check computes generated columns, which may use them.

@@ -28,9 +28,9 @@ use crate::cli::{Connection, Failure, Timeout, counted, stderr_line};
 const CREATORS: usize = 32;
 /// Time limit for the creation of one machine.
 const CREATION_LIMIT: Duration = Duration::from_secs(60);
-/// Time in which hosts that compare their replicas get further, and after which they have closed the idle databases and returned
-/// their memory.
+/// Time limit for the comparison of replicas to make progress.
 const COMPARING_TIME: Duration = Duration::from_secs(15);
+/// Time after which hosts have closed idle databases and freed their memory.
 const CLOSING_TIME: Duration = Duration::from_secs(40);
 /// How long the CPU use of the idle hosts is measured.
 const IDLE_TIME: Duration = Duration::from_secs(10);

@@ -216,6 +216,16 @@ pub(super) async fn carry_out(connection: &Connection, id: u64, change: Change, 
 /// Like [`carry_out`], and prints the result.
 async fn change(connection: &Connection, id: u64, change: Change, output: Output) -> Result<(), Failure> {
     carry_out(connection, id, change, output).await?;
+    let active = |hosts: Vec<HostInfo>| hosts.iter().filter(|host| host.state() == HostState::Active).count();
+    if matches!(change, Change::Drain | Change::Remove)
+        && hosts(connection).await.map(active).is_ok_and(|left| left == 2)
+    {
+        let undo =
+            if change == Change::Drain { format!(", or run `telegraft cluster resume {id}`") } else { String::new() };
+        stderr_line(format_args!(
+            "warning: only two hosts vote now, so the cluster stops if either fails: add a host{undo}"
+        ));
+    }
     let (word, text) = match change {
         Change::Drain => ("drained", "has no votes any more: it can be stopped for as long as necessary"),
         Change::Resume => ("active", "may vote and lead again"),

@@ -189,7 +189,7 @@ impl Verdict {
         let machines: Vec<(u64, &MachineStatus)> = seen.iter().filter_map(|one| one.machine(name)).collect();
         if machines.is_empty() {
             if names(seen).next().is_some() {
-                self.troubles.push(format!("no host runs a machine {name}: see `telegraft machine list` for those that you may name with --machine"));
+                self.troubles.push(format!("no host that answers runs a machine {name}: see `telegraft machine list` for the names, and their hosts"));
             }
             return;
         }

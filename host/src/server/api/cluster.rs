@@ -169,7 +169,7 @@ impl ClusterService {
             disk_free_bytes: host.space.free_bytes(),
             // They may name any machine.
             alarms: match who.may_everywhere(host, Permission::Inspect) {
-                true => alarms(host).into_iter().chain(not_started).collect(),
+                true => alarms(host).into_iter().chain(not_started).chain(self.machines.out_of_reach()).collect(),
                 false => Vec::new(),
             },
         }

@@ -44,8 +44,9 @@ use crate::{
 
 /// Message of a host that has no data and no cluster to join.
 pub const ALONE: &str = "this host belongs to no cluster yet. If it is new, create a cluster with `telegraft cluster init`, or \
-                         start it with `--join` and the peer address of a member. If it was a member before, do neither: its data \
-                         folder is missing (is the disk mounted?)";
+                         start it with `--join` and the peer address of a member. If it was a member before, do not run \
+                         `init`: its data folder is missing (is the disk mounted?). If the data is lost, run `telegraft cluster replace` \
+                         with its old id on another host, and start it with `--join`";
 
 /// Time limit for closing connections.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);

@@ -75,6 +75,20 @@ impl Machines {
         peers.iter().find(|peer| peer.connected()).or(peers.first()).cloned()
     }
 
+    /// A warning that names a machine whose voters this host cannot reach, if there is one. No host reports its status then.
+    pub fn out_of_reach(&self) -> Option<String> {
+        let (host, directory) = (&self.shared.host, self.shared.host.directory.current());
+        let is_up = |id: &u64| *id == host.id() || host.peer(*id).is_some_and(|peer| peer.connected());
+        let mut down =
+            directory.machines.values().filter(|record| !is_everywhere(record) && !record.voters.iter().any(is_up));
+        let first = down.next()?;
+        let more = match down.count() {
+            0 => String::new(),
+            more => format!(", nor are those of {more} more"),
+        };
+        Some(format!("no host of the machine {} is connected{more}: see `telegraft machine list`", first.name))
+    }
+
     /// The refusal of a call to a machine that is on other hosts, if the call cannot be forwarded.
     pub(super) fn refuse_elsewhere(&self, record: &MachineRecord) -> Refusal {
         let host = &self.shared.host;

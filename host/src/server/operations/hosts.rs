@@ -219,7 +219,7 @@ impl Hosts {
         self.set(id, to, checked.as_deref(), deadline).await.map(|()| Left::default())
     }
 
-    /// Lets a host drain, unless it does. Returns what is left, and the directory's state in which it was draining.
+    /// Starts draining a host, unless it is draining already. Returns what is left, and the directory's state in which it was draining.
     async fn drain<F: Future<Output = Result<Vec<GroupMembers>, Refusal>>>(
         &self,
         (id, continues): (NodeId, bool),
@@ -231,7 +231,7 @@ impl Hosts {
         let state = self.host.directory.current();
         if !continues {
             // If there is no majority, only this host's own knowledge can explain the refusal.
-            state.check_drain(id, |id| self.is_up(id)).map_err(not_changed)?;
+            state.check_drain(id, |id| self.is_up(id)).map_err(|why| not_changed(why.to_string()))?;
         } else if let left @ Left { votes: 1.., .. } = self.left(id, known)
             && !is_active(&state)
             && self.confirmed().is_some_and(|at| at.elapsed() < CONFIRMATION_LASTS)
@@ -243,7 +243,7 @@ impl Hosts {
         *self.confirmed() = Some(Instant::now());
         let mut state = self.host.directory.current();
         if is_active(&state) && !continues {
-            state.check_drain(id, |id| self.is_up(id)).map_err(not_changed)?;
+            state.check_drain(id, |id| self.is_up(id)).map_err(|why| not_changed(why.to_string()))?;
             self.set(id, Standing::Draining, Some(&state), deadline).await?;
             // From here on the host gets no new votes.
             groups = current().await?;
@@ -331,7 +331,11 @@ impl Hosts {
     }
 
     fn check_lost(&self, id: NodeId, groups: &[GroupMembers]) -> Result<(), Refusal> {
-        self.host.directory.current().check_replace(id, groups, |id| self.is_up(id)).map_err(not_changed)
+        self.host
+            .directory
+            .current()
+            .check_replace(id, groups, |id| self.is_up(id))
+            .map_err(|why| not_changed(why.to_string()))
     }
 }
 

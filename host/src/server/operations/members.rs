@@ -86,7 +86,7 @@ pub async fn follow_directory(host: Arc<HostState>, group: Arc<GroupState>, node
     }
 }
 
-/// As how many moves that of this machine counts.
+/// The number of move permits that this machine needs.
 fn weight(host: &HostState, group: &GroupState) -> u32 {
     // The newest writes are not in the database's file yet.
     let bytes = database_bytes(&host.settings, group.id).max(group.positions.applied_bytes.load(Relaxed));

@@ -227,9 +227,7 @@ fn check_version(metadata: &MetadataMap, id: NodeId, level: u32) -> Result<(), R
     let number = |key| metadata.get(key).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
     let message = match (number(PROTOCOL_KEY).unwrap_or(1), number(LEVEL_KEY)) {
         (PROTOCOL, Some(theirs)) if theirs < u64::from(level) => {
-            format!(
-                "host {id} has the feature level {theirs}, and this cluster uses level {level}: run a newer version there"
-            )
+            format!("host {id} supports feature level {theirs}, but this cluster uses level {level}: upgrade host {id}")
         }
         (PROTOCOL, _) => return Ok(()),
         (theirs, _) => format!(
@@ -294,7 +292,7 @@ mod tests {
             check_version(&metadata, 2, 9).map_err(|refusal| refusal.message)
         };
         assert_eq!((check(PROTOCOL, 9), check(PROTOCOL, 10)), (Ok(()), Ok(())));
-        assert!(check(PROTOCOL, 8).unwrap_err().contains("run a newer version there"));
+        assert!(check(PROTOCOL, 8).unwrap_err().contains("upgrade host 2"));
         assert!(check(PROTOCOL + 1, 9).unwrap_err().contains("of the protocol between hosts"));
         assert!(check_version(&MetadataMap::new(), 2, 8).is_ok());
     }

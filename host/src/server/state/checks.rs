@@ -68,11 +68,12 @@ impl GroupState {
         }
         let (leader, lag) = (self.leader(), self.apply_lag());
         let cannot_follow = |doubt: &Contradiction| doubt.by_leader && (leader == 0 || leader == doubt.from);
+        let no_leader = || (leader == 0).then(|| host.refused().unwrap_or_else(|| "no leader is known".into()));
         let lags = (lag > READY_LAG_MAX).then(|| format!("{lag} committed entries are not applied yet"));
         vec![
             ("running", self.halted().map(|why| format!("the machine has halted: {why}"))),
             ("log", self.doubts.current().filter(cannot_follow).as_ref().map(doubts::describe)),
-            ("leader", (leader == 0).then(|| host.refused().unwrap_or_else(|| "no leader is known".into()))),
+            ("leader", host.shut_out().or_else(no_leader)),
             ("replicas", self.unsettled()),
             ("module", self.lacks_module()),
             ("lag", self.awaits_first_state().or(lags)),

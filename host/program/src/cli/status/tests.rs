@@ -160,7 +160,7 @@ fn the_machine_that_is_named_is_shown_and_others_in_trouble_are_mentioned() {
     let lags = as_json(&seen, &main);
     let lags = [0, 1].map(|machine| lags["hosts"][0]["machines"][machine]["lag"].as_u64());
     assert_eq!(lags, [Some(0), Some(3_990)]);
-    assert!(Verdict::of(&seen, "bills").troubles[0].contains("no host runs a machine bills"));
+    assert!(Verdict::of(&seen, "bills").troubles[0].contains("no host that answers runs a machine bills"));
 }
 
 #[test]
