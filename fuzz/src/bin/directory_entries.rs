@@ -41,7 +41,9 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
             Body::FoundCluster(FoundCluster { cluster_id: u.arbitrary()?, name: name(u)?, hosts, founder: id(u)? })
         }
         1..=3 => Body::AdmitHost(AdmitHost { host: if u.ratio(15, 16)? { Some(host(u)?) } else { None } }),
-        4 => Body::SetHostState(SetHostState { host_id: id(u)?, state: u.int_in_range(0..=5)?, active: u.arbitrary()? }),
+        4 => {
+            Body::SetHostState(SetHostState { host_id: id(u)?, state: u.int_in_range(0..=5)?, active: u.arbitrary()? })
+        }
         5..=6 => {
             let (name, replicas, founder) = (name(u)?, u.int_in_range(0..=6)?, id(u)?);
             let restored = if founder == 0 { String::new() } else { u.arbitrary()? };
