@@ -33,6 +33,30 @@ impl internal::command::Body {
     }
 }
 
+impl internal::Limits {
+    /// The names and values of all fields, in their order.
+    #[must_use]
+    pub fn named(&self) -> [(&'static str, u64); 9] {
+        macro_rules! named {
+            ($($field:ident),+) => {{
+                let Self { $($field),+ } = *self;
+                [$((stringify!($field), $field)),+]
+            }};
+        }
+        named!(
+            fuel,
+            memory_bytes,
+            sql_steps,
+            rows,
+            result_bytes,
+            reply_bytes,
+            value_bytes,
+            database_bytes,
+            module_bytes
+        )
+    }
+}
+
 /// The service of the chat module.
 pub mod chat {
     #![allow(clippy::all)]

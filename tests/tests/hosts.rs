@@ -294,6 +294,30 @@ async fn a_cluster_is_created_once() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_first_host_without_its_folder_creates_no_second_cluster() -> Result<()> {
+    let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    cluster.join(1)?;
+    cluster.wait_for_members(2).await?;
+    cluster.kill(1)?;
+    let (folder, unmounted) = (cluster.host(1)?.data_dir(), cluster.folder()?.join("unmounted"));
+    fs::rename(&folder, &unmounted)?;
+    cluster.host_mut(1)?.start()?;
+    until("host 1 to learn that it was a member", PATIENCE, async || {
+        let why = waiting(&cluster, 1).await?;
+        ensure!(why.contains("has a member at this host's address"), "{why}");
+        Ok(())
+    })
+    .await?;
+    let init = at(cluster.client(1)?, &["cluster", "init"]).await?;
+    ensure!(init.code == 1 && init.stderr.contains("Is the disk mounted") && !folder.exists(), "{init:?}");
+    cluster.kill(1)?;
+    fs::rename(&unmounted, &folder)?;
+    cluster.start_host(1).await?;
+    cluster.wait_for_agreement().await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_host_that_was_to_join_creates_no_cluster_while_the_others_are_down() -> Result<()> {
     let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
     cluster.kill(1)?;

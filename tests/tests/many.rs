@@ -2,7 +2,11 @@
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
-use telegraft_proto::v1::{CreateMachine, GetLimits, Role};
+use telegraft_proto::{
+    MACHINE_METADATA,
+    kv::{PutRequest, kv_client::KvClient},
+    v1::{CreateMachine, GetLimits, Role},
+};
 use telegraft_tests::{
     cluster::{Cluster, Plan},
     command::at,
@@ -177,8 +181,41 @@ async fn a_machine_is_created_like_another_one() -> Result<()> {
 
     let unknown = run(&["machine", "create", "third", "--from", "frist"]).await?;
     ensure!(unknown.code == 1 && unknown.stderr.contains("did you mean first?"), "{unknown:?}");
+    let bad = run(&["call", "kv.v1.Kv/Get", "{}", "--machine", "First"]).await?;
+    ensure!(bad.stderr.contains("INVALID_ARGUMENT") && bad.stderr.contains("lowercase letters"), "{bad:?}");
     let machines = run(&["machine", "list", "third"]).await?.json()?;
     ensure!(machines["machines"].as_array().is_some_and(Vec::is_empty), "{machines}");
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_machines_get_the_default_limits_of_the_cluster() -> Result<()> {
+    let mut cluster = Cluster::start().await?;
+    let module = cluster.folder()?.join("kv.wasm");
+    std::fs::write(&module, telegraft_modules::KV)?;
+    let module = module.to_string_lossy();
+    let run = async |cluster: &Cluster, line: &str| {
+        at(cluster.client(2)?, &["--json"].into_iter().chain(line.split(' ')).collect::<Vec<_>>()).await?.json()
+    };
+    run(&cluster, &format!("machine create before --module {module}")).await?;
+    run(&cluster, "machine limits --defaults --set rows=77").await?;
+    run(&cluster, "machine limits --defaults --set fuel=123456789").await?;
+    cluster.kill(2)?;
+    cluster.start_host(2).await?;
+    run(&cluster, "machine create empty").await?;
+    run(&cluster, "machine create single --replicas 1").await?;
+    run(&cluster, "machine create copy --from before").await?;
+    run(&cluster, &format!("module activate {module}")).await?;
+    for (which, has_defaults) in
+        [("--defaults", true), ("--machine empty", true), ("--machine single", true), ("--machine main", true)]
+            .into_iter()
+            .chain([("--machine before", false), ("--machine copy", false)])
+    {
+        let limits = &run(&cluster, &format!("machine limits {which}")).await?["limits"];
+        ensure!([limits["rows"] == 77, limits["fuel"] == 123_456_789] == [has_defaults; 2], "{which}: {limits}");
+    }
+    let audit = at(cluster.client(2)?, &["audit"]).await?.stdout;
+    ensure!(audit.contains("cluster.limits") && audit.contains("rows=77"), "{audit}");
     cluster.passed()
 }
 
@@ -242,5 +279,93 @@ async fn a_host_that_was_restarted_gets_its_share_of_the_leaders() -> Result<()>
     .await?;
     let status = at(cluster.client(1)?, &["status"]).await?;
     ensure!(status.stdout.contains("25 machines: host 1 leads"), "{status:?}");
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_that_leads_all_busy_machines_hands_some_over() -> Result<()> {
+    let cluster = Cluster::start().await?;
+    let module = cluster.folder()?.join("kv.wasm");
+    std::fs::write(&module, telegraft_modules::KV)?;
+    // With the directory and `main`, these are too few to be spread by their number.
+    let names = ["a", "b"];
+    for name in names {
+        let run = async |arguments: &[&str]| at(cluster.client(1)?, &[&["--json"], arguments].concat()).await?.json();
+        run(&["machine", "create", name, "--module", &module.to_string_lossy()]).await?;
+        run(&["cluster", "transfer-leader", "--to", "1", "--machine", name]).await?;
+    }
+    let host = cluster.client(1)?;
+    let leaders = async || {
+        let machines = host.status(false).await?.machines.into_iter().filter(|one| names.contains(&&*one.machine));
+        anyhow::Ok(machines.map(|machine| machine.leader_id).collect::<Vec<_>>())
+    };
+    ensure!(leaders().await? == [1, 1]);
+    let mut load = tokio::task::JoinSet::<Result<()>>::new();
+    for name in names.repeat(16) {
+        let mut kv = KvClient::new(host.channel());
+        load.spawn(async move {
+            loop {
+                let mut request = tonic::Request::new(PutRequest { key: "key".into(), ..PutRequest::default() });
+                request.metadata_mut().insert(MACHINE_METADATA, name.parse()?);
+                kv.put(request).await?;
+            }
+        });
+    }
+    let spread = until("host 1 to hand a machine over", PATIENCE * 2, async || {
+        ensure!(leaders().await?.iter().any(|leader| *leader > 1));
+        Ok(())
+    });
+    tokio::select! {
+        Some(failed) = load.join_next() => failed??,
+        spread = spread => spread?,
+    }
+    load.shutdown().await;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn more_idle_machines_than_are_woken_at_once_get_new_leaders_and_catch_up_after_a_partition() -> Result<()> {
+    const MACHINES: usize = 450;
+    let cluster = Cluster::start_with(Plan { network: true, ..Plan::default() }).await?;
+    let mut creators = tokio::task::JoinSet::new();
+    for creator in 0..10 {
+        let mut machines = cluster.client(1)?.machines();
+        creators.spawn(async move {
+            for name in (0..MACHINES / 10).map(|number| format!("m{creator}/{number}")) {
+                machines.create(CreateMachine { name, ..CreateMachine::default() }).await?;
+            }
+            anyhow::Ok(())
+        });
+    }
+    creators.join_all().await.into_iter().collect::<Result<()>>()?;
+    // The hosts' replicas; they are all led, and quiescent.
+    let idle = async |id| {
+        let metrics = http::get(cluster.host(id)?.addresses().http, "/metrics").await?.body;
+        ensure!(metrics.contains(&format!("telegraft_machines_quiescent {}\n", MACHINES + 1)), "host {id} is awake");
+        anyhow::Ok(cluster.client(id)?.status(false).await?.machines)
+    };
+    let before = until("host 3 to be idle", PATIENCE, async || idle(3).await).await?;
+    ensure!(before.iter().filter(|machine| machine.leader_id == 3).count() > 70);
+
+    // No machine gets a call.
+    cluster.cut([(1, 3), (3, 1), (2, 3), (3, 2)])?;
+    until("the others to lead all machines", PATIENCE, async || {
+        let left = idle(1).await?.iter().filter(|machine| ![1, 2].contains(&machine.leader_id)).count();
+        ensure!(left == 0, "{left} are left");
+        Ok(())
+    })
+    .await?;
+    let metrics = http::get(cluster.host(3)?.addresses().http, "/metrics").await?.body;
+    ensure!(metrics.contains(&format!("telegraft_machines_without_leader {}\n", MACHINES + 1)), "host 3 has leaders");
+
+    cluster.heal()?;
+    until("host 3 to have all entries", PATIENCE, async || {
+        let (theirs, own) = (cluster.client(1)?.status(false).await?, cluster.client(3)?.status(false).await?);
+        let behind =
+            theirs.machines.iter().zip(&own.machines).filter(|(theirs, own)| theirs.last_index > own.last_index);
+        ensure!(behind.count() == 0);
+        Ok(())
+    })
+    .await?;
     cluster.passed()
 }

@@ -1,15 +1,21 @@
 //! Whole-cluster tests of machines that have replicas only on some hosts: every host serves them, and their replicas move.
 
-use std::{collections::BTreeSet, fs, path::PathBuf};
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::PathBuf,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use telegraft_proto::{
     MACHINE_METADATA,
+    kv::{PutRequest, kv_client::KvClient},
     v1::{GetLimits, ListHosts},
 };
 use telegraft_tests::{
-    cluster::Cluster,
+    cluster::{Cluster, Plan},
     command::{Ran, at},
     polling::{PATIENCE, until},
 };
@@ -99,7 +105,7 @@ async fn every_host_serves_a_machine_that_is_on_one_of_them() -> Result<()> {
         // A client that only knows the module's service.
         let mut request = tonic::Request::new(telegraft_proto::kv::GetRequest { key: "by-2".into() });
         request.metadata_mut().insert(MACHINE_METADATA, "solo".parse()?);
-        let mut kv = telegraft_proto::kv::kv_client::KvClient::new(cluster.client(id)?.channel());
+        let mut kv = KvClient::new(cluster.client(id)?.channel());
         ensure!(kv.get(request).await?.into_inner().value == b"red"[..], "host {id}");
     }
     // A new machine gets the module of one that may be elsewhere, and may be elsewhere itself.
@@ -200,5 +206,80 @@ async fn new_hosts_get_their_share_of_the_machines() -> Result<()> {
             get(&cluster, host, name, "before", "linearizable").await?;
         }
     }
+    cluster.passed()
+}
+
+/// Moves a replica of a machine with so many values of 64 KiB, at a rate at which that takes six seconds. Returns whether the new
+/// host got a snapshot.
+async fn move_slowly(values: u32) -> Result<bool> {
+    let tables = format!("[machine]\nmove_rate_max = \"{}KiB\"\n", values * 64 / 6);
+    let mut cluster = Cluster::start_with(Plan { tables, ..Plan::default() }).await?;
+    run(&cluster, 1, &["machine", "create", "large", "--module", &key_value_module(&cluster)?]).await?.json()?;
+    put(&cluster, 1, "large", "small").await?;
+    for key in 0..values {
+        let put = PutRequest { key: key.to_string(), value: vec![7; 64 << 10].into() };
+        let mut request = tonic::Request::new(put);
+        request.metadata_mut().insert(MACHINE_METADATA, "large".parse()?);
+        KvClient::new(cluster.client(1)?.channel()).put(request).await?;
+    }
+    run(&cluster, 1, &["cluster", "transfer-leader", "--to", "1", "--machine", "large"]).await?.json()?;
+    let id = join(&mut cluster).await?;
+    let begun = Instant::now();
+    // Through the host whose replica is catching up, which takes longer than the command waits for an answer.
+    run(&cluster, id, &["cluster", "drain", "3", "--timeout", "2s"]).await?.json()?;
+    // A slow computer can only make it take longer.
+    ensure!(begun.elapsed() > Duration::from_secs(4), "{:?}", begun.elapsed());
+    get(&cluster, id, "large", "small", "linearizable").await?;
+    let got_snapshot = cluster.host(id)?.output()?.contains("a snapshot has arrived");
+    cluster.passed().map(|()| got_snapshot)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_small_replica_moves_by_its_log_at_a_limited_rate_and_votes_only_when_it_has_the_data() -> Result<()> {
+    ensure!(!move_slowly(24).await?);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_replica_moves_by_snapshot_at_a_limited_rate() -> Result<()> {
+    ensure!(move_slowly(48).await?);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replacement_ends_when_other_hosts_have_the_votes() -> Result<()> {
+    let (mut cluster, module) = four_hosts().await?;
+    for name in ["a", "b", "c", "d"] {
+        run(&cluster, 1, &["machine", "create", name, "--module", &module]).await?.json()?;
+    }
+    cluster.kill(3)?;
+    until("host 3 to be replaced", PATIENCE, async || run(&cluster, 1, &["cluster", "replace", "3"]).await?.json())
+        .await?;
+    // No machine needs host 3 or this one for a majority any more.
+    cluster.kill(2)?;
+    for name in ["main", "a", "b", "c", "d"] {
+        let request = ["cluster", "transfer-leader", "--to", "4", "--machine", name];
+        until("host 4 to lead", PATIENCE, async || run(&cluster, 1, &request).await?.json()).await?;
+    }
+    let resumed = run(&cluster, 1, &["cluster", "resume", "3"]).await?;
+    ensure!(resumed.stderr.contains("permanently removed by an anonymous caller"), "{resumed:?}");
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_is_joining_until_it_has_its_votes() -> Result<()> {
+    let (mut cluster, _) = four_hosts().await?;
+    let is = async |cluster: &Cluster, state: &str| {
+        let hosts = run(cluster, 1, &["cluster", "hosts"]).await?.json()?;
+        ensure!(hosts["hosts"][3]["state"] == state, "{hosts}");
+        Ok(())
+    };
+    until("host 4 to be active", PATIENCE, async || is(&cluster, "active").await).await?;
+    cluster.kill(4)?;
+    // With five hosts, the fourth one is to vote too.
+    join(&mut cluster).await?;
+    until("host 4 to be joining", PATIENCE, async || is(&cluster, "joining").await).await?;
+    cluster.start_host(4).await?;
+    until("host 4 to be active again", PATIENCE, async || is(&cluster, "active").await).await?;
     cluster.passed()
 }

@@ -188,6 +188,20 @@ async fn services_of(host: &HostClient) -> Result<BTreeSet<String>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reflection_lists_the_services_of_machines_on_other_hosts() -> Result<()> {
+    let cluster = Cluster::start_with_chat().await?;
+    let module = cluster.folder()?.join("kv.wasm");
+    std::fs::write(&module, telegraft_modules::KV)?;
+    let create = ["--json", "machine", "create", "solo", "--replicas", "1", "--module", &module.to_string_lossy()];
+    telegraft_tests::command::at(cluster.client(1)?, &create).await?.json()?;
+    for host in cluster.clients() {
+        let services = services_of(host).await?;
+        ensure!(services.contains("chat.v1.Chat") && services.contains("kv.v1.Kv"), "{services:?}");
+    }
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reflection_lists_and_describes_the_service_of_the_active_module() -> Result<()> {
     let mut cluster = Cluster::start_with_chat().await?;
     for host in cluster.clients() {

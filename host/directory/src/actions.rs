@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use prost::Message as _;
 use telegraft_proto::internal::{
-    AccessKind, AccessRecord, AuditRecord, BeginAction, DirectoryCommand, HostRecord, HostState,
+    AccessKind, AccessRecord, AuditRecord, BeginAction, DirectoryCommand, HostRecord, HostState, Limits,
     directory_command::Body,
 };
 
@@ -50,6 +50,7 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
         Body::BalanceReplicas(_) => {
             (!reply.is_empty()).then(|| ("cluster.balance", after.name.clone(), String::new()))?
         }
+        Body::SetDefaultLimits(set) => ("cluster.limits", after.name.clone(), limits_detail(&set)),
         Body::CreateMachine(create) if create.founder == 0 => ("machine.create", create.name, String::new()),
         Body::CreateMachine(create) => ("machine.restore", create.name, String::new()),
         Body::DropMachine(dropped) => ("machine.drop", dropped.name, String::new()),
@@ -77,6 +78,13 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
         | Body::EndAction(_) => return None,
     };
     Some((action.to_owned(), target, detail))
+}
+
+/// The limits that are set, for the audit log.
+#[must_use]
+pub fn limits_detail(limits: &Limits) -> String {
+    let named = limits.named().into_iter().filter(|(_, value)| *value > 0);
+    named.map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(", ")
 }
 
 fn access_detail(record: &AccessRecord) -> String {

@@ -36,8 +36,8 @@ pub const REPLACEMENT_LEVEL: u32 = 6;
 /// The feature level from which on entries name their caller, and the directory has tokens, roles, webhooks and the audit log.
 /// Level 7 has no features of its own.
 pub const ACCESS_LEVEL: u32 = 8;
-/// The feature level from which on a change of a host can have a condition, and the voters of the directory and of `main` stay in
-/// different zones.
+/// The feature level from which on a change of a host can have a condition, the voters of the directory and of `main` stay in
+/// different zones, and the cluster has default limits.
 pub const CONDITIONS_LEVEL: u32 = 9;
 
 /// Maximum number of voters of the directory's own group.
@@ -79,6 +79,12 @@ pub(crate) fn apply(state: &mut State, command: DirectoryCommand) -> Option<Outc
         Body::BalanceReplicas(BalanceReplicas {}) => {
             let moved = u32::try_from(balance(state)).unwrap_or(u32::MAX);
             Ok(BalancedReplicas { moved }.encode_to_vec().into())
+        }
+        Body::SetDefaultLimits(set) => {
+            let limits = state.default_limits.get_or_insert_default();
+            // Fields that are 0 are not encoded, so they stay.
+            limits.merge(&*set.encode_to_vec()).ok()?;
+            Ok(limits.encode_to_vec().into())
         }
         Body::PutAccess(record) => state.access.put(record).map(|()| Bytes::new()),
         Body::RemoveAccess(remove) => state.access.remove(remove.kind(), &remove.name).map(|()| Bytes::new()),
@@ -220,7 +226,8 @@ fn set_host_state(state: &mut State, set: &SetHostState) -> Outcome {
             return refuse(Code::InvalidArgument, "a host can be made active, draining or removed");
         }
         (HostState::Removed, HostState::Active | HostState::Draining) => {
-            return refuse(Code::FailedPrecondition, format!("host {id} was permanently removed"));
+            let who = state.changer_of(id).map(|who| format!(" by {who}")).unwrap_or_default();
+            return refuse(Code::FailedPrecondition, format!("host {id} was permanently removed{who}"));
         }
         (HostState::Invited, HostState::Active | HostState::Draining) => {
             return refuse(Code::FailedPrecondition, format!("host {id} has not joined yet"));
@@ -378,23 +385,25 @@ fn remove_module(state: &mut State, remove: &RemoveModule) -> Outcome {
 fn find(state: &State, name: &str) -> Result<u64, Rejection> {
     match state.machine(name) {
         Some(machine) => Ok(machine.group),
-        None => refuse(Code::NotFound, state.unknown_machine(name)),
+        None => check_name(name).and_then(|()| refuse(Code::NotFound, state.unknown_machine(name))),
     }
 }
 
 fn check_name(name: &str) -> Result<(), Rejection> {
+    bad_name(name).map_or(Ok(()), |rule| refuse(Code::InvalidArgument, rule))
+}
+
+/// The rule for the names of machines, if `name` breaks it.
+#[must_use]
+pub fn bad_name(name: &str) -> Option<String> {
     let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_./".contains(&byte);
     let begins = name.bytes().next().is_some_and(|first| first.is_ascii_lowercase() || first.is_ascii_digit());
-    if begins && name.len() <= NAME_BYTES_MAX && name.bytes().all(allowed) {
-        return Ok(());
-    }
-    refuse(
-        Code::InvalidArgument,
+    (!begins || name.len() > NAME_BYTES_MAX || !name.bytes().all(allowed)).then(|| {
         format!(
             "a machine's name has 1 to {NAME_BYTES_MAX} lowercase letters (a-z), digits, '-', '_', '.' or '/', and begins with \
              a letter or a digit"
-        ),
-    )
+        )
+    })
 }
 
 impl State {

@@ -221,11 +221,17 @@ impl State {
         resumed.or(active.iter().find(|one| !now.contains(one))).copied()
     }
 
+    /// Who has last changed a host, if the audit log says so.
+    pub(crate) fn changer_of(&self, id: NodeId) -> Option<String> {
+        self.audit
+            .recent(|record| record.action.starts_with("host.") && record.target == id.to_string())
+            .and_then(actor_name)
+    }
+
     /// The message for an operator whose command conflicts with another one's change of host `id`.
     #[must_use]
     pub fn changed_by_another(&self, id: NodeId) -> String {
-        let record = self.audit.recent(|record| record.action.starts_with("host.") && record.target == id.to_string());
-        let who = record.and_then(actor_name).unwrap_or_else(|| "another operator".to_owned());
+        let who = self.changer_of(id).unwrap_or_else(|| "another operator".to_owned());
         let what = match self.hosts.get(&id).map(|host| host.state()) {
             Some(HostState::Draining) => "drained",
             Some(HostState::Active) => "resumed",

@@ -200,6 +200,7 @@ impl Directory {
                 name: next.name.clone(),
                 level: next.level,
                 last_group: next.last_group,
+                default_limits: next.default_limits,
                 ..DirectoryState::default()
             };
             let meta = restored_from.as_ref().map(encode_meta);

@@ -44,6 +44,8 @@ pub struct State {
     pub audit: AuditLog,
     /// The webhooks of all machines, by the index of the entry that created each.
     pub webhooks: OrdMap<u64, Arc<WebhookRecord>>,
+    /// The limits of new machines, as far as they have been set: the other fields are 0.
+    pub default_limits: Option<internal::Limits>,
     /// Groups by the name of their machine.
     pub(crate) names: OrdMap<String, u64>,
     /// Number of votes that each host should have.
@@ -182,9 +184,20 @@ impl State {
 
 impl From<DirectoryState> for State {
     fn from(from: DirectoryState) -> Self {
-        let DirectoryState { cluster_id, name, level, last_group, hosts, machines, modules, access, audit, webhooks } =
-            from;
-        let mut state = Self { cluster_id, name, level, last_group, ..Self::default() };
+        let DirectoryState {
+            cluster_id,
+            name,
+            level,
+            last_group,
+            hosts,
+            machines,
+            modules,
+            access,
+            audit,
+            webhooks,
+            default_limits,
+        } = from;
+        let mut state = Self { cluster_id, name, level, last_group, default_limits, ..Self::default() };
         hosts.into_iter().for_each(|host| state.put_host(host));
         machines.into_iter().for_each(|machine| state.put_machine(machine));
         state.modules = modules.iter().filter_map(stored_module).collect();
@@ -202,6 +215,7 @@ impl From<&State> for DirectoryState {
             name: state.name.clone(),
             level: state.level,
             last_group: state.last_group,
+            default_limits: state.default_limits,
             hosts: state.hosts.values().map(|host| HostRecord::clone(host)).collect(),
             machines: state.machines.values().map(|machine| MachineRecord::clone(machine)).collect(),
             modules: state.modules.iter().map(|(digest, module)| module_record(digest, module)).collect(),

@@ -6,7 +6,7 @@ use std::mem;
 use bytes::Bytes;
 use telegraft_raft::{Entry, Index, Snapshot};
 
-use crate::node::AppliedEntry;
+use crate::input::AppliedEntry;
 
 /// What a machine's stage has received and not passed to the machine.
 #[derive(Debug, Default)]

@@ -32,6 +32,7 @@
 mod backlog;
 mod contradictions;
 pub mod engines;
+mod input;
 mod lease;
 mod node;
 mod order;
@@ -42,6 +43,7 @@ mod start;
 
 pub use backlog::{Backlog, Due};
 pub use contradictions::Contradiction;
-pub use node::{AppliedEntry, Input, Node, NodeConfig, NodeFault, Write};
+pub use input::{AppliedEntry, Input, Write};
+pub use node::{Node, NodeConfig, NodeFault};
 pub use pending::{ReadOutcome, Responder, WriteOutcome};
 pub use start::{Beginning, Promised, UnusableLog, prepare_log};

@@ -2,90 +2,22 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use telegraft_ports::{ConfAt, LogWrite, Outcome, Ports};
+use telegraft_ports::{ConfAt, LogWrite, Ports};
 use telegraft_raft::{
-    ConfChangeDecodeError, ConfChangeKind, ConfChangeV2, ConfState, Entry, EntryKind, HardState, Index, Message,
-    MessageKind, NodeId, ProposeError, Raft, Ready, Role, Snapshot, SnapshotMeta, Storage, StorageError, Term,
+    CatchUp, ConfChangeDecodeError, ConfChangeKind, ConfChangeV2, ConfState, Entry, EntryKind, HardState, Index,
+    Message, MessageKind, NodeId, ProposeError, Raft, Ready, Role, Snapshot, SnapshotMeta, Storage, StorageError,
     defects::{self, Defect},
 };
 
 use crate::{
     contradictions::{Contradiction, Contradictions},
+    input::{Input, Write},
     lease::{Leases, Reign},
     order::{Configurations, Order, Promises},
     pending::{Pending, ReadOutcome, Responder, WriteOutcome},
     quiescence::{self, Quiescence},
     reads::Reads,
 };
-
-/// Something that happened since the last turn.
-pub enum Input<R> {
-    /// The oldest `count` writes handed to [`Ports::persist`] and not yet reported are durable.
-    Persisted {
-        /// The number of durable writes.
-        count: usize,
-    },
-    /// These entries, the oldest handed to [`Ports::apply`] and not yet reported, have been applied.
-    Applied(Vec<AppliedEntry>),
-    /// The machine holds the snapshot handed to [`Ports::restore`], durably.
-    Restored,
-    /// A message from a peer.
-    Peer(Message),
-    /// The network could not deliver to this peer, or nothing has been heard from it for too long. A runner must notice
-    /// the latter on its own while the node is quiescent.
-    Unreachable(NodeId),
-    /// The snapshot sent to this peer arrived, or did not.
-    SnapshotSent {
-        /// The peer that the snapshot was sent to.
-        to: NodeId,
-        /// Whether the whole snapshot was delivered.
-        arrived: bool,
-    },
-    /// One unit of the core's time passed.
-    Tick,
-    /// A client's write.
-    Write(Write<R>),
-    /// A client's read. It is answered once this node's machine has applied everything that was committed when the read
-    /// arrived, whichever node leads.
-    Read(R),
-    /// A request for the [metadata](Node::snapshot_meta) of a snapshot of this node's machine.
-    DescribeSnapshot {
-        /// The index that the machine had applied.
-        index: Index,
-        /// Receives the metadata.
-        responder: R,
-    },
-    /// An operator's membership change; answered like a write.
-    ChangeMembers {
-        /// The requested change.
-        change: ConfChangeV2,
-        /// Receives the result.
-        responder: R,
-    },
-    /// An operator's request to transfer leadership to this peer. It is abandoned after an election timeout. A follower
-    /// forwards it.
-    TransferLeader(NodeId),
-}
-
-/// A client's write.
-pub struct Write<R> {
-    /// Data of the log entry to propose.
-    pub data: Bytes,
-    /// Receives the result.
-    pub responder: R,
-}
-
-/// The result of applying one entry.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AppliedEntry {
-    /// The entry's index.
-    pub index: Index,
-    /// The entry's term.
-    pub term: Term,
-    /// The machine's result.
-    pub outcome: Outcome,
-}
 
 /// Settings of the node itself; those of the core are in [`telegraft_raft::Config`].
 #[derive(Clone, Debug)]
@@ -188,6 +120,11 @@ impl<S: Storage, R: Responder> Node<S, R> {
     /// Changes [`NodeConfig::quiesce_after_ticks`], unless that is `None`.
     pub fn quiesce_after(&mut self, ticks: u32) {
         self.quiescence.set_after(ticks);
+    }
+
+    /// See [`Raft::limit_catch_up`].
+    pub fn limit_catch_up(&mut self, limit: Option<CatchUp>) -> u64 {
+        self.raft.limit_catch_up(limit)
     }
 
     /// Number of writes that wait for their results.

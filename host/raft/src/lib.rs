@@ -141,6 +141,7 @@ pub use message::{CAMPAIGN_TRANSFER, Message, MessageKind};
 pub use progress::{Progress, ProgressState};
 pub use raft::Raft;
 pub use ready::{AppendTicket, PeerProgress, Ready, StableMark, Status};
+pub use replication::CatchUp;
 pub use storage::{MemStorage, Storage, StorageError};
 pub use tracker::{Configuration, ProgressMap};
 pub use types::{

@@ -16,6 +16,7 @@ use crate::message::{Message, MessageKind};
 use crate::progress::Progress;
 use crate::read_only::ReadRounds;
 use crate::ready::{AppendTicket, PeerProgress, Ready, StableMark, Status};
+use crate::replication::CatchUp;
 use crate::storage::{Storage, StorageError};
 use crate::tracker::{Configuration, Tracker};
 use crate::types::{ConfState, HardState, Index, NodeId, ReadState, Role, SoftState, Term};
@@ -43,6 +44,9 @@ pub struct Raft<S: Storage> {
     pub(crate) pending_conf_index: Index,
     /// If this node leads: payload bytes of this term's entries that are not applied yet.
     pub(crate) uncommitted_bytes: u64,
+    /// If this node leads: the limit of what learners get, and the bytes that they have got since it was set.
+    pub(crate) catch_up: Option<CatchUp>,
+    pub(crate) catch_up_bytes: u64,
     pub(crate) election_elapsed: u32,
     pub(crate) heartbeat_elapsed: u32,
     pub(crate) randomized_election_ticks: u32,
@@ -78,6 +82,8 @@ impl<S: Storage> Raft<S> {
         let (configuration, progress) = confchange::restore(&conf_state, last_index);
         let soft_state = SoftState { leader: 0, role: Role::Follower };
         let mut raft = Raft {
+            catch_up: None,
+            catch_up_bytes: 0,
             inflight_limits: InflightLimits {
                 messages: config.inflight_messages_max,
                 bytes: config.inflight_bytes_max,

@@ -8,7 +8,23 @@ use crate::raft::Raft;
 use crate::storage::Storage;
 use crate::types::{NodeId, Role, payloads_size};
 
+/// How a leader brings learners up to date, if that is not urgent.
+#[derive(Clone, Copy, Debug)]
+pub struct CatchUp {
+    /// Maximum bytes of committed entries to send to them. One entry may exceed it. A learner that had to wait gets more when it
+    /// answers a heartbeat.
+    pub bytes_max: u64,
+    /// Whether a learner without any entry gets a snapshot, even if the log has all entries.
+    pub by_snapshot: bool,
+}
+
 impl<S: Storage> Raft<S> {
+    /// Limits what learners get until the next call; `None` for no limit. Returns the bytes that have counted against the last limit.
+    pub fn limit_catch_up(&mut self, limit: Option<CatchUp>) -> u64 {
+        self.catch_up = limit;
+        std::mem::take(&mut self.catch_up_bytes)
+    }
+
     /// The ids of all members except this node, in order.
     pub(crate) fn peers(&self) -> Vec<NodeId> {
         let mut ids = self.tracker.ids();
@@ -47,11 +63,17 @@ impl<S: Storage> Raft<S> {
             return false;
         }
         let next = progress.next_index();
-        let may_carry = progress.may_carry_entries(&self.inflight_limits);
+        let catches_up = progress.is_learner() && next <= self.log.committed();
+        let limit = self.catch_up.filter(|_| catches_up);
+        if next == 1 && limit.is_some_and(|limit| limit.by_snapshot) {
+            return self.try_snapshot(to);
+        }
+        let room = limit.map_or(u64::MAX, |limit| limit.bytes_max.saturating_sub(self.catch_up_bytes));
+        let may_carry = progress.may_carry_entries(&self.inflight_limits) && room > 0;
         let Ok(log_term) = self.log.term(next - 1) else { return self.try_snapshot(to) };
         let mut entries = Vec::new();
         if may_carry {
-            match self.log.entries_from(next, self.config.message_bytes_max) {
+            match self.log.entries_from(next, self.config.message_bytes_max.min(room)) {
                 Ok(found) => entries = found,
                 Err(_) => return self.try_snapshot(to),
             }
@@ -60,6 +82,7 @@ impl<S: Storage> Raft<S> {
             return false;
         }
         let (count, bytes) = (entries.len() as u64, payloads_size(&entries));
+        self.catch_up_bytes += if limit.is_some() { bytes } else { 0 };
         let commit = self.log.committed();
         let message = self.message(MessageKind::Append, to);
         self.send(Message { index: next - 1, log_term, entries, commit, ..message });
@@ -70,7 +93,7 @@ impl<S: Storage> Raft<S> {
         true
     }
 
-    /// Sends a snapshot to `to`, whose next entries are compacted away. A member that is not heard from gets none,
+    /// Sends a snapshot to `to`, instead of its next entries. A member that is not heard from gets none,
     /// because it would be lost.
     fn try_snapshot(&mut self, to: NodeId) -> bool {
         let Some(progress) = self.tracker.progress.get(&to) else { return false };

@@ -266,7 +266,7 @@ fn lease(settings: &Settings, findings: &mut Findings) {
 fn bounds(settings: &Settings, findings: &mut Findings) {
     let (raft, requests, machine, snapshots) =
         (&settings.raft, &settings.requests, &settings.machine, &settings.snapshots);
-    let numbers: [(&'static str, u64, u64, u64); 24] = [
+    let numbers: [(&'static str, u64, u64, u64); 25] = [
         ("raft.message_bytes_max", raft.message_bytes_max, 1024, 64 << 20),
         ("raft.inflight_messages_max", raft.inflight_messages_max as u64, 1, 65_536),
         ("raft.inflight_bytes_max", raft.inflight_bytes_max, 1024, 4 << 30),
@@ -288,6 +288,7 @@ fn bounds(settings: &Settings, findings: &mut Findings) {
         ("machine.query_threads", machine.query_threads as u64, 1, 256),
         ("snapshots.entries", snapshots.entries, 10, u64::MAX),
         ("snapshots.log_bytes", snapshots.log_bytes, 64 << 10, u64::MAX),
+        ("machine.move_rate_max", machine.move_rate_max, 256 << 10, 1 << 40),
         ("snapshots.send_rate_max", snapshots.send_rate_max, 64 << 10, u64::MAX),
         ("backups.interval", settings.backups.interval.as_secs(), 1, u64::MAX),
         ("backups.kept", settings.backups.kept as u64, 1, 100_000),

@@ -132,6 +132,7 @@ keys! {
     "machine.compile_time_max", machine.compile_time_max, duration, "TIME", "CPU time that compiling one module may use, in whole seconds";
     "machine.digest_interval", machine.digest_interval, duration, "TIME", "Interval at which busy replicas compare their effects; 0s: never";
     "machine.open_max", machine.open_max, small, "N", "Machines whose databases are open at a time";
+    "machine.move_rate_max", machine.move_rate_max, size, "SIZE", "Bytes per second that a host sends for replicas that move to other hosts";
     "machine.query_threads", machine.query_threads, small, "N", "Threads that run reads";
     "machine.query_time_max", machine.query_time_max, duration, "TIME", "How long a read may run, even with a longer deadline; 0s: until the deadline";
     "snapshots.entries", snapshots.entries, count, "N", "Entries after which a machine's next snapshot is taken, and its log compacted";

@@ -258,8 +258,7 @@ pub struct RequestSettings {
 
 /// Settings of machines. Some are the initial limits of a new machine: its first activation carries those of the host
 /// that proposes it, and later they change only through the log (`telegraft machine limits --set`), because they affect
-/// results. The others always apply to their own host: `module_bytes_max`, `compile_memory_max`, `compile_time_max`,
-/// `digest_interval`, `query_threads` and `query_time_max`.
+/// results. The cluster's default limits take precedence over them. The other settings always apply to their own host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct MachineSettings {
     /// Initial limit: Wasm fuel of one call.
@@ -300,6 +299,10 @@ pub struct MachineSettings {
     /// Maximum number of machines whose databases are open at a time. Others are opened when they are used. The limit of
     /// open files may allow fewer.
     pub open_max: usize,
+    /// Bytes a second that this host sends for replicas that move to other hosts, in all. Does not apply to a machine that lacks
+    /// a replica, or has one on a host that is down.
+    #[serde(serialize_with = "units::serialize_size")]
+    pub move_rate_max: u64,
     /// Maximum duration of one read, even with a longer deadline. Zero: only the deadline applies.
     #[serde(serialize_with = "units::serialize_duration")]
     pub query_time_max: Duration,
@@ -464,6 +467,7 @@ impl Default for MachineSettings {
             compile_time_max: Duration::from_secs(300),
             digest_interval: Duration::from_secs(10),
             open_max: 1_000,
+            move_rate_max: 8 * MIB,
             query_threads: 2,
             query_time_max: Duration::from_secs(60),
         }

@@ -13,7 +13,7 @@ use super::{
     cluster::Cluster,
     many, measure,
     plan::Plan,
-    report::{Run, median, milliseconds, rounded},
+    report::{Run, milliseconds, rounded},
     workload::{Api, Data, Workload, machine_name},
 };
 use crate::cli::{Connection, Failure, Timeout, stderr_line};
@@ -22,6 +22,10 @@ use crate::cli::{Connection, Failure, Timeout, stderr_line};
 const JOIN_LIMIT: Duration = Duration::from_secs(1_800);
 /// Pause between two questions whether it has them.
 const POLL: Duration = Duration::from_millis(200);
+
+/// Bytes a second below which the hosts count as done with the filling, and the time limit for that.
+const SETTLED_BYTES_MAX: u64 = 1 << 20;
+const SETTLE_SECONDS_MAX: u32 = 120;
 
 /// Fills `machines` with `megabytes` of values in all. Runs the load `rounds` times, and then again while a host joins and the
 /// machines are balanced, until that is done. Returns the results, and the runs.
@@ -36,6 +40,7 @@ pub async fn run(
     many::create(&cluster.addresses, machines, hosts as u32, timeout).await?;
     aging::fill(&cluster.addresses, megabytes, &|number| machine_name(number % count)).await?;
     let workload = Workload::set_up(Api::Stores(count), data, &cluster.addresses).await?;
+    until_settled(cluster).await;
     let mut before = Vec::new();
     for _ in 0..rounds {
         before.push(measure::load(cluster, &workload, plan).await?.named("before the join"));
@@ -45,27 +50,48 @@ pub async fn run(
     let load = async {
         let mut during = Vec::new();
         while !is_done.load(Relaxed) {
-            during.push(measure::load(cluster, &workload, plan).await?.named("during the join"));
+            during.push(
+                measure::load(cluster, &workload, Plan { warmup: Duration::ZERO, ..plan })
+                    .await?
+                    .named("during the join"),
+            );
         }
         Ok(during)
     };
     let join = async { balance(&connection, hosts + 1).await.inspect(|_| is_done.store(true, Relaxed)) };
     let (mut during, (took, replicas)) = tokio::try_join!(load, join)?;
-    let [p99_before, p99_during] =
-        [&before, &during].map(|runs| runs.iter().filter_map(|run| run.figure("p99_ms")).collect::<Vec<_>>());
-    let (without, with) = (median(p99_before.clone()), p99_during.iter().copied().fold(0.0, f64::max));
+    let (without, with) = (p99_ms(&before), p99_ms(&during));
     let ratio = rounded(with / without, 2);
     stderr_line(format_args!(
-        "the new host had {replicas} replicas after {took:.1?}; p99 was at most {with:.2} ms meanwhile, and {without:.2} ms before: \
+        "the new host had {replicas} replicas after {took:.1?}; p99 was {with:.2} ms meanwhile, and {without:.2} ms before: \
          {ratio} times as much"
     ));
     before.append(&mut during);
     let results = json!({
-        "p99_ratio": ratio, "p99_ms_without": p99_before, "p99_ms_with": p99_during, "rate": plan.rate(),
+        "p99_ratio": ratio, "p99_ms_without": without, "p99_ms_with": with, "rate": plan.rate(),
         "errors": before.iter().filter_map(|run| run.figures["errors"].as_u64()).sum::<u64>(),
         "joined_ms": milliseconds(took), "replicas": replicas, "machines": machines, "megabytes": megabytes,
     });
     Ok((results, before))
+}
+
+/// Waits until the hosts and the system have written all values to their final places. That work would count as the usual latency.
+async fn until_settled(cluster: &Cluster) {
+    let written = || cluster.usage().iter().flatten().filter_map(|usage| usage.disk_bytes).sum::<u64>();
+    for _ in 0..SETTLE_SECONDS_MAX {
+        let before = written();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        if written().saturating_sub(before) < SETTLED_BYTES_MAX {
+            break;
+        }
+    }
+    nix::unistd::sync();
+}
+
+/// The p99 of all calls of these runs.
+fn p99_ms(runs: &[Run]) -> f64 {
+    let all = runs.iter().map(|run| run.latencies.clone()).reduce(|all, more| all + more);
+    milliseconds(Duration::from_micros(all.map_or(0, |all| all.value_at_percentile(99.0))))
 }
 
 /// Waits until the cluster has so many hosts, and balances its machines. Returns how long that took, and the number of the last

@@ -65,11 +65,14 @@ pub async fn run(
     }
     let ratios: BTreeMap<_, _> = rates.iter().map(|(spread, rate)| (*spread, rounded(rate / rates[&1], 2))).collect();
     stderr_line(format_args!("writes to so many machines, as a share of those to one: {ratios:?}"));
-    if cluster.addresses.len() > 1 {
-        merge(&mut results, fail_over(cluster, active).await?);
-    }
-    cluster.start()?;
-    let ready = restart(cluster).await?;
+    let killed = if cluster.addresses.len() > 1 {
+        let (killed, figures) = fail_over(cluster, active).await?;
+        merge(&mut results, figures);
+        killed
+    } else {
+        cluster.end(0, Loss::Killed).await.map(|()| 0)?
+    };
+    let ready = start_again(cluster, killed).await?;
     stderr_line(format_args!("a host was ready {ready:.1?} after its restart"));
     let more = json!({
         "writes_per_second": rates, "shares_of_one_machine": ratios, "machines": count, "created_per_second": per_second.round(),
@@ -95,8 +98,9 @@ async fn until_compared(address: &str) {
     }
 }
 
-/// Writes to all active machines at once, kills the host that leads the most of them, and writes to all again.
-async fn fail_over(cluster: &mut Cluster, active: usize) -> Result<Value, Failure> {
+/// Writes to all active machines at once, kills the host that leads the most of them, and writes to all again. Returns that
+/// host, and the results.
+async fn fail_over(cluster: &mut Cluster, active: usize) -> Result<(usize, Value), Failure> {
     let names: Vec<String> = (0..active).map(machine_name).collect();
     let led = join_all(cluster.addresses.iter().map(|address| led_by(address))).await;
     let counts = led.iter().map(|led| led.iter().flatten().filter(|name| names.contains(name)).count());
@@ -117,10 +121,11 @@ async fn fail_over(cluster: &mut Cluster, active: usize) -> Result<Value, Failur
         "the leader of {led} of {active} active machines was killed; all had taken a write {after:.1?} later \
          ({before:.1?} without a kill)"
     ));
-    Ok(json!({
+    let results = json!({
         "active_machines": active, "led_by_killed_host": led,
         "all_written_ms": milliseconds(before), "all_written_after_kill_ms": milliseconds(after),
-    }))
+    });
+    Ok((host, results))
 }
 
 /// Creates the machines through all hosts. Returns how many were created a second.
@@ -145,11 +150,8 @@ pub async fn create(addresses: &[String], count: u32, replicas: u32, timeout: Ti
     Ok(f64::from(count) / begin.elapsed().as_secs_f64())
 }
 
-/// Stops the last host and starts it again. Returns how long it took to serve clients.
-async fn restart(cluster: &mut Cluster) -> Result<Duration, Failure> {
-    let host = cluster.addresses.len() - 1;
-    until_served(&cluster.addresses[host]).await?;
-    cluster.end(host, Loss::Stopped).await?;
+/// Starts the host that was killed. Returns how long it took to serve clients.
+async fn start_again(cluster: &mut Cluster, host: usize) -> Result<Duration, Failure> {
     let begin = Instant::now();
     cluster.start()?;
     until_served(&cluster.addresses[host]).await.map(|()| begin.elapsed())

@@ -92,7 +92,7 @@ pub async fn load(cluster: &mut Cluster, workload: &Arc<Workload>, plan: Plan) -
         cluster.start()?;
         workload.until_served(&cluster.addresses, plan.timeout).await?;
     }
-    Ok(Run { figures, samples, histogram: report::buckets(&all) })
+    Ok(Run { figures, samples, latencies: all })
 }
 
 /// The figures since the `last` reading, which is then replaced.

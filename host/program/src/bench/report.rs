@@ -49,8 +49,9 @@ pub struct Run {
     pub figures: Value,
     /// The results over time.
     pub samples: Vec<Value>,
-    /// See [`buckets`].
-    pub histogram: Vec<(f64, f64, u64)>,
+    /// The latencies of all calls, in microseconds.
+    #[serde(rename = "histogram", serialize_with = "as_buckets")]
+    pub latencies: Histogram<u64>,
 }
 
 impl Run {
@@ -172,8 +173,12 @@ pub fn costs(hosts: &[Option<Usage>], clients: Option<Usage>, operations: u64, s
     figures
 }
 
+fn as_buckets<S: serde::Serializer>(latencies: &Histogram<u64>, serializer: S) -> Result<S::Ok, S::Error> {
+    buckets(latencies).serialize(serializer)
+}
+
 /// The bars of a histogram with a logarithmic axis: from and to in milliseconds, and the number of calls.
-pub fn buckets(latencies: &Histogram<u64>) -> Vec<(f64, f64, u64)> {
+fn buckets(latencies: &Histogram<u64>) -> Vec<(f64, f64, u64)> {
     let mut counts = BTreeMap::<u32, u64>::new();
     for recorded in latencies.iter_recorded() {
         let bucket = (recorded.value_iterated_to() as f64).log10() * BUCKETS_PER_DECADE;

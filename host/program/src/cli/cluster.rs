@@ -63,7 +63,8 @@ Example:
   telegraft serve --join HOST:7401                    start host 2 with an empty data folder: it is refused
   telegraft cluster replace 2                         now it joins, under a new id, and copies its data
 
-A majority of the hosts must be up without it.")]
+A majority of the hosts must be up without it. The command ends when other hosts have its votes; if there are too few hosts, \
+the new one gets its replicas after that.")]
     Replace(HostArgs),
     /// Spread the machines evenly over the hosts, after hosts have joined
     #[command(after_help = "\
@@ -208,7 +209,14 @@ pub(super) async fn carry_out(connection: &Connection, id: u64, change: Change, 
         let ChangedHost { votes_left, waits_for } = client(connection).change_host(request).await?.into_inner();
         let down =
             waits_for.iter().map(|other| format!("; waiting for host {other}, which is down")).collect::<String>();
-        Ok((votes_left > 0).then(|| format!("host {id} still votes in {}{down}", counted(votes_left.into(), "group"))))
+        let left =
+            (votes_left > 0).then(|| format!("host {id} still votes in {}{down}", counted(votes_left.into(), "group")));
+        // The other host may have to be replaced too.
+        if let Some(left) = left.as_ref().filter(|_| change == Change::Replace && !waits_for.is_empty()) {
+            stderr_line(format_args!("warning: {left}. The cluster completes the change by itself when it can"));
+            return Ok(None);
+        }
+        Ok(left)
     };
     until_done(connection, &format!("changing host {id}"), step, output).await
 }
@@ -216,7 +224,8 @@ pub(super) async fn carry_out(connection: &Connection, id: u64, change: Change, 
 /// Like [`carry_out`], and prints the result.
 async fn change(connection: &Connection, id: u64, change: Change, output: Output) -> Result<(), Failure> {
     carry_out(connection, id, change, output).await?;
-    let active = |hosts: Vec<HostInfo>| hosts.iter().filter(|host| host.state() == HostState::Active).count();
+    let may_vote = |host: &&HostInfo| matches!(host.state(), HostState::Active | HostState::Joining);
+    let active = |hosts: Vec<HostInfo>| hosts.iter().filter(may_vote).count();
     if matches!(change, Change::Drain | Change::Remove)
         && hosts(connection).await.map(active).is_ok_and(|left| left == 2)
     {
@@ -318,6 +327,7 @@ fn print_once(done: Once, output: Output) -> Result<(), Failure> {
 fn state_name(state: HostState) -> &'static str {
     match state {
         HostState::Invited => "invited",
+        HostState::Joining => "joining",
         HostState::Active => "active",
         HostState::Draining => "draining",
         HostState::Unspecified => "?",

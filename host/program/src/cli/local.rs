@@ -126,20 +126,7 @@ impl LocalCluster {
             .collect();
         let mut hosts = Vec::with_capacity(ports.len());
         for (id, ports) in (1..).zip(ports) {
-            let own = folder.join(format!("host-{id}"));
-            let settings = Settings {
-                host_id: id,
-                data_dir: own.join("data"),
-                client_listen: listen(ports.client),
-                peer_listen: listen(ports.peer),
-                http_listen: listen(ports.http),
-                hosts: addresses.clone(),
-                ..base.clone()
-            };
-            let (config, log) = (own.join("host.toml"), own.join("host.log"));
-            write_config(&own, &config, &settings)
-                .map_err(|error| Failure::usage(format!("cannot write {}: {error}", config.display())))?;
-            hosts.push(LocalHost { id, settings, config, log, child: None });
+            hosts.push(LocalHost::create(&folder, id, *ports, Settings { hosts: addresses.clone(), ..base.clone() })?);
         }
         Ok(Self { hosts, program: None, nice: None, client_files: None, _lock: lock })
     }

@@ -10,7 +10,8 @@ use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 use telegraft::settings::{format_size, parse_size};
 use telegraft_proto::v1::{
-    DetailPart, GetHistory, GetLimits, HistoryEntry, Limits, MachineLimits, SetMachineLimits, detail_part::Part,
+    DetailPart, GetDefaultLimits, GetHistory, GetLimits, HistoryEntry, Limits, MachineLimits, SetClusterLimits,
+    SetMachineLimits, detail_part::Part,
 };
 
 use super::{
@@ -47,9 +48,10 @@ Examples:
 Examples:
   telegraft machine limits
   telegraft machine limits --set fuel=500000000 --set value_bytes=2MiB
+  telegraft machine limits --defaults --set database_bytes=1GiB      for new machines
 
-A call that exceeds a limit is undone, and its error names the limit. The hosts' settings (machine.fuel and so on) are only \
-the initial limits of a new machine; after that, only this command changes them.")]
+A call that exceeds a limit is undone, and its error names the limit. A new machine gets the cluster's default limits, or else \
+those in the hosts' settings (machine.fuel and so on); after that, only this command changes them.")]
     Limits(LimitsArgs),
     /// Show or set which events the machine keeps, and the tables whose changes become events
     Events(EventsArgs),
@@ -94,6 +96,9 @@ pub struct LimitsArgs {
     /// times
     #[arg(long, value_name = "NAME=VALUE")]
     set: Vec<Setting>,
+    /// Show or set the cluster's default limits, which new machines get, instead of a machine's
+    #[arg(long)]
+    defaults: bool,
 }
 
 /// `telegraft machine history`
@@ -226,23 +231,32 @@ async fn limits(target: &Target, args: &LimitsArgs, output: Output) -> Result<()
         (limit.set)(&mut wanted, *value);
     }
     let connection = target.connect().await?;
-    let request = connection.request(GetLimits { machine: connection.machine.clone() });
-    let before = connection.machines().limits(request).await;
+    let (mut client, machine, limits) = (connection.machines(), connection.machine.clone(), Some(wanted));
+    let before = match args.defaults {
+        true => client.default_limits(connection.request(GetDefaultLimits {})).await,
+        false => client.limits(connection.request(GetLimits { machine: machine.clone() })).await,
+    };
     let before = before.map_err(|status| Failure::of_read("getting the limits", &status))?.into_inner();
     if args.set.is_empty() {
-        return print_limits(&before, output);
+        return print_limits(&before, args.defaults, output);
     }
     check(&args.set, before.max.as_ref())?;
-    let request = connection.request(SetMachineLimits { machine: connection.machine.clone(), limits: Some(wanted) });
-    let after = connection.machines().set_limits(request).await;
+    let after = match args.defaults {
+        true => client.set_default_limits(connection.request(SetClusterLimits { limits })).await,
+        false => client.set_limits(connection.request(SetMachineLimits { machine, limits })).await,
+    };
     let after = after.map_err(|status| Failure::of_status("setting the limits", &status))?.into_inner();
     if output.json {
-        return print_limits(&after, output);
+        return print_limits(&after, args.defaults, output);
     }
     let (was, is) = (before.limits.unwrap_or_default(), after.limits.unwrap_or_default());
     for Setting { limit, .. } in &args.set {
         let (was, is) = (limit.text((limit.of)(&was)), limit.text((limit.of)(&is)));
-        output.line(&format!("{} is {is} on every host since log index {}; it was {was}", limit.name, after.index));
+        let scope = match args.defaults {
+            true => "for new machines".to_owned(),
+            false => format!("on every host since log index {}", after.index),
+        };
+        output.line(&format!("{} is {is} {scope}; it was {was}", limit.name));
     }
     Ok(())
 }
@@ -261,7 +275,7 @@ fn check(settings: &[Setting], max: Option<&Limits>) -> Result<(), Failure> {
     if wrong.is_empty() { Ok(()) } else { Err(Failure::usage(wrong.join("; "))) }
 }
 
-fn print_limits(limits: &MachineLimits, output: Output) -> Result<(), Failure> {
+fn print_limits(limits: &MachineLimits, are_defaults: bool, output: Output) -> Result<(), Failure> {
     let now = limits.limits.unwrap_or_default();
     let (default, max) = (limits.default.unwrap_or_default(), limits.max.unwrap_or_default());
     if output.json {
@@ -274,10 +288,11 @@ fn print_limits(limits: &MachineLimits, output: Output) -> Result<(), Failure> {
             "database_bytes_used": limits.database_bytes_used,
         }));
     }
-    let mut table = output.table(&["limit", "value", "default", "maximum", "applies to"]);
+    let [value, default_heading] = if are_defaults { ["for new machines", "built in"] } else { ["value", "default"] };
+    let mut table = output.table(&["limit", value, default_heading, "maximum", "applies to"]);
     for limit in LIMITS {
         let bounds = match limit.name {
-            "database_bytes" => {
+            "database_bytes" if !are_defaults => {
                 format!("{}; {} used", limit.bounds, used(limits.database_bytes_used, now.database_bytes))
             }
             _ => limit.bounds.to_owned(),

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use crate::{
-    AppendTicket, ConfChangeKind, ConfChangeV2, ConfState, Config, Entry, EntryKind, Error, HardState, Index,
+    AppendTicket, CatchUp, ConfChangeKind, ConfChangeV2, ConfState, Config, Entry, EntryKind, Error, HardState, Index,
     MemStorage, Message, MessageKind, ProgressState, ProposeError, Raft, ReadState, Ready, Role, Snapshot,
     SnapshotMeta, StepError, Storage, StorageError, Term,
 };
@@ -84,6 +84,33 @@ fn a_leader_commits_only_its_own_term_by_counting() {
     assert_eq!(raft.commit_index(), 0, "a quorum holds entry 2, but it is of an earlier term");
     acknowledge(&mut raft, 2, 3);
     assert_eq!(raft.commit_index(), 3);
+}
+
+#[test]
+fn a_learner_that_is_behind_gets_no_more_than_the_limit() {
+    let mut raft = leader(&[]);
+    let last = raft.propose(vec![Bytes::from(vec![0; 1_000]); 10]).unwrap() + 9;
+    settle(&mut raft);
+    acknowledge(&mut raft, 2, last);
+    raft.apply_conf_change(&ConfChangeV2::single(ConfChangeKind::AddLearnerNode, 4));
+    settle(&mut raft);
+    let term = raft.term();
+    let mut sent_after = |limit: Option<u64>, answer: Message| {
+        raft.limit_catch_up(limit.map(|bytes_max| CatchUp { bytes_max, by_snapshot: false }));
+        let to = answer.from;
+        raft.step(answer).unwrap();
+        let appends = settle(&mut raft).into_iter().filter(|message| message.to == to);
+        let entries = appends.flat_map(|message| message.entries).filter(|entry| !entry.data.is_empty()).count();
+        (entries, raft.limit_catch_up(None))
+    };
+    let rejection = Message { reject: true, index: last - 1, ..from(4, MessageKind::AppendResponse, term) };
+    let acknowledgement = |peer, index| Message { index, ..from(peer, MessageKind::AppendResponse, term) };
+    assert_eq!(sent_after(Some(0), rejection), (0, 0));
+    assert_eq!(sent_after(Some(1_500), acknowledgement(4, 0)), (2, 2_000));
+    assert_eq!(sent_after(Some(0), acknowledgement(4, 3)), (0, 0));
+    assert_eq!(sent_after(Some(1), from(4, MessageKind::HeartbeatResponse, term)), (1, 1_000));
+    assert_eq!(sent_after(Some(0), acknowledgement(3, 1)), (10, 0), "a voter is not limited");
+    assert_eq!(sent_after(None, acknowledgement(4, 4)), (7, 0));
 }
 
 #[test]

@@ -27,7 +27,10 @@ mod math;
 mod pattern;
 mod text;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, OnceLock},
+};
 
 use rusqlite::{Connection, functions::FunctionFlags};
 
@@ -226,15 +229,22 @@ pub(crate) fn refusal_of(message: &str) -> Option<String> {
     REFUSED.iter().any(|(names, _)| names.iter().any(|n| n.eq_ignore_ascii_case(name))).then(|| refusal(name))
 }
 
+/// The functions that SQLite gives each connection, with their numbers of arguments. Listed once: a host may open thousands.
+fn built_in() -> rusqlite::Result<&'static BTreeSet<(String, i32)>> {
+    static LISTED: OnceLock<BTreeSet<(String, i32)>> = OnceLock::new();
+    if let Some(listed) = LISTED.get() {
+        return Ok(listed);
+    }
+    let conn = Connection::open_in_memory()?;
+    let mut statement = conn.prepare("SELECT DISTINCT lower(name), narg FROM pragma_function_list")?;
+    let listed = statement.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?.collect::<Result<_, _>>()?;
+    Ok(LISTED.get_or_init(|| listed))
+}
+
 /// Registers the replacements of SQLite's functions and collations.
 pub(crate) fn install(conn: &Connection, call: &Arc<GuestCall>) -> rusqlite::Result<()> {
     collation::install(conn)?;
-    let registered: BTreeSet<(String, i32)> = {
-        let mut statement = conn.prepare("SELECT DISTINCT lower(name), narg FROM pragma_function_list")?;
-        let rows = statement.query_map([], |row| Ok((row.get::<_, String>(0)?, row.get::<_, i32>(1)?)))?;
-        rows.collect::<Result<_, _>>()?
-    };
-    for (name, arguments) in registered {
+    for (name, arguments) in built_in()?.iter().cloned() {
         // In SQLite, numbers below -1 mean a minimum number of arguments; -1, any number, includes that.
         let arguments = arguments.max(-1);
         if name == "count" && arguments == 0 {

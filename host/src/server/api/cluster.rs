@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
-use telegraft_directory::{DIRECTORY_GROUP, GroupMembers, MAIN_NAME, Permission};
+use telegraft_directory::{DIRECTORY_GROUP, GroupMembers, MAIN_NAME, Permission, is_everywhere};
 use telegraft_ports::FaultKind;
 use telegraft_proto::{
     internal::HostState as Standing,
@@ -94,6 +94,14 @@ impl Cluster for ClusterService {
         let count = |is: &dyn Fn(&GroupMembers) -> bool| {
             u32::try_from(groups.iter().filter(|group| is(group)).count()).unwrap_or(u32::MAX)
         };
+        let is_joining = |id| {
+            let record =
+                |group: &GroupMembers| directory.machines.get(&group.group).filter(|record| is_everywhere(record));
+            let lacks = |group: &GroupMembers, wanted: &[NodeId]| {
+                !group.has_replica(id) || wanted.contains(&id) && !group.has_vote(id)
+            };
+            groups.iter().any(|group| record(group).is_some_and(|record| lacks(group, &record.voters)))
+        };
         let hosts = directory.present().map(|host| {
             let (id, is_self) = (host.id, host.id == self.host.id());
             HostInfo {
@@ -103,6 +111,7 @@ impl Cluster for ClusterService {
                 state: match host.state() {
                     Standing::Invited => WireState::Invited,
                     Standing::Draining => WireState::Draining,
+                    _ if is_joining(id) => WireState::Joining,
                     _ => WireState::Active,
                 }
                 .into(),

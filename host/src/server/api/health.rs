@@ -76,7 +76,7 @@ impl Reporter {
                 let Some((mut leadership, mut halted)) = watched else { return std::future::pending().await };
                 tokio::select! { _ = leadership.changed() => {}, _ = halted.changed() => {} }
             };
-            let _ = tokio::time::timeout_at(beat::next(HEALTH_INTERVAL), changed).await;
+            let _ = tokio::time::timeout_at(beat::next(self.machines.scan_interval(HEALTH_INTERVAL)), changed).await;
         }
     }
 

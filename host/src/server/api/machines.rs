@@ -6,43 +6,42 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
 use prost::Message as _;
-use telegraft_directory::{ACCESS_LEVEL, CONDITIONS_LEVEL, DIRECTORY_GROUP, Permission, command_by, has_replica};
-use telegraft_machine::{HistoryPart, HistoryRecord, Limits, MachineReader, ModuleRecord};
+use telegraft_directory::{
+    ACCESS_LEVEL, CONDITIONS_LEVEL, DIRECTORY_GROUP, Permission, command_by, has_replica, limits_detail,
+};
+use telegraft_machine::{HistoryPart, HistoryRecord, Limits};
 use telegraft_proto::{
     internal::{
-        self, Command, CreateMachine, DropMachine, MachineRecord, ModuleChunk, RenameMachine, SetLimits, command::Body,
+        self, Command, CreateMachine, DropMachine, MachineRecord, RenameMachine, SetLimits, command::Body,
         directory_command::Body as Change,
     },
     v1::{
-        self, ActivateModule, BackupMachine, Consistency, DetailPart, DroppedMachine, GetHistory, GetLimits,
+        self, BackupMachine, Consistency, DetailPart, DroppedMachine, GetDefaultLimits, GetHistory, GetLimits,
         HistoryEntry, ListMachines, MachineHistory, MachineInfo, MachineLimits, MachineList, RebuildMachine,
-        RebuiltMachine, RestoreMachine, SelectRows, SelectedRows, SetMachineLimits, TakeSnapshot, TakenSnapshot,
-        UploadModule, detail_part, machines_client::MachinesClient, machines_server::Machines as MachinesApi,
-        modules_client::ModulesClient,
+        RebuiltMachine, RestoreMachine, SelectRows, SelectedRows, SetClusterLimits, SetMachineLimits, TakeSnapshot,
+        TakenSnapshot, detail_part, machines_client::MachinesClient, machines_server::Machines as MachinesApi,
     },
 };
-use tonic::{Code, Request, Response, Status, Streaming, transport::Channel};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::{
     audit::Action,
     backup::{self, Restored},
     client::Calls,
+    limits::{self, answer},
     modules::store_in_directory,
     native::consistency,
     replacing,
     request::{read_blocking, timeout},
     select,
+    template::Template,
 };
 use crate::server::{
     access::who::{Scope, Who},
     calls::writes::Writes,
-    machines::{Machine, Machines, rebuild, replica::Replica, snapshots},
-    peers::{
-        identity::{introduce, is_introduced},
-        refusals,
-    },
+    machines::{Machines, rebuild, replica::Replica, snapshots},
+    peers::identity::{introduced, is_introduced},
     state::refusal::{Applied, Cause, Refusal},
 };
 
@@ -51,9 +50,6 @@ const PAUSE: Duration = Duration::from_millis(10);
 
 /// Maximum time for which a client waits until data has been copied.
 const COPY_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
-
-/// Bytes of a module in one message to another host.
-const UPLOAD_BYTES: usize = 256 << 10;
 
 /// Default and maximum number of machines on a page of the list.
 const PAGE: usize = 100;
@@ -111,16 +107,6 @@ impl MachinesService {
         host.peers().iter().filter(|(_, (peer, _))| is_understood && !peer.connected()).map(|(id, _)| *id).collect()
     }
 
-    /// A request to another host.
-    fn introduced<T>(&self, message: T, timeout: Option<Duration>) -> Request<T> {
-        let mut request = Request::new(message);
-        introduce(&mut request, &self.machines.shared().host);
-        if let Some(timeout) = timeout {
-            request.set_timeout(timeout);
-        }
-        request
-    }
-
     /// Waits until this host knows of a new machine, for which the client may send its next call.
     async fn until_known(&self, group: u64, timeout: Option<Duration>) {
         let mut directory = self.machines.shared().host.directory.subscribe();
@@ -147,75 +133,6 @@ impl MachinesService {
     }
 }
 
-/// What a new machine gets from another one: its active module and its limits.
-struct Template {
-    limits: Limits,
-    module: Option<ModuleRecord>,
-    reader: MachineReader,
-}
-
-impl Template {
-    fn of(machine: &Machine) -> Result<Self, Refusal> {
-        let (_, limits, _) = read_blocking(|| machine.reader.limits())?;
-        let module = machine.reader.active().map(|active| active.record.clone());
-        Ok(Self { limits, module, reader: machine.reader.clone() })
-    }
-
-    /// Gives a new machine the limits, and then the module, whose `init` may need them.
-    async fn apply(self, service: &MachinesService, name: &str, timeout: Option<Duration>) -> Result<(), Refusal> {
-        if let Some(peer) = service.machines.elsewhere(name, false) {
-            let applied = self.apply_elsewhere(service, peer.channel.clone(), name, timeout).await;
-            return applied.map_err(|status| refusals::of_status(&status));
-        }
-        let calls = Calls(service.machines.named(name).await?);
-        let set = SetLimits { limits: Some(self.limits.into()) };
-        let command = Command { body: Some(Body::SetLimits(set)), ..Command::default() };
-        let deadline = calls.writes.deadline(timeout);
-        let (index, _) = calls.writes.submit(command, deadline).await?;
-        // This host checks the module's size against them.
-        calls.wait_for(index, deadline).await;
-        let Some(record) = self.module else { return Ok(()) };
-        let head = ModuleChunk {
-            digest: Bytes::copy_from_slice(&record.digest.0),
-            size: record.size,
-            name: record.name,
-            version: record.version,
-            schema: record.schema,
-            ..ModuleChunk::default()
-        };
-        let bytes = || read_blocking(|| self.reader.module_bytes(&record.digest)).map(Bytes::from);
-        calls.replicate_module(&service.directory, &head, bytes, timeout).await?;
-        calls.activate_module(record.digest, record.reuse, timeout).await.map(drop)
-    }
-}
-
-impl Template {
-    /// The same for a machine without a replica on this host.
-    async fn apply_elsewhere(
-        self,
-        service: &MachinesService,
-        channel: Channel,
-        name: &str,
-        timeout: Option<Duration>,
-    ) -> Result<(), Status> {
-        let limits = Some(to_client(self.limits));
-        let set = service.introduced(SetMachineLimits { machine: name.to_owned(), limits }, timeout);
-        MachinesClient::new(channel.clone()).set_limits(set).await?;
-        let Some(record) = self.module else { return Ok(()) };
-        let bytes = read_blocking(|| self.reader.module_bytes(&record.digest))?;
-        let parts: Vec<_> = bytes.chunks(UPLOAD_BYTES).map(|part| part.to_vec().into()).collect();
-        let parts = parts.into_iter().map({
-            let machine = name.to_owned();
-            move |data| UploadModule { machine: machine.clone(), data }
-        });
-        let mut modules = ModulesClient::new(channel);
-        modules.upload(service.introduced(tokio_stream::iter(parts), timeout)).await?;
-        let (digest, reuse) = (record.digest.to_string(), record.reuse);
-        let activate = ActivateModule { machine: name.to_owned(), digest, reuse };
-        modules.activate(service.introduced(activate, timeout)).await.map(drop)
-    }
-}
-
 fn info(record: &MachineRecord) -> MachineInfo {
     let MachineRecord { name, group, replicas, voters, .. } = record.clone();
     MachineInfo { name, group, replicas, voters }
@@ -235,7 +152,8 @@ impl MachinesApi for MachinesService {
             && !forwarded
             && let Some(peer) = self.machines.elsewhere(&from, false)
         {
-            let mut request = self.introduced(v1::CreateMachine { name, replicas, from }, timeout);
+            let mut request =
+                introduced(&self.machines.shared().host, v1::CreateMachine { name, replicas, from }, timeout);
             who.forward(request.metadata_mut());
             let created = MachinesClient::new(peer.channel.clone()).create(request).await?;
             self.until_known(created.get_ref().group, timeout).await;
@@ -248,11 +166,12 @@ impl MachinesApi for MachinesService {
         self.until_known(created.group, timeout).await;
         // Until its first turn, the replica would be taken for one that does not vote.
         self.until_it_runs(&created, timeout, |replica| !replica.group.members().voters.is_empty()).await;
-        if let Some(template) = template
-            && let Err(refusal) = template.apply(self, &created.name, timeout).await
+        if let Some(template) = template.or_else(|| Template::of_cluster(&self.machines.shared().host))
+            && let Err(refusal) = template.apply((&self.machines, &self.directory), &created.name, timeout).await
         {
             // Another client may already have written to it, so it is not dropped here.
-            let message = format!("the machine {} was created, but it could not be set up like {from}", created.name);
+            let setup = if from.is_empty() { "with the default limits".to_owned() } else { format!("like {from}") };
+            let message = format!("the machine {} was created, but it could not be set up {setup}", created.name);
             return Err(Refusal::new(refusal.cause.clone(), message)
                 .with_applied(Applied::Unknown)
                 .caused_by(refusal)
@@ -309,7 +228,7 @@ impl MachinesApi for MachinesService {
         let machine = self.machines.named(&request.get_ref().machine).await?;
         let _turn = machine.host.ports.bounds.begin_inspection().await?;
         let (index, limits, used) = read_blocking(|| machine.reader.limits())?;
-        Ok(Response::new(answer(index, limits, used)))
+        Ok(Response::new(answer(index, limits, machine.host.initial_limits(), used)))
     }
 
     async fn set_limits(&self, request: Request<SetMachineLimits>) -> Result<Response<MachineLimits>, Status> {
@@ -318,21 +237,39 @@ impl MachinesApi for MachinesService {
         let SetMachineLimits { machine, limits } = request.into_inner();
         let calls = Calls(self.machines.named(&machine).await?);
         calls.check_not_halted()?;
-        let asked = limits.unwrap_or_default();
-        check(&asked)?;
-        let set = SetLimits { limits: Some(to_internal(&asked)) };
+        let asked = limits::checked(limits)?;
+        let set = SetLimits { limits: Some(asked) };
         let command = Command { body: Some(Body::SetLimits(set)), ..Command::default() };
         let deadline = calls.writes.deadline(timeout);
-        let set =
-            fields(&asked).into_iter().filter(|(_, value)| *value > 0).map(|(name, value)| format!("{name}={value}"));
-        let action =
-            Action { who: &who, name: "machine.limits", machine: &machine, detail: set.collect::<Vec<_>>().join(", ") };
+        let action = Action { who: &who, name: "machine.limits", machine: &machine, detail: limits_detail(&asked) };
         let submitted = calls.writes.submit(command, deadline);
         let (index, reply) = action.audited((&calls.host, &self.directory), timeout, submitted).await?;
         let in_force = internal::Limits::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
         calls.wait_for(index, deadline).await;
         let (_, _, used) = read_blocking(|| calls.reader.limits())?;
-        Ok(Response::new(answer(index, Limits::from(&in_force), used)))
+        Ok(Response::new(answer(index, Limits::from(&in_force), calls.host.initial_limits(), used)))
+    }
+
+    async fn default_limits(&self, _: Request<GetDefaultLimits>) -> Result<Response<MachineLimits>, Status> {
+        let host = &self.machines.shared().host;
+        Ok(Response::new(answer(host.directory.current().index, host.initial_limits(), Limits::DEFAULT, 0)))
+    }
+
+    async fn set_default_limits(&self, request: Request<SetClusterLimits>) -> Result<Response<MachineLimits>, Status> {
+        let (who, host) = (Who::of(request.extensions()), &self.machines.shared().host);
+        let deadline = self.directory.deadline(timeout(request.metadata()));
+        let asked = limits::checked(request.into_inner().limits)?;
+        if host.directory.current().level < CONDITIONS_LEVEL {
+            let message = "default limits can be set when all hosts of the cluster run this version";
+            return Err(Refusal::new(Cause::NotChanged, message).into());
+        }
+        let command = command_by(who.actor_in(host), Change::SetDefaultLimits(asked));
+        let (index, reply) = self.directory.submit(command, deadline).await?;
+        let set = internal::Limits::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e))?;
+        // The client's next call may ask this host for them.
+        let mut directory = host.directory.subscribe();
+        let _ = tokio::time::timeout_at(deadline.into(), directory.wait_for(|state| state.index >= index)).await;
+        Ok(Response::new(answer(index, Limits::from(&set).or(host.initial_limits()), Limits::DEFAULT, 0)))
     }
 
     async fn history(&self, request: Request<GetHistory>) -> Result<Response<MachineHistory>, Status> {
@@ -465,69 +402,6 @@ impl MachinesService {
     }
 }
 
-/// Refuses a request that sets no limit, or a limit outside its range. Without this check the machine would silently
-/// correct the value.
-fn check(asked: &v1::Limits) -> Result<(), Refusal> {
-    if *asked == v1::Limits::default() {
-        return Err(Refusal::bad_call("the request sets no limit: set at least one to a value greater than 0"));
-    }
-    let (min, max) = (to_client(Limits::MIN), to_client(Limits::MAX));
-    let bounds = fields(&min).into_iter().zip(fields(&max));
-    let wrong: Vec<String> = fields(asked)
-        .into_iter()
-        .zip(bounds)
-        .filter_map(|((name, asked), ((_, least), (_, most)))| match asked {
-            0 => None,
-            _ if asked > most => Some(format!("{name} can be at most {most}, but {asked} was requested")),
-            _ if asked < least => Some(format!("{name} must be at least {least}, but {asked} was requested")),
-            _ => None,
-        })
-        .collect();
-    if wrong.is_empty() { Ok(()) } else { Err(Refusal::bad_call(wrong.join("; "))) }
-}
-
-fn answer(index: u64, limits: Limits, used: u64) -> MachineLimits {
-    MachineLimits {
-        limits: Some(to_client(limits)),
-        max: Some(to_client(Limits::MAX)),
-        default: Some(to_client(Limits::DEFAULT)),
-        database_bytes_used: used,
-        index,
-    }
-}
-
-/// Converts between the clients' `Limits` message and the log's, which have the same fields. The macro names every
-/// field, so the compiler reports one that is missing.
-macro_rules! same_in_both {
-    ($($field:ident),+) => {
-        fn fields(limits: &v1::Limits) -> Vec<(&'static str, u64)> {
-            vec![$((stringify!($field), limits.$field)),+]
-        }
-
-        fn to_client(limits: Limits) -> v1::Limits {
-            let internal::Limits { $($field),+ } = limits.into();
-            v1::Limits { $($field),+ }
-        }
-
-        fn to_internal(asked: &v1::Limits) -> internal::Limits {
-            let v1::Limits { $($field),+ } = *asked;
-            internal::Limits { $($field),+ }
-        }
-    };
-}
-
-same_in_both!(
-    fuel,
-    memory_bytes,
-    sql_steps,
-    rows,
-    result_bytes,
-    reply_bytes,
-    value_bytes,
-    database_bytes,
-    module_bytes
-);
-
 fn entry(record: HistoryRecord) -> HistoryEntry {
     HistoryEntry {
         index: record.index,
@@ -552,30 +426,4 @@ fn part(part: HistoryPart) -> DetailPart {
         HistoryPart::Digest(digest) => detail_part::Part::Digest(digest),
     };
     DetailPart { part: Some(part) }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_limit_above_the_maximum_is_named_with_both_figures() {
-        let asked = v1::Limits { fuel: Limits::MAX.fuel + 1, rows: 1, ..v1::Limits::default() };
-        let refused = check(&asked).unwrap_err();
-        assert_eq!(refused.cause, Cause::BadCall);
-        let most = Limits::MAX.fuel;
-        let expected = format!("fuel can be at most {most}, but {} was requested", most + 1);
-        assert!(refused.message.contains(&expected) && !refused.message.contains("rows"), "{refused:?}");
-        assert!(check(&to_client(Limits::MAX)).is_ok());
-        assert!(check(&v1::Limits::default()).is_err(), "nothing to change");
-        let refused = check(&v1::Limits { value_bytes: 1000, ..v1::Limits::default() }).unwrap_err();
-        assert!(refused.message.contains("value_bytes must be at least 262144"), "{refused:?}");
-    }
-
-    #[test]
-    fn no_limit_is_lost_in_conversion() {
-        let all = to_client(Limits::MAX);
-        assert!(fields(&all).iter().all(|(_, value)| *value > 0));
-        assert_eq!(to_client(Limits::from(&to_internal(&all))), all);
-    }
 }

@@ -20,6 +20,7 @@
 //! | `peer`, `peer_certificate`, `forwarded`, `snapshot` | calls from other hosts |
 //! | `relay`, `relayed`, `for_others` | calls to machines that have no replica on this host; their replies; such calls from other hosts |
 //! | `request`, `record` | code that several services share to read requests and to write replies |
+//! | `limits`, `template` | limits as clients see them; what a new machine begins with |
 //! | `status` | refusals as gRPC statuses |
 //! | `waiting` | the services of a host that does not belong to a cluster yet |
 
@@ -41,6 +42,7 @@ mod front;
 pub mod guard;
 mod health;
 mod lasting;
+mod limits;
 mod machines;
 mod modules;
 mod monitor;
@@ -61,6 +63,7 @@ mod status;
 mod stream;
 mod subscriptions;
 mod telegraft;
+mod template;
 mod trial_report;
 mod unary;
 mod upload;

@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use prost::Message as _;
 use telegraft_directory::{ACCESS_LEVEL, MODULES_LEVEL, Permission, command};
-use telegraft_machine::{ModuleRecord, engine_name};
+use telegraft_machine::{Limits, ModuleRecord, engine_name};
 use telegraft_ports::{Cause as Rejected, Digest, cause::Limit, cut};
 use telegraft_proto::{
     internal::{
@@ -117,7 +117,8 @@ impl Modules for ModulesService {
             schema: inspection.schema,
             ..ModuleChunk::default()
         };
-        let replicated = of.replicate_module(&self.directory, &head, || Ok(bytes), timeout);
+        let limits = read_blocking(|| of.reader.limits())?.1;
+        let replicated = of.replicate_module(&self.directory, (&head, limits), || Ok(bytes), timeout);
         uploaded.index = action.audited((&of.host, &self.directory), timeout, replicated).await?;
         Ok(Response::new(uploaded))
     }
@@ -129,8 +130,8 @@ impl Modules for ModulesService {
         of.check_not_halted()?;
         let digest = of.resolve(&digest, "digest")?;
         let action = Action { who: &who, name: "module.activate", machine: &machine, detail: of.label(digest)? };
-        let index =
-            action.audited((&of.host, &self.directory), timeout, of.activate_module(digest, reuse, timeout)).await?;
+        let activated = of.activate_module(digest, reuse, of.host.initial_limits(), timeout);
+        let index = action.audited((&of.host, &self.directory), timeout, activated).await?;
         let module = of.records()?.into_iter().find(|record| record.digest == digest).map(|record| of.info(&record));
         Ok(Response::new(ActivatedModule { module, index }))
     }
@@ -331,19 +332,19 @@ pub async fn store_in_directory(
 
 /// Operations on the modules of one machine.
 impl Calls {
-    /// Adds a module to the machine; `head` describes it. Its bytes are written to the directory, unless they are there.
+    /// Adds a module to the machine, which has `limits`; `head` describes it. Its bytes are written to the directory, unless they are there.
     /// Returns the index at which the machine has the module.
     pub async fn replicate_module(
         &self,
         directory: &Writes,
-        head: &ModuleChunk,
+        (head, limits): (&ModuleChunk, Limits),
         bytes: impl FnOnce() -> Result<Bytes, Refusal>,
         timeout: Option<Duration>,
     ) -> Result<Index, Refusal> {
         let state = self.host.directory.current();
         if state.level >= MODULES_LEVEL {
             // The directory does not know the machine's limit.
-            let max = read_blocking(|| self.reader.limits())?.1.module_bytes;
+            let max = limits.module_bytes;
             if head.size > max {
                 let cause = Rejected::LimitReached { limit: Limit::ModuleBytes, max, actual: Some(head.size) };
                 return Err(Refusal::rejected(cause.into()));
@@ -367,18 +368,19 @@ impl Calls {
         Ok(index)
     }
 
-    /// Activates a module when all hosts have compiled it. Returns the activation's index.
+    /// Activates a module when all hosts have compiled it. A machine without limits gets `limits`. Returns the activation's index.
     pub async fn activate_module(
         &self,
         digest: Digest,
         reuse: bool,
+        limits: Limits,
         timeout: Option<Duration>,
     ) -> Result<Index, Refusal> {
         self.readiness.wait(digest, timeout).await;
         let activate = Activate {
             digest: Bytes::copy_from_slice(&digest.0),
             reuse,
-            limits: Some(self.host.settings.machine.limits()),
+            limits: Some(limits.into()),
             engine: engine_name().to_owned(),
         };
         let command = Command { body: Some(Body::Activate(activate)), ..Command::default() };

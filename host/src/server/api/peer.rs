@@ -14,7 +14,8 @@ use telegraft_proto::{
     internal::{
         Call, ConditionReply, ConditionRequest, ForwardRequest, GroupMembers, JoinReply, JoinRequest, MembersReply,
         MembersRequest, NeededModulesReply, NeededModulesRequest, RaftEnd, RaftFrames, ReadReply, ReadRequest,
-        SnapshotInfo, SnapshotRequest, StateForRequest, TransferReply, TransferRequest, peer_server::Peer,
+        ServicesReply, ServicesRequest, SnapshotInfo, SnapshotRequest, StateForRequest, TransferReply, TransferRequest,
+        peer_server::Peer,
     },
     v1::Consistency,
 };
@@ -23,7 +24,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{admission::account_of, forwarded, peer_certificate, snapshot};
 use crate::server::{
-    machines::{Machines, directory_data, engines, replica::Replica, unneeded},
+    machines::{Machines, directory_data, engines, replica::Replica, services, unneeded},
     operations::hosts::Hosts,
     peers::{
         fetch::Fetches,
@@ -156,8 +157,8 @@ impl Peer for PeerService {
             Some(machine) => machine.snapshots.file(index, &name),
             None => self.module(&name, offset).await?,
         };
-        let (path, rate) = (path.ok_or_else(missing)?, self.host.settings.snapshots.send_rate_max);
-        Ok(Response::new(snapshot::send((replica.group.clone(), index, to), &path, offset, rate).await?))
+        let (path, host) = (path.ok_or_else(missing)?, self.host.clone());
+        Ok(Response::new(snapshot::send((replica.group.clone(), index, to), &path, offset, host).await?))
     }
 
     async fn needed_modules(
@@ -171,13 +172,20 @@ impl Peer for PeerService {
         Ok(Response::new(NeededModulesReply { directory_index, digests }))
     }
 
+    async fn services(&self, request: Request<ServicesRequest>) -> Result<Response<ServicesReply>, Status> {
+        identify(request.metadata(), &self.host)?;
+        let groups = request.into_inner().groups.into_iter().collect();
+        Ok(Response::new(ServicesReply { services: services::of_groups(&self.machines, &groups) }))
+    }
+
     async fn members(&self, request: Request<MembersRequest>) -> Result<Response<MembersReply>, Status> {
         identify(request.metadata(), &self.host)?;
         let MembersRequest { groups, timeout_ms } = request.into_inner();
         let deadline = Instant::now() + Duration::from_millis(timeout_ms.min(u64::from(u32::MAX)));
         let groups: BTreeSet<u64> = groups.into_iter().collect();
         let replicas = groups.into_iter().filter_map(|group| self.machines.replica(group));
-        let known = replicas.map(|replica| async move {
+        // One that is catching up would delay the answer.
+        let known = replicas.filter(|replica| replica.votes(self.host.id())).map(|replica| async move {
             replica.until_current(&self.host, deadline).await.ok()?;
             let members = Some(conf_state::to_proto(replica.group.members()));
             Some(GroupMembers { group: replica.group.id, members })

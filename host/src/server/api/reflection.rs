@@ -12,30 +12,31 @@ use std::{
     task::{Context, Poll},
 };
 
+use bytes::Bytes;
 use prost::Message as _;
 use prost_reflect::prost_types::FileDescriptorSet;
 use telegraft_directory::Permission;
-use telegraft_machine::ActiveModule;
-use telegraft_ports::Digest;
-use telegraft_proto::MACHINE_METADATA;
+use telegraft_proto::{MACHINE_METADATA, internal::ModuleService};
 use tonic::{Status, body::Body, server::NamedService, service::Routes};
 use tower::Service;
 
 use super::{own, request::taking_compressed};
-use crate::server::{access::who::Who, machines::Machines, state::refusal::Refusal};
+use crate::server::{
+    access::who::Who,
+    machines::{Machines, services},
+    state::refusal::Refusal,
+};
 
 /// The gRPC reflection service. `ALPHA` chooses version 1alpha of the protocol.
 #[derive(Clone)]
 pub struct Reflection<const ALPHA: bool> {
     machines: Arc<Machines>,
     /// Reflection services by the digests of their modules.
-    built: Arc<Mutex<BTreeMap<Vec<Digest>, Routes>>>,
+    built: Arc<Mutex<BTreeMap<Vec<Bytes>, Routes>>>,
 }
 
 /// Maximum number of reflection services that are cached.
 const BUILT_MAX: usize = 16;
-/// Maximum number of modules that one reflection service describes.
-const MODULES_MAX: usize = 64;
 
 impl<const ALPHA: bool> Reflection<ALPHA> {
     /// Creates the service for the active modules of `machines`.
@@ -47,17 +48,18 @@ impl<const ALPHA: bool> Reflection<ALPHA> {
     /// none is named.
     async fn current(&self, who: &Who, machine: Option<&str>) -> Result<Routes, Refusal> {
         let host = &self.machines.shared().host;
-        let modules: Vec<Arc<ActiveModule>> = match machine {
+        let modules: Vec<ModuleService> = match machine {
             Some(name) => {
                 who.permit(host, Permission::Describe, name)?;
-                self.machines.named(name).await?.reader.active().into_iter().collect()
+                self.machines.named(name).await?.reader.active().as_deref().map(services::of).into_iter().collect()
             }
             None => {
-                let is_visible = |group| who.may(host, Permission::Describe, &host.machine_name(group));
-                self.machines.active_modules(is_visible).into_iter().take(MODULES_MAX).collect()
+                let asks_others = self.machines.some_are_elsewhere();
+                let _turn = if asks_others { Some(host.ports.bounds.begin_inspection().await?) } else { None };
+                services::of_cluster(&self.machines, |name| who.may(host, Permission::Describe, name)).await
             }
         };
-        let digests: Vec<Digest> = modules.iter().map(|active| active.record.digest).collect();
+        let digests: Vec<Bytes> = modules.iter().map(|module| module.digest.clone()).collect();
         let mut built = self.built.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         if let Some(routes) = built.get(&digests) {
             return Ok(routes.clone());
@@ -73,13 +75,13 @@ impl<const ALPHA: bool> Reflection<ALPHA> {
 
     /// Builds the service. Leaves out a module whose definitions contradict those of an earlier one, or that the library
     /// refuses, for example because a message has no name.
-    fn build(modules: &[Arc<ActiveModule>]) -> Result<Routes, Box<dyn Error + Send + Sync>> {
+    fn build(modules: &[ModuleService]) -> Result<Routes, Box<dyn Error + Send + Sync>> {
         let mut files = FileDescriptorSet::default();
         let mut builder = tonic_reflection::server::Builder::configure().include_reflection_service(false);
-        for module in modules.iter().filter(|module| is_accepted(&module.service.bytes)) {
-            if own::add_files(&mut files, FileDescriptorSet::decode(&*module.service.bytes)?) {
+        for module in modules.iter().filter(|module| is_accepted(&module.descriptors)) {
+            if own::add_files(&mut files, FileDescriptorSet::decode(&*module.descriptors)?) {
                 // Register the files as bytes: decoding would drop their custom options.
-                builder = builder.register_encoded_file_descriptor_set(&module.service.bytes);
+                builder = builder.register_encoded_file_descriptor_set(&module.descriptors);
             }
         }
         let builder = builder.register_file_descriptor_set(own::files_beside(&files));

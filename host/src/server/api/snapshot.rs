@@ -1,9 +1,9 @@
-//! Sends the files of snapshots to other hosts, each at a limited rate.
+//! Sends the files of snapshots to other hosts, at a limited rate.
 
 use std::{
     io::SeekFrom,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
@@ -23,6 +23,7 @@ use tonic::Status;
 
 use crate::server::state::{
     group::GroupState,
+    host::HostState,
     refusal::{Cause, Refusal},
 };
 
@@ -34,8 +35,8 @@ const PARTS_WAITING_MAX: usize = 4;
 /// The stream of a file's parts.
 pub type Parts = ReceiverStream<Result<SnapshotChunk, Status>>;
 
-/// Sends a file of a group's snapshot at `index` to another host, from `offset` on, at most `rate` bytes per second. The
-/// snapshot stays until that host has restored it.
+/// Sends a file of a group's snapshot at `index` to another host, from `offset` on. The snapshot stays until
+/// that host has restored it.
 ///
 /// # Errors
 ///
@@ -44,7 +45,7 @@ pub async fn send(
     (group, index, to): (Arc<GroupState>, Index, NodeId),
     path: &Path,
     offset: u64,
-    rate: u64,
+    host: Arc<HostState>,
 ) -> Result<Parts, Refusal> {
     let gone = |e| {
         group.snapshots.withdraw(index);
@@ -56,7 +57,7 @@ pub async fn send(
     let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
     let path = path.to_owned();
     tokio::spawn(async move {
-        let (begun, mut sent) = (Instant::now(), 0_u64);
+        let (begun, mut sent, rate) = (Instant::now(), 0_u64, host.settings.snapshots.send_rate_max);
         loop {
             let part = match read(&mut file).await {
                 Ok(part) if part.is_empty() => return withdraw_if_damaged(&group, index, path).await,
@@ -69,6 +70,12 @@ pub async fn send(
                 }
             };
             sent += part.len() as u64;
+            if let Some(pace) = host.moves.pace()
+                && group.is_paced.load(Relaxed)
+                && !group.members().voters.contains(&to)
+            {
+                pace.take(part.len() as u64).await;
+            }
             group.snapshots.sending(index, to);
             // The receiver is gone.
             if parts.send(Ok(SnapshotChunk { data: part })).await.is_err() {

@@ -62,7 +62,7 @@ pub async fn candidate(
     let candidate = Candidate {
         bytes,
         reuse: head.reuse,
-        limits: Some(calls.host.settings.machine.limits()),
+        limits: Some(calls.host.initial_limits().into()),
         time_us: u64::try_from(now.as_micros()).unwrap_or(u64::MAX),
         entropy: (rand::random(), rand::random()),
     };

@@ -3,7 +3,7 @@
 
 use std::{
     convert::Infallible,
-    sync::{Arc, OnceLock},
+    sync::{Arc, Mutex, OnceLock, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -12,7 +12,8 @@ use telegraft_proto::{
     internal::{
         ConditionReply, ConditionRequest, ForwardReply, ForwardRequest, JoinReply, JoinRequest, MembersReply,
         MembersRequest, NeededModulesReply, NeededModulesRequest, RaftEnd, RaftFrames, ReadReply, ReadRequest,
-        SnapshotChunk, SnapshotInfo, SnapshotRequest, StateForRequest, TransferReply, TransferRequest,
+        ServicesReply, ServicesRequest, SnapshotChunk, SnapshotInfo, SnapshotRequest, StateForRequest, TransferReply,
+        TransferRequest,
         peer_server::{Peer, PeerServer},
     },
     v1::{
@@ -33,6 +34,7 @@ use crate::{
     server::{
         access::credentials::Authenticator,
         listen::{self, Incoming},
+        peers::identity::claimed_address,
         state::{
             connections::Ports,
             identity::Membership,
@@ -47,6 +49,12 @@ pub const ALONE: &str = "this host belongs to no cluster yet. If it is new, crea
                          start it with `--join` and the peer address of a member. If it was a member before, do not run \
                          `init`: its data folder is missing (is the disk mounted?). If the data is lost, run `telegraft cluster replace` \
                          with its old id on another host, and start it with `--join`";
+
+/// How long a host counts as expected after a member has opened a stream to it. Members try twice a second.
+const EXPECTED_LASTS: Duration = Duration::from_secs(3);
+
+/// Time after the start within which a member would have done so. A host that knows no others creates no cluster before.
+const EXPECTED_WITHIN: Duration = Duration::from_millis(750);
 
 /// Time limit for closing connections.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -94,6 +102,10 @@ struct Service {
     create_requests: mpsc::Sender<CreateRequest>,
     started: Instant,
     address: String,
+    /// The earliest time at which a cluster is created.
+    creates_from: Instant,
+    /// The peer address of the member that has last opened a stream to this host, and when.
+    expected_by: Arc<Mutex<Option<(String, Instant)>>>,
 }
 
 impl Waiting {
@@ -110,8 +122,18 @@ impl Waiting {
         let why = Arc::new(watch::Sender::new(ALONE.to_owned()));
         let (create_requests, asked) = mpsc::channel(1);
         let member = Arc::<OnceLock<Membership>>::default();
-        let service =
-            Service { why: why.clone(), member: member.clone(), create_requests, started: Instant::now(), address };
+        let (started, expected_by) = (Instant::now(), Arc::default());
+        let knows_hosts = !settings.hosts.is_empty() || !settings.join.is_empty();
+        let creates_from = if knows_hosts { started } else { started + EXPECTED_WITHIN };
+        let service = Service {
+            why: why.clone(),
+            member: member.clone(),
+            create_requests,
+            started,
+            address,
+            creates_from,
+            expected_by,
+        };
         let (stop, stopped) = watch::channel(());
         let (stop_peers, peers_stopped) = watch::channel(());
         let refusing = service.clone();
@@ -122,11 +144,11 @@ impl Waiting {
                 async move { Ok::<_, Infallible>(answer) }
             }),
         );
-        let told = why.clone();
+        let told = service.clone();
         let health = Router::new().route("/livez", get(async || "ok\n")).route(
             "/readyz",
             get(move || {
-                let why = format!("not ready: {}\n", *told.borrow());
+                let why = format!("not ready: {}\n", told.why());
                 async move { (StatusCode::SERVICE_UNAVAILABLE, why) }
             }),
         );
@@ -167,13 +189,36 @@ impl Waiting {
 
 impl Service {
     fn refusal(&self) -> Refusal {
-        Refusal::new(Cause::NoCluster, self.why.borrow().clone())
+        Refusal::new(Cause::NoCluster, self.why())
+    }
+
+    /// Why this host waits, and what to do.
+    fn why(&self) -> String {
+        self.expected().unwrap_or_else(|| self.why.borrow().clone())
+    }
+
+    /// What to do if this host asks no others, although a cluster has a member at its address. Only they know that it was one.
+    fn expected(&self) -> Option<String> {
+        let expected_by = self.expected_by.lock().unwrap_or_else(PoisonError::into_inner);
+        let (address, at) = expected_by.as_ref()?;
+        (at.elapsed() < EXPECTED_LASTS && *self.why.borrow() == ALONE).then(|| {
+            format!(
+                "the cluster of the host at {address} has a member at this host's address, but this host does not have that \
+                 member's data folder. Is the disk mounted, and is `data_dir` right? If the data is lost, run `telegraft cluster \
+                 replace` with the member's id on another host, and start this one with `--join {address}`. If that cluster \
+                 was given up, stop its remaining hosts before you create another one"
+            )
+        })
     }
 }
 
 #[tonic::async_trait]
 impl Cluster for Service {
     async fn init(&self, request: Request<InitCluster>) -> Result<Response<InitializedCluster>, Status> {
+        tokio::time::sleep_until(self.creates_from.into()).await;
+        if let Some(why) = self.expected() {
+            return Err(Refusal::new(Cause::NotChanged, why).into());
+        }
         let (answer, created) = oneshot::channel();
         let create = CreateRequest { name: request.into_inner().name, answer };
         let stopping = || Refusal::new(Cause::Stopping, "this host is joining a cluster, or stopping");
@@ -196,7 +241,7 @@ impl Cluster for Service {
             client_address: self.address.clone(),
             version: env!("CARGO_PKG_VERSION").into(),
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
-            waiting: self.why.borrow().clone(),
+            waiting: self.why(),
             ..HostStatus::default()
         }))
     }
@@ -220,7 +265,14 @@ impl Cluster for Service {
 
 #[tonic::async_trait]
 impl Peer for Service {
-    async fn raft(&self, _: Request<Streaming<RaftFrames>>) -> Result<Response<RaftEnd>, Status> {
+    async fn raft(&self, request: Request<Streaming<RaftFrames>>) -> Result<Response<RaftEnd>, Status> {
+        if let Some(address) = claimed_address(request.metadata()) {
+            let by = (address.to_owned(), Instant::now());
+            let before = self.expected_by.lock().unwrap_or_else(PoisonError::into_inner).replace(by);
+            if let Some(why) = self.expected().filter(|_| before.is_none()) {
+                tracing::error!("{why}");
+            }
+        }
         Err(self.refusal().into())
     }
 
@@ -257,6 +309,10 @@ impl Peer for Service {
     }
 
     async fn needed_modules(&self, _: Request<NeededModulesRequest>) -> Result<Response<NeededModulesReply>, Status> {
+        Err(self.refusal().into())
+    }
+
+    async fn services(&self, _: Request<ServicesRequest>) -> Result<Response<ServicesReply>, Status> {
         Err(self.refusal().into())
     }
 

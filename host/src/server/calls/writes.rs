@@ -11,7 +11,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_machine::engine_name;
-use telegraft_node::WriteOutcome;
+use telegraft_node::{Input, WriteOutcome};
 use telegraft_ports::WaitsFor;
 use telegraft_proto::internal::{
     Activate, Command, DirectoryCommand, Rollback, SetEngine, command::Body, directory_command::Body as Change,
@@ -157,7 +157,9 @@ impl Writes {
                 Leadership { role: Role::Leader, .. } => self.propose(command.clone(), deadline).await,
                 Leadership { leader: 0, .. } => Attempt::NotApplied,
                 Leadership { leader, .. } => {
-                    let forwarded = self.call_leader(leader, &command, deadline, attempts.has_session).await;
+                    let call = self.call_leader(leader, &command, deadline, attempts.has_session);
+                    let forwarded =
+                        if self.node.is_quiescent() { Box::pin(self.waking(leader, call)).await } else { call.await };
                     self.attempted(forwarded)
                 }
             };
@@ -330,6 +332,21 @@ impl Writes {
             biased;
             forwarded = call => forwarded,
             _ = leadership.wait_for(|now| now.leader != leader && now.leader != 0) => Forwarded::Lost,
+        }
+    }
+
+    /// Waits for a write that a quiescent node has forwarded. If that fails or gets no answer, wakes the node, so that it notices
+    /// the loss of its leader before the idle ones do.
+    async fn waking(&self, leader: NodeId, call: impl Future<Output = Forwarded>) -> Forwarded {
+        let mut call = std::pin::pin!(call);
+        let early = tokio::time::timeout(self.host.settings.raft.election_min, &mut call).await;
+        if self.node.is_quiescent() && !matches!(early, Ok(Forwarded::Answered(_))) {
+            // A node that has stopped does not need it.
+            let _ = self.node.peer(Input::Unreachable(leader)).await;
+        }
+        match early {
+            Ok(forwarded) => forwarded,
+            Err(_) => call.await,
         }
     }
 

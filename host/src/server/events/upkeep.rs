@@ -48,7 +48,7 @@ async fn tick(hub: &Hub) -> Result<(), Refusal> {
         let leader = group.leader();
         // Hosts hear from each other regularly, even if all their groups are quiescent.
         let is_heard = host.peer(leader).is_some_and(|peer| host.silence(&peer) <= host.settings.raft.election_min);
-        let is_led = is_heard || leader == host.id();
+        let is_led = is_heard || leader == host.id() && !group.is_cut_off(host);
         let is_behind = group.positions.commit.load(Relaxed) > through;
         stuck = if has_moved || (is_led && !is_behind) { 0 } else { stuck + 1 };
         if stuck >= STUCK_TICKS_MAX {

@@ -3,12 +3,11 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, PoisonError, RwLock},
-    time::Duration,
 };
 
 use futures::FutureExt as _;
 use telegraft_node::Input;
-use telegraft_raft::{Message, MessageKind, NodeId};
+use telegraft_raft::{Message, MessageKind};
 
 use super::inbox::NodeHandle;
 
@@ -16,10 +15,6 @@ use super::inbox::NodeHandle;
 const WANTED_MAX: usize = 4_096;
 /// Maximum number of peers' requests that are kept for a group that does not run yet.
 const EARLY_MAX: usize = 8;
-/// Number of nodes that are told of a lost host at once, and the pause before the next ones. Their elections would otherwise
-/// overflow the queues to the other hosts.
-const TOLD_AT_ONCE: usize = 128;
-const TELLING_PAUSE: Duration = Duration::from_millis(10);
 
 /// A map from group numbers to nodes. Cheap to clone.
 #[derive(Clone, Default)]
@@ -77,35 +72,8 @@ impl Groups {
         self.0.wanted.lock().unwrap_or_else(PoisonError::into_inner).remove(&group);
     }
 
-    /// The nodes of all groups that are not quiescent, or whose leader is `peer`.
-    pub fn awake_or_led_by(&self, peer: NodeId) -> Vec<NodeHandle> {
-        let groups = self.0.nodes.read().unwrap_or_else(PoisonError::into_inner);
-        groups.values().filter(|node| !node.is_quiescent() || node.group().leader() == peer).cloned().collect()
-    }
-
     /// The nodes of all groups.
     pub fn all(&self) -> Vec<NodeHandle> {
         self.0.nodes.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
     }
-
-    /// Tells each of `nodes` that `peer` cannot be reached. Tells a few at a time, first those that it leads, and leaves the
-    /// others to a task.
-    pub async fn tell_unreachable(mut nodes: Vec<NodeHandle>, peer: NodeId) {
-        nodes.sort_by_cached_key(|node| (node.group().leader() != peer, node.is_quiescent()));
-        let later = nodes.split_off(nodes.len().min(TOLD_AT_ONCE));
-        tell(&nodes, peer).await;
-        if !later.is_empty() {
-            tokio::spawn(async move {
-                for some in later.chunks(TOLD_AT_ONCE) {
-                    tokio::time::sleep(TELLING_PAUSE).await;
-                    tell(some, peer).await;
-                }
-            });
-        }
-    }
-}
-
-async fn tell(nodes: &[NodeHandle], unreachable: NodeId) {
-    // A node that has stopped does not need the input.
-    futures::future::join_all(nodes.iter().map(|node| node.peer(Input::Unreachable(unreachable)))).await;
 }

@@ -41,6 +41,7 @@ use crate::server::state::{
     faults::{Fault, Faults},
     group::GroupState,
     host::HostState,
+    moves::Share,
     next_alarm::NextAlarm,
 };
 
@@ -153,6 +154,7 @@ impl Tasks {
             stop: stop.clone(),
             inbox: Vec::new(),
             members_since: None,
+            share: Share::default(),
         };
         pools.clock.wake(&turn.group, &bell);
         let (turn, turns) = Task::watch("turn", pools.faults.clone(), Box::pin(turn.run()));

@@ -27,7 +27,7 @@ use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_node::{Input, Node, NodeFault, Write};
 use telegraft_ports::{LogReader, LogWrite, Ports};
 use telegraft_proto::internal::{Command, command::Body};
-use telegraft_raft::{Entry, EntryKind, Index, Message, MessageKind, NodeId, Role, Snapshot, StorageError};
+use telegraft_raft::{CatchUp, Entry, EntryKind, Index, Message, MessageKind, NodeId, Role, Snapshot, StorageError};
 use tokio::sync::mpsc;
 
 use super::{
@@ -41,6 +41,7 @@ use crate::server::state::{
     faults::Fault,
     group::{GroupState, Leadership},
     host::HostState,
+    moves::Share,
     space::Level,
     telemetry::meters::METERS,
 };
@@ -165,6 +166,8 @@ pub struct Turn<S: LogReader> {
     pub inbox: Vec<Input<Waiter>>,
     /// Index of the entry that set the published members. `None` if none are published yet.
     pub members_since: Option<Index>,
+    /// The group's use of the rate for moves.
+    pub share: Share,
 }
 
 impl<S: LogReader> Turn<S> {
@@ -206,8 +209,7 @@ impl<S: LogReader> Turn<S> {
             // Read the clock after the inputs: a read that arrived during a pause of this process must not be judged by
             // a time before the pause.
             let lease_now = lease_clock()?;
-            let turned = self.node.turn(lease_now, self.inbox.drain(..), &mut self.ports);
-            if let Err(fault) = turned {
+            if let Err(fault) = self.turn(lease_now, now) {
                 return Box::pin(self.after(fault)).await;
             }
             self.inbox.append(&mut self.ports.reports);
@@ -230,6 +232,21 @@ impl<S: LogReader> Turn<S> {
             }
         }
         Ok(())
+    }
+
+    /// Runs the node once. While a replica moves, limits what its new host gets.
+    fn turn(&mut self, lease_now: Duration, now: Instant) -> Result<(), NodeFault> {
+        if !self.group.is_paced.load(Relaxed) {
+            self.share = Share::default();
+            return self.node.turn(lease_now, self.inbox.drain(..), &mut self.ports);
+        }
+        let (pace, applied) = (self.host.moves.pace(), self.group.positions.applied_bytes.load(Relaxed));
+        let bytes_max = pace.map_or(u64::MAX, |pace| self.share.available(pace, applied, now));
+        self.node.limit_catch_up(Some(CatchUp { bytes_max, by_snapshot: self.group.moves_by_snapshot.load(Relaxed) }));
+        let turned = self.node.turn(lease_now, self.inbox.drain(..), &mut self.ports);
+        let sent = self.node.limit_catch_up(None);
+        pace.inspect(|pace| self.share.spend(pace, applied, sent, now));
+        turned
     }
 
     /// If a machine's log cannot be read, quarantines that replica, and drops its inputs until `stop` is set. Other faults stop

@@ -10,7 +10,7 @@ use telegraft_directory::{DIRECTORY_GROUP, GroupMembers, State, has_replica, is_
 use telegraft_proto::internal::MachineRecord;
 use tokio::task::spawn_blocking;
 
-use super::Machines;
+use super::{Machines, replica::Replica};
 use crate::server::{
     operations::group_members::members_elsewhere,
     state::{
@@ -118,24 +118,31 @@ impl Machines {
     ///
     /// # Errors
     ///
-    /// Fails if a group has no majority, or does not run yet on this host although it should.
+    /// Fails if a group has no majority.
     pub async fn members_now(&self, deadline: Instant) -> Result<Vec<GroupMembers>, Refusal> {
         let host = &self.shared.host;
-        let find = |group| {
-            let missing = || Refusal::new(Cause::Stopping, "this host does not run all machines yet: ask another host");
-            self.replica(group).ok_or_else(missing)
-        };
-        find(DIRECTORY_GROUP)?.until_current(host, deadline).await?;
+        let directory =
+            self.replica(DIRECTORY_GROUP).ok_or_else(|| Refusal::new(Cause::Stopping, "this host is stopping"))?;
+        directory.until_current(host, deadline).await?;
         let state = host.directory.current();
-        let (here, elsewhere): (Vec<_>, Vec<_>) =
-            state.machines.values().partition(|record| has_replica(record, host.id()));
-        let replicas = here.into_iter().map(|record| find(record.group)).collect::<Result<Vec<_>, _>>()?;
+        let (mut replicas, mut elsewhere) = (Vec::new(), Vec::new());
+        for record in state.machines.values() {
+            // A replica that is catching up, or that was replaced, would not learn the members in time.
+            let knows = |one: &Arc<Replica>| {
+                is_everywhere(record) || one.group.leads() || has_replica(record, host.id()) && one.votes(host.id())
+            };
+            match self.replica(record.group).filter(knows) {
+                Some(replica) => replicas.push(replica),
+                None => elsewhere.push(record),
+            }
+        }
         futures::future::try_join_all(replicas.iter().map(|replica| replica.until_current(host, deadline))).await?;
         let known = replicas.iter().map(|one| GroupMembers { group: one.group.id, members: one.group.members() });
         let mut all: Vec<GroupMembers> = known.collect();
         let groups: Vec<u64> = elsewhere.iter().map(|record| record.group).collect();
         let others = members_elsewhere(host, &groups, deadline).await;
-        if let Some(record) = elsewhere.iter().find(|record| others.iter().all(|one| one.group != record.group)) {
+        let is_found = |group| others.binary_search_by_key(&group, |one| one.group).is_ok();
+        if let Some(record) = elsewhere.iter().find(|record| !is_found(record.group)) {
             let message = format!(
                 "no host knows for certain who has the machine {}: see `telegraft status --machine {}`",
                 record.name, record.name

@@ -40,7 +40,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Moves the machines of this host, as long as the host runs.
 pub async fn follow_versions(machines: Arc<Machines>, fetches: Fetches) {
     loop {
-        beat::wait(INTERVAL).await;
+        beat::wait(machines.scan_interval(INTERVAL)).await;
         let has_another =
             |(peer, _): &(Arc<PeerState>, _)| peer.engine().is_some_and(|engine| *engine != *engine_name());
         let differ = machines.shared.host.peers().values().any(has_another);

@@ -15,6 +15,7 @@ mod place;
 pub mod rebuild;
 pub mod replica;
 pub mod restores;
+pub mod services;
 pub mod snapshots;
 pub mod unneeded;
 mod withheld;
@@ -70,6 +71,9 @@ use crate::server::calls::writes::Writes;
 /// Maximum time for which a call waits until its machine runs, and the interval at which it looks.
 const START_PATIENCE: Duration = Duration::from_secs(2);
 const START_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Number of machines that a periodic task looks at in its usual interval.
+const SCANNED_PER_INTERVAL: usize = 2_500;
 
 /// The logs of all groups.
 pub enum Logs {
@@ -388,6 +392,12 @@ impl Machines {
     pub fn all(&self) -> Vec<Arc<Machine>> {
         let running = self.running.read().unwrap_or_else(PoisonError::into_inner);
         running.values().filter_map(|running| running.machine.clone()).collect()
+    }
+
+    /// The interval of a task that looks at all machines: `usual`, or longer if there are thousands, so that idle ones cost little.
+    pub fn scan_interval(&self, usual: Duration) -> Duration {
+        let running = self.running.read().unwrap_or_else(PoisonError::into_inner).len();
+        usual * u32::try_from(1 + running / SCANNED_PER_INTERVAL).unwrap_or(1)
     }
 
     /// The active modules of all machines that run on this host, each once, with that of `main` first.

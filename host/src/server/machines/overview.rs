@@ -71,7 +71,7 @@ impl Machines {
             all.open += u64::from(is_open);
             all.leading += u64::from(group.leads());
             all.quiescent += u64::from(group.is_quiescent());
-            all.without_leader += u64::from(group.leader() == 0);
+            all.without_leader += u64::from(group.leader() == 0 || group.is_cut_off(&machine.host));
             all.halted += u64::from(machine.has_halted());
             all.not_ready += u64::from(not_ready);
             all.apply_lag_max = all.apply_lag_max.max(lag);

@@ -44,7 +44,7 @@ const KEPT: usize = 2;
 pub async fn keep_logs_short(machines: Arc<Machines>) {
     let (mut failed, mut published) = (BTreeMap::<u64, Instant>::new(), BTreeMap::new());
     loop {
-        beat::wait(INTERVAL).await;
+        beat::wait(machines.scan_interval(INTERVAL)).await;
         failed.retain(|_, at| at.elapsed() < RETRY_PAUSE);
         for machine in machines.all() {
             let group = machine.group.id;

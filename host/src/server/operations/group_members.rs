@@ -15,14 +15,20 @@ use crate::server::{peers::identity::introduce, state::host::HostState};
 /// Time limit for one host's answer, so that there is time left to ask another one.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Asks the other hosts for the current members of `groups`. The result lacks the groups of which no host knows them for
-/// certain.
+/// Asks the other hosts for the current members of `groups`. The result is sorted by group, and lacks those of which no
+/// host knows them for certain.
 pub async fn members_elsewhere(host: &HostState, groups: &[u64], deadline: Instant) -> Vec<GroupMembers> {
     let directory = host.directory.current();
     let mut found = BTreeMap::new();
-    for (id, (peer, _)) in host.peers().iter().filter(|(_, (peer, _))| peer.connected()) {
-        let votes = |group: &u64| directory.machines.get(group).is_some_and(|machine| machine.voters.contains(id));
-        let groups: Vec<u64> = groups.iter().copied().filter(|one| !found.contains_key(one) && votes(one)).collect();
+    let connected: Vec<_> =
+        host.peers().values().map(|(peer, _)| peer.clone()).filter(|peer| peer.connected()).collect();
+    // First the hosts that should vote, and then the others: a machine may still be on those.
+    let turns: Vec<_> =
+        [true, false].iter().flat_map(|which| connected.iter().map(|peer| (*which, peer.clone()))).collect();
+    for (should_vote, peer) in turns {
+        let votes = |group: &u64| directory.machines.get(group).map(|record| record.voters.contains(&peer.address.id));
+        let is_asked = |group: &u64| votes(group) == Some(should_vote);
+        let groups: Vec<u64> = groups.iter().copied().filter(|one| !found.contains_key(one) && is_asked(one)).collect();
         if groups.is_empty() {
             continue;
         }

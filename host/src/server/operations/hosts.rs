@@ -32,7 +32,7 @@ const HOSTS_MAX: usize = 64;
 /// Time limit for the directory to record this host's addresses, and pause before the next attempt.
 const KNOWN_TIMEOUT: Duration = Duration::from_secs(5);
 const KNOWN_PAUSE: Duration = Duration::from_secs(1);
-/// How long a drain's progress is reported from this host's own knowledge, before all groups are asked again.
+/// How long the progress of a change is reported from this host's own knowledge, before all groups are asked again.
 const CONFIRMATION_LASTS: Duration = Duration::from_secs(3);
 
 /// A change to a host's part in the cluster.
@@ -64,7 +64,7 @@ pub struct Hosts {
     directory: Writes,
     /// Who requests the changes, for the audit log.
     actor: Option<Actor>,
-    /// When all groups have last confirmed their members for a drain.
+    /// When all groups have last confirmed their members for a change of a host.
     confirmed: Arc<Mutex<Option<Instant>>>,
 }
 
@@ -200,12 +200,7 @@ impl Hosts {
     ) -> Result<Left, Refusal> {
         let (to, checked) = match change {
             Change::Resume => (Standing::Active, None),
-            Change::Replace => {
-                // If there is no majority, only this host's own knowledge can explain the refusal.
-                self.check_lost(id, known)?;
-                self.check_lost(id, &current().await?)?;
-                (Standing::Removed, None)
-            }
+            Change::Replace => return self.replace((id, continues), known, current, deadline).await,
             Change::Drain | Change::Remove => {
                 let (left, checked) = self.drain((id, continues), known, current, deadline).await?;
                 let is_draining = checked.host(id).is_some_and(|host| host.state() == Standing::Draining);
@@ -217,6 +212,30 @@ impl Hosts {
             }
         };
         self.set(id, to, checked.as_deref(), deadline).await.map(|()| Left::default())
+    }
+
+    /// Removes a host whose data is lost, unless it is removed already. Returns the groups in which it is still a voter.
+    async fn replace<F: Future<Output = Result<Vec<GroupMembers>, Refusal>>>(
+        &self,
+        (id, continues): (NodeId, bool),
+        known: &[GroupMembers],
+        current: impl Fn() -> F,
+        deadline: Instant,
+    ) -> Result<Left, Refusal> {
+        if continues {
+            let left = self.left_lately(id, known);
+            return Ok(if let Some(left) = left { left } else { self.left(id, &self.confirm(current()).await?) });
+        }
+        // If there is no majority, only this host's own knowledge can explain the refusal.
+        self.check_lost(id, known)?;
+        let groups = self.confirm(current()).await?;
+        let checked = self.host.directory.current();
+        self.check_lost(id, &groups)?;
+        self.set(id, Standing::Removed, Some(&checked), deadline).await?;
+        // Only then does this host know where the replicas are to be.
+        let mut directory = self.host.directory.subscribe();
+        let _ = tokio::time::timeout_at(deadline.into(), directory.wait_for(|state| state.host(id).is_none())).await;
+        Ok(self.left(id, &groups))
     }
 
     /// Starts draining a host, unless it is draining already. Returns what is left, and the directory's state in which it was draining.
@@ -232,15 +251,10 @@ impl Hosts {
         if !continues {
             // If there is no majority, only this host's own knowledge can explain the refusal.
             state.check_drain(id, |id| self.is_up(id)).map_err(|why| not_changed(why.to_string()))?;
-        } else if let left @ Left { votes: 1.., .. } = self.left(id, known)
-            && !is_active(&state)
-            && self.confirmed().is_some_and(|at| at.elapsed() < CONFIRMATION_LASTS)
-        {
-            // Asking all groups would keep them awake.
+        } else if let Some(left) = self.left_lately(id, known).filter(|_| !is_active(&state)) {
             return Ok((left, state));
         }
-        let mut groups = current().await?;
-        *self.confirmed() = Some(Instant::now());
+        let mut groups = self.confirm(current()).await?;
         let mut state = self.host.directory.current();
         if is_active(&state) && !continues {
             state.check_drain(id, |id| self.is_up(id)).map_err(|why| not_changed(why.to_string()))?;
@@ -253,6 +267,21 @@ impl Hosts {
             return Err(not_changed(state.changed_by_another(id)));
         }
         Ok((self.left(id, &groups), state))
+    }
+
+    /// Waits for the current members of all groups, and records when they were confirmed.
+    async fn confirm(
+        &self,
+        current: impl Future<Output = Result<Vec<GroupMembers>, Refusal>>,
+    ) -> Result<Vec<GroupMembers>, Refusal> {
+        current.await.inspect(|_| *self.confirmed() = Some(Instant::now()))
+    }
+
+    /// What is left as far as this host knows, if something is, and all groups were asked a moment ago. Asking them again and again
+    /// would keep them awake.
+    fn left_lately(&self, id: NodeId, known: &[GroupMembers]) -> Option<Left> {
+        let is_recent = self.confirmed().is_some_and(|at| at.elapsed() < CONFIRMATION_LASTS);
+        Some(self.left(id, known)).filter(|left| is_recent && left.votes > 0)
     }
 
     fn confirmed(&self) -> MutexGuard<'_, Option<Instant>> {

@@ -1,16 +1,18 @@
 //! Makes the members of a group follow the directory: the group's leader changes them, one step at a time, until they
-//! are those that the directory wants. Owns when a step is taken, and how many replicas move at a time;
+//! are those that the directory wants. Owns when a step is taken, and which moves are urgent;
 //! [`Leader::next_step`] decides which one.
 
 use std::{
+    collections::VecDeque,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
 use imbl::ordmap::DiffItem;
-use telegraft_directory::{DIRECTORY_GROUP, Leader, Members, Step, is_everywhere};
+use telegraft_directory::{DIRECTORY_GROUP, Leader, Members, SNAPSHOTS_LEVEL, Step, is_everywhere};
 use telegraft_node::{ReadOutcome, WriteOutcome};
-use telegraft_raft::NodeId;
+use telegraft_raft::{Index, NodeId};
+use tokio::sync::SemaphorePermit;
 
 use crate::server::{
     group::{
@@ -18,10 +20,7 @@ use crate::server::{
         inbox::{Answer, NodeHandle, Refused},
         start::database_bytes,
     },
-    state::{
-        group::GroupState,
-        host::{HostState, MOVES_MAX},
-    },
+    state::{group::GroupState, host::HostState},
 };
 
 /// Interval at which a leader checks for the next step while there is one.
@@ -32,8 +31,16 @@ const STEP_TIME_MAX: Duration = Duration::from_secs(10);
 /// Time after which a new voter that has not caught up no longer keeps the replicas of other groups from moving.
 const MOVE_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// A machine counts as one more move for each of so many bytes, up to [`MOVES_MAX`]: large ones move one at a time.
-const MOVE_BYTES: u64 = 1 << 20;
+/// Size from which a machine moves by snapshot. Its entries would be written to the new host's log, merged there with those of all
+/// other machines several times, and applied again.
+const SNAPSHOT_BYTES_MIN: u64 = 2 << 20;
+
+/// Interval at which a move that waits for others checks whether it has become urgent.
+const URGENCY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Number of intervals by which a learner's log may be behind the leader's when it gets a vote. A number of entries alone would
+/// say little: they may be large.
+const INTERVALS_BEHIND_MAX: usize = 10;
 
 /// Tells each group of this host when its record in the directory changes. Runs as long as the host. (There may be
 /// thousands of groups: they do not all wake with each change.)
@@ -58,18 +65,26 @@ pub async fn follow_directory(host: Arc<HostState>, group: Arc<GroupState>, node
     let mut leadership = group.leadership.subscribe();
     // When the current move got its permit, and the permit while it counts.
     let mut moving = None;
+    // Where the log ended at the last checks.
+    let mut ends = VecDeque::new();
     loop {
         match &mut moving {
             _ if !gets_a_voter(&host, &group) => moving = None,
             None => {
-                let permit = Box::pin(host.moves.acquire_many(weight(&host, &group))).await.ok();
+                // A new leader may find a learner that an earlier one has added.
+                choose_pace(&host, &group, true);
+                let permit = Box::pin(begin_move(&host, &group)).await;
                 moving = Some((Instant::now(), permit));
             }
             Some((begun, permit)) => drop(permit.take_if(|_| begun.elapsed() > MOVE_TIME_MAX)),
         }
-        let is_due = group.leads() && next_step(&host, &group).is_some();
+        choose_pace(&host, &group, moving.as_ref().is_none_or(|(begun, _)| begun.elapsed() <= MOVE_TIME_MAX));
+        ends.push_front(group.positions.last.load(Relaxed));
+        ends.truncate(INTERVALS_BEHIND_MAX);
+        let step = || next_step(&host, &group, ends.back().copied().unwrap_or_default());
+        let is_due = group.leads() && step().is_some();
         // Check that the directory is current: an outdated copy could add a host that has left.
-        let next = if is_due && Box::pin(is_current(&groups)).await { next_step(&host, &group) } else { None };
+        let next = if is_due && Box::pin(is_current(&groups)).await { step() } else { None };
         let busy =
             is_due || moving.is_some() || (group.leads() && wanted(&host, &group).is_some_and(|w| !has(&group, &w)));
         if let Some(next) = next
@@ -79,6 +94,9 @@ pub async fn follow_directory(host: Arc<HostState>, group: Arc<GroupState>, node
         }
         // Without anything to do, sleep until the group's record changes.
         let pause = if busy { INTERVAL } else { Duration::MAX };
+        if !busy {
+            ends = VecDeque::new();
+        }
         let woken = async {
             tokio::select! { () = group.record_changed.notified() => {}, _ = leadership.changed() => {} }
         };
@@ -86,11 +104,47 @@ pub async fn follow_directory(host: Arc<HostState>, group: Arc<GroupState>, node
     }
 }
 
-/// The number of move permits that this machine needs.
-fn weight(host: &HostState, group: &GroupState) -> u32 {
+/// Publishes how a new voter gets its data. If no snapshot could be taken while the move `is_young`, it gets the log after all.
+fn choose_pace(host: &HostState, group: &GroupState, is_young: bool) {
+    let is_paced = is_unhurried(host, group);
+    let by_snapshot = is_paced && (is_young || group.snapshots.index() > 0) && is_large(host, group);
+    group.moves_by_snapshot.store(by_snapshot, Relaxed);
+    group.is_paced.store(is_paced, Relaxed);
+}
+
+/// Whether the machine has so much data that it moves by snapshot.
+fn is_large(host: &HostState, group: &GroupState) -> bool {
     // The newest writes are not in the database's file yet.
     let bytes = database_bytes(&host.settings, group.id).max(group.positions.applied_bytes.load(Relaxed));
-    u32::try_from(1 + bytes / MOVE_BYTES).map_or(MOVES_MAX, |weight| weight.min(MOVES_MAX))
+    bytes >= SNAPSHOT_BYTES_MIN && host.directory.current().level >= SNAPSHOTS_LEVEL
+}
+
+/// Waits until a move may begin, and returns its permit.
+async fn begin_move<'h>(host: &'h HostState, group: &GroupState) -> Option<SemaphorePermit<'h>> {
+    let until_urgent = async {
+        while is_unhurried(host, group) {
+            tokio::time::sleep(URGENCY_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = until_urgent => {}
+        permit = host.moves.begin_paced() => return permit,
+    }
+    // The move may also have been canceled, or have another leader.
+    if gets_a_voter(host, group) { host.moves.begin_urgent().await } else { None }
+}
+
+/// Whether this host leads a machine that is to get another voter, although it has as many as it should, and all are up.
+fn is_unhurried(host: &HostState, group: &GroupState) -> bool {
+    let directory = host.directory.current();
+    let Some(record) = directory.machines.get(&group.id).filter(|record| group.leads() && !is_everywhere(record))
+    else {
+        return false;
+    };
+    let voters = group.members().voters;
+    let is_up = |id: &NodeId| *id == host.id() || host.peer(*id).is_some_and(|peer| peer.connected());
+    voters != record.voters && voters.len() >= record.voters.len() && voters.iter().all(is_up)
 }
 
 /// The members that the directory wants for the group. `None` if it does not know the group.
@@ -123,8 +177,11 @@ async fn is_current(groups: &Groups) -> bool {
     matches!(answer, Ok(Ok(Answer::Outcome(ReadOutcome::At { .. }))))
 }
 
-fn next_step(host: &HostState, group: &GroupState) -> Option<Step> {
-    let match_index = |id| host.peer(id).filter(|peer| peer.connected()).map(|_| group.match_index(id));
+/// The next step. A learner counts as one without any entry until it has that at `needed`.
+fn next_step(host: &HostState, group: &GroupState, needed: Index) -> Option<Step> {
+    let learners = group.members().learners;
+    let counted = |id| Some(group.match_index(id)).filter(|has| *has >= needed || !learners.contains(&id));
+    let match_index = |id| host.peer(id).filter(|peer| peer.connected()).map(|_| counted(id).unwrap_or(0));
     let (members, last_index) = (&group.members(), group.positions.last.load(Relaxed));
     Leader { id: host.id(), members, last_index, match_index: &match_index }.next_step(&wanted(host, group)?)
 }

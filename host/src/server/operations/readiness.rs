@@ -88,8 +88,8 @@ mod tests {
     use telegraft_modules::CHAT;
     use telegraft_proto::internal::{
         ConditionReply, ForwardReply, ForwardRequest, JoinReply, JoinRequest, MembersReply, MembersRequest,
-        NeededModulesReply, NeededModulesRequest, RaftEnd, RaftFrames, ReadReply, ReadRequest, SnapshotChunk,
-        SnapshotInfo, SnapshotRequest, StateForRequest, TransferReply, TransferRequest,
+        NeededModulesReply, NeededModulesRequest, RaftEnd, RaftFrames, ReadReply, ReadRequest, ServicesReply,
+        ServicesRequest, SnapshotChunk, SnapshotInfo, SnapshotRequest, StateForRequest, TransferReply, TransferRequest,
         peer_server::{Peer, PeerServer},
     };
     use telegraft_wasm::CompilerOptions;
@@ -214,6 +214,10 @@ mod tests {
             &self,
             _: Request<NeededModulesRequest>,
         ) -> Result<Response<NeededModulesReply>, Status> {
+            Err(Status::unimplemented("not asked for"))
+        }
+
+        async fn services(&self, _: Request<ServicesRequest>) -> Result<Response<ServicesReply>, Status> {
             Err(Status::unimplemented("not asked for"))
         }
 

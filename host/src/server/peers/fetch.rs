@@ -7,7 +7,7 @@
 //! continue (`machines::engines`).
 
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, PoisonError, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
@@ -29,8 +29,8 @@ use crate::server::{
     state::{host::HostState, space::Space},
 };
 
-/// Maximum number of snapshots of machines that are fetched at once. The leaders of other groups announce theirs again. The
-/// directory does not count: machines wait for its modules.
+/// Maximum number of snapshots that are fetched at once for new replicas, which may get them slowly, and for the others. The
+/// leaders of other groups announce theirs again. The directory does not count: machines wait for its modules.
 const FETCHES_MAX: usize = 2;
 /// How long to wait for the next part of a file.
 const PART_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,12 +52,12 @@ pub struct Fetches {
     pub(super) host: Arc<HostState>,
     groups: Groups,
     accept: Arc<Accept>,
-    /// Groups whose snapshots are being fetched.
-    running: Arc<Mutex<BTreeSet<u64>>>,
+    /// Groups whose snapshots are being fetched, and whether their replicas are new.
+    running: Arc<Mutex<BTreeMap<u64, bool>>>,
 }
 
 /// A group whose snapshot is being fetched, until this is dropped.
-pub(super) struct Running(Arc<Mutex<BTreeSet<u64>>>, u64);
+pub(super) struct Running(Arc<Mutex<BTreeMap<u64, bool>>>, u64);
 
 impl Drop for Running {
     fn drop(&mut self) {
@@ -128,10 +128,14 @@ impl Fetches {
 
     /// Lets the fetching of a group's snapshot begin; `None` while one is being fetched for this group, or too many are.
     pub(super) fn enter(&self, group: u64) -> Option<Running> {
+        let is_new = self.groups.get(group).is_some_and(|node| node.group().positions.commit.load(Relaxed) == 0);
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
-        let of_machines = running.iter().filter(|one| **one != DIRECTORY_GROUP).count();
-        let may_begin = (group == DIRECTORY_GROUP || of_machines < FETCHES_MAX) && running.insert(group);
-        may_begin.then(|| Running(self.running.clone(), group))
+        let alike = running.iter().filter(|(one, was_new)| **one != DIRECTORY_GROUP && **was_new == is_new).count();
+        if running.contains_key(&group) || group != DIRECTORY_GROUP && alike >= FETCHES_MAX {
+            return None;
+        }
+        running.insert(group, is_new);
+        Some(Running(self.running.clone(), group))
     }
 
     async fn fetch(&self, group: u64, mut message: Message) -> anyhow::Result<()> {

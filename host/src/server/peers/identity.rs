@@ -132,6 +132,16 @@ pub fn introduce<T>(request: &mut Request<T>, host: &HostState) {
     add_identity(request.metadata_mut(), host);
 }
 
+/// A request to another host, with this host's identity.
+pub fn introduced<T>(host: &HostState, message: T, timeout: Option<Duration>) -> Request<T> {
+    let mut request = Request::new(message);
+    introduce(&mut request, host);
+    if let Some(timeout) = timeout {
+        request.set_timeout(timeout);
+    }
+    request
+}
+
 /// Whether the caller claims to be a host.
 pub fn is_introduced(headers: &HeaderMap) -> bool {
     headers.contains_key(FROM_KEY)
@@ -140,6 +150,11 @@ pub fn is_introduced(headers: &HeaderMap) -> bool {
 /// The host that the caller claims to be, as [`identify`] reads it.
 pub fn claimed_id(headers: &HeaderMap) -> Option<NodeId> {
     headers.get(FROM_KEY)?.to_str().ok()?.parse().ok()
+}
+
+/// The peer address that the caller claims to have.
+pub fn claimed_address(metadata: &MetadataMap) -> Option<&str> {
+    metadata.get(PEER_ADDRESS_KEY)?.to_str().ok()
 }
 
 /// Adds this host's identity to the metadata of a call.

@@ -22,7 +22,7 @@ use super::{
     fetch::Fetches,
     frame,
     identity::{append_channel, introduce, removed},
-    plausible, refusals, wire,
+    plausible, refusals, silence, wire,
 };
 use crate::{
     server::{
@@ -85,10 +85,8 @@ impl Sender {
                 () = self.carry(self.channel.clone(), &mut urgent, None) => {}
                 () = self.carry(channel, &mut appends, Some(&mut lost)) => {}
             }
-            // Quiescent nodes have sent nothing that could be lost, but the peer's followers may need another leader. The
-            // others are informed if the peer falls silent.
-            Groups::tell_unreachable(self.groups.awake_or_led_by(self.id()), self.id()).await;
             let lasted = begun.elapsed() >= STREAM_LIFE_MIN;
+            silence::stream_ended(&self.host, &self.groups, &self.peer, lasted).await;
             pause = if lasted { RECONNECT_PAUSE_MIN } else { (pause * 2).min(RECONNECT_PAUSE_MAX) };
             tokio::time::sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
             // Drop the messages that waited meanwhile: they are outdated, and the core sends what is needed now.

@@ -10,7 +10,7 @@ use telegraft_node::Contradiction;
 use super::{
     doubts,
     group::GroupState,
-    host::HostState,
+    host::{HostState, PeerState},
     refusal::{Cause, Refusal},
 };
 
@@ -22,6 +22,9 @@ const FIRST_STATE_PATIENCE: Duration = Duration::from_secs(2);
 
 /// The name of a check, and why it fails; `None` if it passes.
 pub type Check = (&'static str, Option<String>);
+
+/// Number of the longest election timeouts after which a node that was awake would know that it has no leader.
+const CUT_OFF_TIMEOUTS: u32 = 2;
 
 impl GroupState {
     /// Whether other hosts answer this one's calls, because it waits for an upgrade of the rest. It leads only if none of them
@@ -61,12 +64,27 @@ impl GroupState {
         self.awaits_first_state().map(refusal).map_or(Ok(()), Err)
     }
 
+    /// Whether this host and the peers that are `up` are a majority of the voters.
+    pub fn has_quorum(&self, host: &HostState, is_up: impl Fn(&PeerState) -> bool) -> bool {
+        let voters = self.members().voters;
+        let up = voters.iter().filter(|id| **id == host.id() || host.peer(**id).is_some_and(|peer| is_up(&peer)));
+        up.count() > voters.len() / 2
+    }
+
+    /// Whether the node is quiescent although no quorum has been heard from for a while. Then it still names its last leader.
+    pub fn is_cut_off(&self, host: &HostState) -> bool {
+        let is_heard = |peer: &PeerState| host.silence(peer) < host.settings.raft.election_max * CUT_OFF_TIMEOUTS;
+        self.is_quiescent()
+            && !host.peers().values().all(|(peer, _)| is_heard(peer))
+            && !self.has_quorum(host, is_heard)
+    }
+
     /// All checks that apply now. The first one that fails is the most likely cause of the others' failure.
     pub fn checks(&self, host: &HostState) -> Vec<Check> {
         if self.is_served_elsewhere(host) {
             return vec![("upgrade", self.moves_here(host))];
         }
-        let (leader, lag) = (self.leader(), self.apply_lag());
+        let (leader, lag) = (if self.is_cut_off(host) { 0 } else { self.leader() }, self.apply_lag());
         let cannot_follow = |doubt: &Contradiction| doubt.by_leader && (leader == 0 || leader == doubt.from);
         let no_leader = || (leader == 0).then(|| host.refused().unwrap_or_else(|| "no leader is known".into()));
         let lags = (lag > READY_LAG_MAX).then(|| format!("{lag} committed entries are not applied yet"));

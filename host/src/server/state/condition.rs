@@ -90,13 +90,19 @@ fn free_in_all(data_dir: &Path) -> Option<u64> {
 /// This host's condition, for the others.
 pub fn of(host: &HostState) -> HostCondition {
     let leads = (!host.stopping.load(Relaxed)).then(|| host.leads.load(Relaxed));
-    HostCondition { disk_full: host.space.is_full(), clock_us: host.clock.now_us(), leads }
+    HostCondition {
+        disk_full: host.space.is_full(),
+        clock_us: host.clock.now_us(),
+        leads,
+        load: Some(host.load.load(Relaxed)),
+    }
 }
 
 /// Takes in what another host says of its condition.
 pub fn heard(host: &HostState, peer: &PeerState, condition: &HostCondition) {
     peer.set_full(condition.disk_full);
     peer.leads.store(condition.leads.unwrap_or(u32::MAX), Relaxed);
+    peer.load.store(condition.load.unwrap_or(u32::MAX), Relaxed);
     let clock = host.clock.origin(condition.clock_us);
     // A host that has just been elected must know the clocks of its voters before its first entry.
     if peer.set_clock(clock).is_none_or(|before| clock.abs_diff(before) > CLOCK_CHANGE_US) {

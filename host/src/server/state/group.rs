@@ -142,6 +142,10 @@ pub struct GroupState {
     pub archive: Archive,
     /// Notified when the group's record in the directory changes.
     pub record_changed: Notify,
+    /// On the leader: whether the data for a new voter is sent at the host's limited rate.
+    pub is_paced: AtomicBool,
+    /// Whether it then begins with a snapshot, even if the log has all entries.
+    pub moves_by_snapshot: AtomicBool,
     /// On the leader: the newest index known to be in each peer's log.
     match_indexes: Mutex<BTreeMap<NodeId, Index>>,
     /// When this value was created.
@@ -176,6 +180,8 @@ impl GroupState {
             snapshots: Snapshots::default(),
             archive: Archive::default(),
             record_changed: Notify::new(),
+            is_paced: AtomicBool::new(false),
+            moves_by_snapshot: AtomicBool::new(false),
             match_indexes: Mutex::default(),
             created: Instant::now(),
             leading_since_ms: AtomicU64::new(0),

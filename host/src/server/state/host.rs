@@ -10,8 +10,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use telegraft_directory::bad_name;
+use telegraft_machine::Limits;
 use telegraft_raft::{Index, NodeId};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tonic::transport::Channel;
 
 use super::{
@@ -21,6 +23,7 @@ use super::{
     damage::Damage,
     directory::DirectoryCopy,
     identity::{Id, Membership},
+    moves::Moves,
     outboxes::Outboxes,
     refusal::{Cause, Refusal},
     space::Space,
@@ -30,9 +33,6 @@ use crate::settings::{HostAddress, Settings};
 
 /// How long a refusal by another host stays valid. That host is asked again at least every second.
 const REFUSAL_LASTS: Duration = Duration::from_secs(2);
-
-/// Maximum number of groups that a host leads and in which replicas move at the same time.
-pub const MOVES_MAX: u32 = 8;
 
 /// The origin of a clock that is not known.
 const UNKNOWN: Origin = Origin::MIN;
@@ -59,6 +59,10 @@ pub struct PeerState {
     engine: Arc<Mutex<Arc<str>>>,
     /// Number of groups that the peer leads; `u32::MAX` if it wants no more of them.
     pub leads: AtomicU32,
+    /// Entries a second of these groups; `u32::MAX` if the peer has not said it.
+    pub load: AtomicU32,
+    /// Set when a stream to the peer ends that it had accepted, until the quiescent nodes are taken care of.
+    pub stream_has_ended: AtomicBool,
     /// Why the peer refuses this host, and when it last did.
     refusal: Mutex<Option<(Arc<str>, Instant)>>,
 }
@@ -68,8 +72,23 @@ impl PeerState {
     pub fn new(address: HostAddress, as_of: Index, channel: Channel) -> Self {
         let (streams, heard_ms, full, engine) = (Arc::default(), Arc::default(), Arc::default(), Arc::default());
         let (for_clients, clock) = (OnceLock::new(), Arc::new(AtomicI64::new(UNKNOWN)));
-        let (leads, refusal) = (AtomicU32::new(u32::MAX), Mutex::default());
-        Self { address, as_of, channel, for_clients, streams, heard_ms, full, clock, engine, leads, refusal }
+        let stream_has_ended = AtomicBool::new(false);
+        let (leads, load, refusal) = (AtomicU32::new(u32::MAX), AtomicU32::new(u32::MAX), Mutex::default());
+        Self {
+            address,
+            as_of,
+            channel,
+            for_clients,
+            streams,
+            heard_ms,
+            full,
+            clock,
+            engine,
+            leads,
+            load,
+            stream_has_ended,
+            refusal,
+        }
     }
 
     /// The same peer with a new address. The streams that it has opened stay.
@@ -168,10 +187,12 @@ pub struct HostState {
     pub damaged_table: watch::Sender<Option<String>>,
     /// Held by the machine whose checkpoint is next. The others wait in the order of their arrival.
     pub checkpoint_turn: tokio::sync::Mutex<()>,
-    /// A permit for each group that this host leads, and in which a new voter is catching up.
-    pub moves: Semaphore,
+    /// The groups that this host leads, and in which a new voter is catching up.
+    pub moves: Moves,
     /// Number of groups that this host leads, as of a moment ago.
     pub leads: AtomicU32,
+    /// Entries a second that these groups have had lately; `u32::MAX` until that is measured.
+    pub load: AtomicU32,
     /// Whether this host was told to stop. Then it must not get leadership again.
     pub stopping: AtomicBool,
     /// Whether other hosts should lead instead of this one.
@@ -189,6 +210,7 @@ impl HostState {
     ) -> Arc<Self> {
         Arc::new(Self {
             subscribers: Subscribers::new(&settings),
+            moves: Moves::new(settings.machine.move_rate_max),
             settings,
             folder_id,
             member,
@@ -204,8 +226,8 @@ impl HostState {
             damage: Damage::default(),
             damaged_table: watch::Sender::new(None),
             checkpoint_turn: tokio::sync::Mutex::default(),
-            moves: Semaphore::new(MOVES_MAX as usize),
             leads: AtomicU32::new(0),
+            load: AtomicU32::new(u32::MAX),
             stopping: AtomicBool::new(false),
             unfit: watch::Sender::default(),
         })
@@ -243,8 +265,17 @@ impl HostState {
 
     /// The refusal of a call to a machine that does not exist. It suggests similar names only if every caller may know them.
     pub fn unknown_machine(&self, name: &str) -> Refusal {
+        if let Some(rule) = bad_name(name).filter(|_| !name.is_empty()) {
+            return Refusal::bad_call(rule);
+        }
         let directory = if self.settings.access.required { Arc::default() } else { self.directory.current() };
         Refusal::new(Cause::NoSuchTarget, directory.unknown_machine(name))
+    }
+
+    /// The limits of a machine that has none yet: the cluster's defaults, and else those in this host's settings.
+    pub fn initial_limits(&self) -> Limits {
+        let of_cluster = self.directory.current().default_limits.unwrap_or_default();
+        Limits::from(&of_cluster).or(Limits::from(&self.settings.machine.limits()).effective())
     }
 
     /// This host's id.

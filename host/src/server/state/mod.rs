@@ -24,6 +24,7 @@ pub mod group;
 pub mod host;
 pub mod identity;
 pub mod memory;
+pub mod moves;
 pub mod next_alarm;
 pub mod outboxes;
 pub mod queue;
