@@ -21,7 +21,7 @@ const IDLE_AFTER: Duration = Duration::from_secs(30);
 /// The same for a machine with so few entries that it may only have been created. Thousands may be created at once, and much of
 /// the memory that they have had at the same time cannot be returned.
 const NEW_IDLE_AFTER: Duration = Duration::from_secs(1);
-const NEW_ENTRIES_MAX: u64 = 8;
+const NEW_ENTRIES_MAX: u64 = 7;
 /// Interval between two searches for idle machines.
 const INTERVAL: Duration = Duration::from_secs(1);
 
