@@ -68,14 +68,17 @@ pub trait Responder {
 ///
 /// Two writes may wait at one index, if they were proposed in different terms in which this node led. Which of them
 /// takes the index is not known until the index is applied: the log of a newer leader may overwrite the newer entry and
-/// bring the older one back (Raft, figure 8). So no client is told "replaced" before an entry is applied there.
+/// bring the older one back (Raft, figure 8). So no client is told "replaced" before an entry is applied there, or one
+/// of a later term before it: the terms in a log never decrease. On an idle machine, that may be the last entry for long.
 pub(crate) struct Pending<R> {
     waiting: BTreeMap<(Index, Term), R>,
+    /// The term of the newest applied entry.
+    applied_term: Term,
 }
 
 impl<R: Responder> Pending<R> {
     pub(crate) fn new() -> Self {
-        Self { waiting: BTreeMap::new() }
+        Self { waiting: BTreeMap::new(), applied_term: 0 }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -104,7 +107,7 @@ impl<R: Responder> Pending<R> {
         while let Some(first) = self.waiting.first_entry() {
             let (waiting_index, waiting_term) = *first.key();
             if waiting_index > index {
-                return;
+                break;
             }
             let responder = first.remove();
             responder.respond(match outcome.take_if(|_| (waiting_index, waiting_term) == (index, term)) {
@@ -112,6 +115,10 @@ impl<R: Responder> Pending<R> {
                 None if waiting_index == index => WriteOutcome::Replaced,
                 None => WriteOutcome::Unknown,
             });
+        }
+        if std::mem::replace(&mut self.applied_term, term) < term {
+            let outdated = self.waiting.extract_if(.., |(_, waiting_term), _| *waiting_term < term);
+            outdated.for_each(|(_, responder)| responder.respond(WriteOutcome::Replaced));
         }
     }
 }
@@ -194,5 +201,16 @@ mod tests {
         pending.skipped_to(5);
         assert_eq!(*answers.borrow(), [(1, WriteOutcome::Unknown)]);
         assert_eq!(pending.len(), 1);
+    }
+
+    #[test]
+    fn a_write_beyond_an_applied_entry_of_a_later_term_is_replaced() {
+        let (answers, mut pending) = (Answers::default(), Pending::new());
+        pending.add(6, 1, Note(1, answers.clone()));
+        pending.add(7, 2, Note(2, answers.clone()));
+        pending.applied(4, 1, ok());
+        assert!(answers.borrow().is_empty());
+        pending.applied(5, 2, ok());
+        assert_eq!(*answers.borrow(), [(1, WriteOutcome::Replaced)]);
     }
 }
