@@ -69,14 +69,15 @@ fn need_of_own(method: &str) -> Option<Need> {
         ("Telegraft", "Locate") => Need::Call(Describe),
         ("Telegraft", "ClientStream") => Need::Stream,
         ("Modules", "Describe") => OfMachine(Describe),
-        ("Modules", "List")
-        | ("Machines", "List" | "Limits" | "DefaultLimits" | "History")
-        | ("Cluster", "Status" | "Hosts") => OfMachine(Inspect),
+        ("Modules", "List") | ("Machines", "List" | "Limits" | "History") | ("Cluster", "Status" | "Hosts") => {
+            OfMachine(Inspect)
+        }
         ("Modules", "Upload" | "Activate" | "DryRun" | "Rehearse" | "Rollback" | "Remove" | "Prune") => {
             OfMachine(Modules)
         }
         ("Machines", "Create" | "Drop" | "Rename" | "SetLimits" | "Snapshot" | "Rebuild")
         | ("Cluster", "TransferLeader") => OfMachine(Machines),
+        ("Machines", "DefaultLimits") => OfCluster(Inspect),
         ("Machines", "SetDefaultLimits") => OfCluster(Machines),
         ("Alarms", "List") => OfMachine(Inspect),
         ("Alarms", "Change") => OfMachine(Machines),
