@@ -1,15 +1,23 @@
 //! Measures the parts of a write's cost: the log's synced write, and the machine's apply with a fresh instance per
 //! entry and with a reused one, each with and without the effect digest, for several batch sizes and numbers of chats.
-//! Also a whole write of one client on three nodes, without a network.
+//! Also a whole write of one client on three nodes, without a network, and the floor under the creation of machines.
 //! Compare only rows of one run; absolute numbers depend on the computer.
 
 mod chat;
 mod nodes;
 
-use std::{cell::RefCell, sync::mpsc::channel, thread};
+use std::{
+    cell::RefCell,
+    sync::{
+        atomic::{AtomicU64, Ordering::Relaxed},
+        mpsc::channel,
+    },
+    thread,
+};
 
 use bytes::Bytes;
 use criterion::{BatchSize, Bencher, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
+use rusqlite::Connection;
 use telegraft_machine::SqliteMachine;
 use telegraft_ports::{LogWrite, LogWriter, Machine, MachineFault, Outcome};
 use telegraft_raft::{Entry, EntryKind, HardState, Index};
@@ -125,5 +133,28 @@ fn one_client(criterion: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(benches, log_write, apply, apply_to_chats, one_client);
+/// Measures the least that creating a machine with three replicas can cost: plain SQLite creates three databases with the chat's
+/// tables, and closes them. Several are created at a time, so that all cores work while others wait for the disk.
+fn create_floor(criterion: &mut Criterion) {
+    const MACHINES: u64 = 8;
+    let chat = Chat::new(false, 1);
+    let database = Connection::open(chat.folder.path().join("machine/machine.db")).expect("the chat's database");
+    let of_chat = "SELECT group_concat(sql, ';') FROM sqlite_schema WHERE substr(tbl_name, 1, 11) <> '_telegraft_'";
+    let tables: String = database.query_row(of_chat, [], |row| row.get(0)).expect("the chat's tables");
+    let script = format!("PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; BEGIN; {tables}; COMMIT");
+    let numbers = AtomicU64::new(0);
+    let create = || {
+        let folder = chat.folder.path().join(numbers.fetch_add(1, Relaxed).to_string());
+        std::fs::create_dir(&folder).expect("a folder");
+        Connection::open(folder.join("plain.db")).and_then(|new| new.execute_batch(&script)).expect("a new database");
+    };
+    let mut group = criterion.benchmark_group("create_floor");
+    group.throughput(Throughput::Elements(MACHINES)).sample_size(50);
+    group.bench_function("plain_sqlite", |bencher| {
+        bencher.iter(|| thread::scope(|scope| (0..3 * MACHINES).for_each(|_| drop(scope.spawn(create)))));
+    });
+    group.finish();
+}
+
+criterion_group!(benches, log_write, apply, apply_to_chats, one_client, create_floor);
 criterion_main!(benches);

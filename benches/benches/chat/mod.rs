@@ -28,7 +28,9 @@ pub struct Chat {
     next: Index,
     user_id: String,
     chat_ids: Vec<String>,
-    _folder: tempfile::TempDir,
+    /// Has the machine's data, in `machine`.
+    #[allow(dead_code, reason = "not all benchmarks read it")]
+    pub folder: tempfile::TempDir,
 }
 
 impl Chat {
@@ -38,7 +40,7 @@ impl Chat {
         let path = folder.path().join("machine");
         std::fs::create_dir_all(&path).expect("a folder");
         let (machine, _reader) = telegraft_machine::open(compiler, &path).expect("a machine");
-        let mut chat = Self { machine, next: 1, user_id: String::new(), chat_ids: Vec::new(), _folder: folder };
+        let mut chat = Self { machine, next: 1, user_id: String::new(), chat_ids: Vec::new(), folder };
         let digest = Bytes::copy_from_slice(&Digest::of(telegraft_modules::CHAT).0);
         chat.apply(Body::ModuleChunk(ModuleChunk {
             digest: digest.clone(),

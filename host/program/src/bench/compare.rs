@@ -117,6 +117,14 @@ enum System {
     Reuse,
     /// Telegraft with reused instances and calls that change nothing
     Floor,
+    /// The same calls with fresh instances
+    FreshFloor,
+}
+
+impl System {
+    fn is_floor(self) -> bool {
+        matches!(self, Self::Floor | Self::FreshFloor)
+    }
 }
 
 /// `telegraft bench etcd`
@@ -166,8 +174,8 @@ pub async fn run(args: &CompareArgs, timeout: Timeout, output: Output) -> Result
     let mut turns = Vec::new();
     for &row in if args.rows.is_empty() { Row::value_variants() } else { &args.rows } {
         let mut round = Vec::new();
-        for &system in args.systems.iter().filter(|system| **system != System::Floor || row.has_floor()) {
-            let is_kv = system == System::Floor || matches!(row, Row::Linearizable | Row::Local);
+        for &system in args.systems.iter().filter(|system| !system.is_floor() || row.has_floor()) {
+            let is_kv = system.is_floor() || matches!(row, Row::Linearizable | Row::Local);
             round.push((row, system, read(if is_kv { &kv } else { &args.module })?));
         }
         // The row failover repeats its runs on one cluster.
@@ -183,7 +191,7 @@ pub async fn run(args: &CompareArgs, timeout: Timeout, output: Output) -> Result
         results.entry(row).or_default().entry(system).or_default().extend(cluster.check().and(runs)?);
     }
     let medians = medians(&results);
-    stderr_line(table(&medians));
+    stderr_line(table(&medians, &args.systems));
     let line = json!({
         "etcd_version": version, "rounds": args.rounds, "seconds": args.seconds, "kills": args.kills,
         "preload": args.preload, "cores": std::thread::available_parallelism().ok(),
@@ -205,8 +213,9 @@ async fn turn(
     let (api, written_bytes) = match system {
         System::Etcd => (Api::Etcd, VALUE_BYTES),
         _ => {
-            let (_, api) = install(&cluster.addresses, Some(module), system != System::Fresh, timeout).await?;
-            if system == System::Floor { (Api::Floor, VALUE_BYTES) } else { (api, MESSAGE_BYTES) }
+            let reuse = matches!(system, System::Reuse | System::Floor);
+            let (_, api) = install(&cluster.addresses, Some(module), reuse, timeout).await?;
+            if system.is_floor() { (Api::Floor, VALUE_BYTES) } else { (api, MESSAGE_BYTES) }
         }
     };
     let payload_bytes = if plan.reads_percent > 0 { SMALL_VALUE_BYTES } else { written_bytes };
@@ -227,7 +236,7 @@ async fn turn(
         };
         let figures = row.figures().iter().chain(&[("errors", "errors")]);
         let figures: Vec<String> = figures.map(|(key, name)| format!("{} {name}", shown(run[key].as_f64()))).collect();
-        stderr_line(format_args!("{:<12} {:<5}  {}", name_of(&row), name_of(&system), figures.join(", ")));
+        stderr_line(format_args!("{:<12} {:<11}  {}", name_of(&row), name_of(&system), figures.join(", ")));
         runs.push(run);
     }
     Ok(runs)
@@ -242,7 +251,7 @@ fn take_a_core() -> Arc<()> {
     guard
 }
 
-/// By row and figure: each system's median, and its ratio to etcd's. Also the sums of the errors.
+/// By row and figure: each system's median and range, and its ratio to etcd's. Also the sums of the errors.
 fn medians(results: &Results) -> Value {
     let mut all = json!({});
     for (row, systems) in results {
@@ -254,6 +263,9 @@ fn medians(results: &Results) -> Value {
                 let figures = |runs: &Vec<Value>| runs.iter().filter_map(|run| run[key].as_f64()).collect();
                 let of = |runs: &Vec<Value>| Some(median(figures(runs))).filter(|median| !median.is_nan());
                 of_row[key][&name] = json!(of(runs).map(|own| rounded(own, 3)));
+                let own: Vec<f64> = figures(runs);
+                let range = [f64::min, f64::max].map(|end| own.iter().copied().reduce(end));
+                of_row[key][format!("{name}_range")] = json!(range);
                 if let Some((own, etcd)) = of(runs).zip(systems.get(&System::Etcd).and_then(of))
                     && *system != System::Etcd
                 {
@@ -265,19 +277,25 @@ fn medians(results: &Results) -> Value {
     all
 }
 
-fn table(medians: &Value) -> String {
+fn table(medians: &Value, systems: &[System]) -> String {
+    // The key of each column, and its heading.
+    let of_system = |system: &System| {
+        let ratio = (*system != System::Etcd).then(|| (format!("{}_ratio", name_of(system)), "ratio".to_owned()));
+        [(name_of(system), name_of(system))].into_iter().chain(ratio)
+    };
+    let (columns, headings): (Vec<String>, Vec<String>) = systems.iter().flat_map(of_system).unzip();
     let mut lines = Vec::new();
     for row in Row::value_variants() {
         let Some(of_row) = medians.get(name_of(row)) else { continue };
         let title = row.to_possible_value().and_then(|value| Some(value.get_help()?.to_string())).unwrap_or_default();
         let has_errors = of_row["errors"].as_object().is_some_and(|errors| errors.values().any(|count| count != 0));
         for (key, name) in row.figures().iter().chain(has_errors.then_some(&("errors", "failed attempts"))) {
-            let columns = ["etcd", "fresh", "fresh_ratio", "reuse", "reuse_ratio", "floor", "floor_ratio"];
-            lines
-                .push((format!("{title}: {name}"), columns.map(|column| shown(of_row[key][column].as_f64())).to_vec()));
+            let figures = columns.iter().map(|column| shown(of_row[key][column].as_f64()));
+            lines.push((format!("{title}: {name}"), figures.collect()));
         }
     }
-    report::table(&["", "etcd", "fresh", "ratio", "reuse", "ratio", "floor", "ratio"], lines.into_iter())
+    let headings: Vec<&str> = [""].into_iter().chain(headings.iter().map(String::as_str)).collect();
+    report::table(&headings, lines.into_iter())
 }
 
 #[cfg(test)]
@@ -289,8 +307,14 @@ mod tests {
         let runs = |rates: &[u32]| rates.iter().map(|rate| json!({ RATE.0: rate, "errors": 1 })).collect();
         let systems = [(System::Etcd, runs(&[1_000, 9_000, 2_000])), (System::Reuse, runs(&[9_000, 0, 2_000, 4_000]))];
         let medians = medians(&Results::from([(Row::Clients64, systems.into())]));
-        assert_eq!(medians["64"][RATE.0], json!({ "etcd": 2000.0, "reuse": 3000.0, "reuse_ratio": 1.5 }));
-        let table = table(&medians).split_whitespace().collect::<Vec<_>>().join(" ");
+        let expected = json!({
+            "etcd": 2000.0, "etcd_range": [1000.0, 9000.0], "reuse": 3000.0, "reuse_range": [0.0, 9000.0], "reuse_ratio": 1.5,
+        });
+        assert_eq!(medians["64"][RATE.0], expected);
+        let table = table(&medians, &[System::Etcd, System::Fresh, System::Reuse])
+            .split_whitespace()
+            .collect::<Vec<_>>()
+            .join(" ");
         assert!(table.contains("64 clients: calls/s 2,000 - - 3,000 1.50"), "{table}");
         assert!(table.contains("p50 ms - - - - -") && table.contains("failed attempts 3 - - 4 -"), "{table}");
     }

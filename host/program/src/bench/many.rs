@@ -8,10 +8,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures::future::{join_all, try_join_all};
+use futures::{StreamExt as _, future::try_join_all, stream};
 use serde_json::{Value, json};
 use telegraft_directory::MACHINES_MAX;
-use telegraft_proto::v1::CreateMachine;
+use telegraft_proto::v1::{
+    CreateMachine, HostStatus, MachineStatus, TransferLeadership, cluster_client::ClusterClient,
+};
 
 use super::{
     cluster::{Cluster, LEADER_LIMIT, led_by},
@@ -36,6 +38,10 @@ const CLOSING_TIME: Duration = Duration::from_secs(40);
 const IDLE_TIME: Duration = Duration::from_secs(10);
 /// Maximum number of machines that get writes.
 const ACTIVE_MAX: usize = 1_000;
+/// The share of them that a host is given before it is killed.
+const LED_PERCENT: usize = 60;
+/// Pause between two questions whether a host has applied all entries.
+const APPLIED_POLL: Duration = Duration::from_millis(250);
 /// Number of times that the writes are measured. The runs take turns, so that other work on this computer affects all of them.
 const ROUNDS: u32 = 2;
 
@@ -55,9 +61,12 @@ pub async fn run(
     let mut results = measure::idle(cluster, CLOSING_TIME, IDLE_TIME).await?;
     let active = ACTIVE_MAX.min(count as usize);
     let (mut rates, mut runs) = (BTreeMap::from([1, 8.min(active), active].map(|spread| (spread, 0.0))), Vec::new());
+    let opened = open(&cluster.addresses, active).await?;
+    stderr_line(format_args!("all hosts had applied a first write to {active} idle machines after {opened:.1?}"));
     for _ in 0..ROUNDS {
         for (spread, rate) in &mut rates {
             let workload = Workload::set_up(Api::Machines(*spread), Data::default(), &cluster.addresses).await?;
+            until_applied(&cluster.addresses).await?;
             let run = measure::load(cluster, &workload, plan).await?;
             *rate += (run.figure("operations_per_second").unwrap_or(0.0) / f64::from(ROUNDS)).round();
             runs.push(run);
@@ -76,7 +85,7 @@ pub async fn run(
     stderr_line(format_args!("a host was ready {ready:.1?} after its restart"));
     let more = json!({
         "writes_per_second": rates, "shares_of_one_machine": ratios, "machines": count, "created_per_second": per_second.round(),
-        "ready_after_restart_ms": milliseconds(ready),
+        "opened_ms": milliseconds(opened), "ready_after_restart_ms": milliseconds(ready),
     });
     merge(&mut results, more);
     Ok((results, runs))
@@ -98,13 +107,54 @@ async fn until_compared(address: &str) {
     }
 }
 
-/// Writes to all active machines at once, kills the host that leads the most of them, and writes to all again. Returns that
+/// Writes to so many machines. Returns how long it took until all hosts had opened them.
+async fn open(addresses: &[String], count: usize) -> Result<Duration, Failure> {
+    let begun = Instant::now();
+    Workload::set_up(Api::Machines(count), Data::default(), addresses).await?;
+    until_applied(addresses).await.map(|()| begun.elapsed())
+}
+
+/// Waits until the hosts have applied and committed all entries. A write is answered before its followers have, and their work would
+/// count in the next run.
+async fn until_applied(addresses: &[String]) -> Result<(), Failure> {
+    let deadline = Instant::now() + CREATION_LIMIT;
+    for address in addresses {
+        let connection = Connection::to_any(std::slice::from_ref(address), Timeout::default()).await?;
+        // Later entries do not count: thousands of machines have checkpoints all the time.
+        let ends: BTreeMap<_, _> =
+            status(&connection).await?.machines.into_iter().map(|one| (one.machine, one.last_index)).collect();
+        let is_behind = |one: &MachineStatus| ends.get(&one.machine).is_some_and(|end| one.applied_index < *end);
+        while status(&connection).await?.machines.iter().any(is_behind) && Instant::now() < deadline {
+            tokio::time::sleep(APPLIED_POLL).await;
+        }
+    }
+    Ok(())
+}
+
+async fn status(connection: &Connection) -> Result<HostStatus, Failure> {
+    connection.status(false).await.map_err(|status| Failure::of_read("asking for a host's status", &status))
+}
+
+/// Has a host lead half of these machines, or somewhat more: it soon hands some back.
+async fn lead_half(address: &String, names: &[String]) -> Result<(), Failure> {
+    let connection = Connection::to_any(std::slice::from_ref(address), Timeout::default()).await?;
+    let (to, led) = (status(&connection).await?.host_id, led_by(address).await.unwrap_or_default());
+    let (own, others): (Vec<_>, Vec<_>) = names.iter().partition(|name| led.contains(name));
+    let transfers = others.into_iter().take((names.len() * LED_PERCENT / 100).saturating_sub(own.len())).map(|name| {
+        let request = connection.request(TransferLeadership { machine: name.clone(), to });
+        let mut client = ClusterClient::new(connection.channel.clone());
+        // The results say how many it leads.
+        async move { drop(client.transfer_leader(request).await) }
+    });
+    stream::iter(transfers).buffer_unordered(CREATORS).count().await;
+    Ok(())
+}
+
+/// Writes to all active machines at once, kills a host that leads half of them, and writes to all again. Returns that
 /// host, and the results.
 async fn fail_over(cluster: &mut Cluster, active: usize) -> Result<(usize, Value), Failure> {
     let names: Vec<String> = (0..active).map(machine_name).collect();
-    let led = join_all(cluster.addresses.iter().map(|address| led_by(address))).await;
-    let counts = led.iter().map(|led| led.iter().flatten().filter(|name| names.contains(name)).count());
-    let (host, led) = counts.enumerate().max_by_key(|(_, count)| *count).unwrap_or_default();
+    let host = cluster.addresses.len() - 1;
     let mut links = Link::to_each(&cluster.addresses, false, LEADER_LIMIT)?;
     links.remove(host);
     let write_to_all = async || {
@@ -113,10 +163,13 @@ async fn fail_over(cluster: &mut Cluster, active: usize) -> Result<(usize, Value
     };
     let begun = Instant::now();
     write_to_all().await?;
+    let before = begun.elapsed();
+    lead_half(&cluster.addresses[host], &names).await?;
+    let led = led_by(&cluster.addresses[host]).await.iter().flatten().filter(|name| names.contains(name)).count();
     let killed = Instant::now();
     cluster.end(host, Loss::Killed).await?;
     write_to_all().await?;
-    let (before, after) = (killed - begun, killed.elapsed());
+    let after = killed.elapsed();
     stderr_line(format_args!(
         "the leader of {led} of {active} active machines was killed; all had taken a write {after:.1?} later \
          ({before:.1?} without a kill)"
