@@ -27,7 +27,7 @@ use tokio::{sync::mpsc, time::Sleep};
 
 use super::{
     inbox::{Done, DoneSender, MachineWork},
-    open::{OpenMachines, Place},
+    open::{OpenMachines, Place, Uncommitted},
 };
 use crate::server::state::{
     faults::Fault,
@@ -55,6 +55,11 @@ const AHEAD_MAX: Duration = Duration::from_millis(250);
 /// the more entries share the pages that its commit writes.
 const BUSY_ENTRIES: u64 = 256;
 const BUSY_AHEAD_MAX: Duration = Duration::from_secs(1);
+
+/// Time for which a transaction stays open for each of the host's machines that has one, if that is longer, and its maximum. A
+/// commit costs more than a write, and among many machines, each gets its writes one by one.
+const AHEAD_PER_TRANSACTION: Duration = Duration::from_millis(5);
+const SHARED_AHEAD_MAX: Duration = Duration::from_secs(5);
 
 /// Pause before a machine that lacks a module tries the next entry again. The directory, which has the modules, is applied
 /// independently of the machine's group.
@@ -171,12 +176,23 @@ struct Applier {
 struct CommitDue {
     timer: Pin<Box<Sleep>>,
     was_postponed: bool,
+    _counted: Uncommitted,
 }
 
 impl CommitDue {
-    fn new() -> Self {
-        Self { timer: Box::pin(tokio::time::sleep(AHEAD_MAX)), was_postponed: false }
+    fn new(open: &OpenMachines) -> Self {
+        Self {
+            timer: Box::pin(tokio::time::sleep(AHEAD_MAX)),
+            was_postponed: false,
+            _counted: open.begin_transaction(),
+        }
     }
+}
+
+/// How long a transaction with so many entries stays open, on a host with so many `transactions`.
+fn open_for(entries: u64, transactions: u32) -> Duration {
+    let own = if entries >= BUSY_ENTRIES { BUSY_AHEAD_MAX } else { AHEAD_MAX };
+    (AHEAD_PER_TRANSACTION * transactions).clamp(own, SHARED_AHEAD_MAX)
 }
 
 impl Applier {
@@ -241,7 +257,7 @@ impl Applier {
         }
         let is_open = visible < self.machine.applied_index();
         let due = self.commit_due.take();
-        self.commit_due = is_open.then(|| due.unwrap_or_else(CommitDue::new));
+        self.commit_due = is_open.then(|| due.unwrap_or_else(|| CommitDue::new(&self.open)));
         // If the queue has no room for all proposals, the newest are sent: only the last answer to a checkpoint counts. If
         // that one is lost too, the next checkpoint asks for it again.
         let asked = self.machine.take_proposals();
@@ -260,13 +276,14 @@ impl Applier {
         Ok(())
     }
 
-    /// Commits a transaction that is due, or postpones that once if it has many entries.
+    /// Commits a transaction that is due, or postpones that once if it has many entries, or the host many transactions.
     fn show_unless_busy(&mut self) -> Result<(), Fault> {
-        let is_busy = self.machine.applied_index().saturating_sub(self.machine.visible_index()) >= BUSY_ENTRIES;
-        let Some(due) = self.commit_due.as_mut().filter(|due| is_busy && !due.was_postponed) else {
+        let entries = self.machine.applied_index().saturating_sub(self.machine.visible_index());
+        let longer = open_for(entries, self.open.transactions()) - AHEAD_MAX;
+        let Some(due) = self.commit_due.as_mut().filter(|due| !longer.is_zero() && !due.was_postponed) else {
             return self.show();
         };
-        let later = due.timer.deadline() + (BUSY_AHEAD_MAX - AHEAD_MAX);
+        let later = due.timer.deadline() + longer;
         due.timer.as_mut().reset(later);
         due.was_postponed = true;
         Ok(())

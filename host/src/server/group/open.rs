@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, VecDeque},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicU32, AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -38,6 +38,8 @@ struct Inner {
     max: usize,
     /// Machines closed since freed memory was last returned to the operating system.
     closed: AtomicUsize,
+    /// Number of machines with an open transaction.
+    transactions: AtomicU32,
     state: Mutex<State>,
 }
 
@@ -55,10 +57,31 @@ pub struct Place {
     group: Arc<GroupState>,
 }
 
+/// Counts a machine's open transaction until it is dropped.
+pub struct Uncommitted(OpenMachines);
+
+impl Drop for Uncommitted {
+    fn drop(&mut self) {
+        self.0.0.transactions.fetch_sub(1, Relaxed);
+    }
+}
+
 impl OpenMachines {
     /// Allows at most `max` machines to be open.
     pub fn new(max: usize) -> Self {
-        Self(Arc::new(Inner { max: max.max(1), closed: AtomicUsize::new(0), state: Mutex::default() }))
+        let (closed, transactions, state) = Default::default();
+        Self(Arc::new(Inner { max: max.max(1), closed, transactions, state }))
+    }
+
+    /// Counts a transaction that a machine leaves open.
+    pub fn begin_transaction(&self) -> Uncommitted {
+        self.0.transactions.fetch_add(1, Relaxed);
+        Uncommitted(self.clone())
+    }
+
+    /// Number of machines with an open transaction.
+    pub fn transactions(&self) -> u32 {
+        self.0.transactions.load(Relaxed)
     }
 
     /// Returns a place if there is room for another machine.

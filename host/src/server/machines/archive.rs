@@ -109,6 +109,7 @@ impl Progress {
     async fn catch_up(&mut self, place: &Place, machines: &Machines, machine: &Arc<Machine>) -> anyhow::Result<bool> {
         let group = &machine.group;
         ensure!(!group.has_forked(), "this host's log has forked or is damaged");
+        group.refresh().await;
         let (applied, through) = (group.applied_index(), group.archive.through.load(Relaxed));
         if through.min(self.restorable) >= applied {
             return Ok(true);
