@@ -423,3 +423,19 @@ async fn a_host_that_may_have_missed_a_drain_does_not_confirm_a_resume_alone() -
     ensure!(ran.code != 0 && ran.stderr.contains("changing host 2"), "{}{}", ran.stdout, ran.stderr);
     cluster.passed()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_second_host_on_the_folder_of_one_that_waits_is_refused() -> Result<()> {
+    let mut cluster = Cluster::prepare(Plan { hosts: 2, ..Plan::default() }).await?;
+    let folder = cluster.host(1)?.data_dir();
+    cluster.host_mut(1)?.start()?;
+    let identity = until("its identity", PATIENCE, async || Ok(fs::read(folder.join("identity"))?)).await?;
+    fs::remove_dir(cluster.host(2)?.data_dir())?;
+    std::os::unix::fs::symlink(&folder, cluster.host(2)?.data_dir())?;
+    let second = cluster.host_mut(2)?;
+    second.start()?;
+    ensure!(!second.wait_for_end(PATIENCE)?.success());
+    ensure!(second.output()?.contains("another process uses the data folder"), "{}", second.tail(5));
+    ensure!(fs::read(folder.join("identity"))? == identity);
+    cluster.passed()
+}

@@ -17,6 +17,7 @@ use telegraft_proto::{
 use telegraft_tests::{
     cluster::{Cluster, Plan},
     command::{Ran, at},
+    http,
     polling::{PATIENCE, until},
 };
 
@@ -281,5 +282,79 @@ async fn a_host_is_joining_until_it_has_its_votes() -> Result<()> {
     until("host 4 to be joining", PATIENCE, async || is(&cluster, "joining").await).await?;
     cluster.start_host(4).await?;
     until("host 4 to be active again", PATIENCE, async || is(&cluster, "active").await).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn machines_become_quiescent_while_a_drained_host_is_stopped_and_it_catches_up_afterwards() -> Result<()> {
+    let (mut cluster, module) = four_hosts().await?;
+    let names = ["a", "b", "c"];
+    for name in names {
+        run(&cluster, 1, &["machine", "create", name, "--module", &module]).await?.json()?;
+    }
+    run(&cluster, 1, &["cluster", "drain", "3"]).await?.json()?;
+    cluster.kill(3)?;
+    for name in names {
+        put(&cluster, 1, name, "meanwhile").await?;
+    }
+    for id in [1, 2, 4] {
+        until("all machines to be quiescent", PATIENCE, async || {
+            let metrics = http::get(cluster.host(id)?.addresses().http, "/metrics").await?.body;
+            ensure!(metrics.contains("telegraft_machines_quiescent 4\n"), "host {id} is awake");
+            Ok(())
+        })
+        .await?;
+    }
+    cluster.start_host(3).await?;
+    for name in names {
+        until("host 3 to have the write", PATIENCE, async || get(&cluster, 3, name, "meanwhile", "local").await)
+            .await?;
+    }
+    run(&cluster, 1, &["cluster", "resume", "3"]).await?.json()?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_does_not_begin_to_move_to_a_host_that_is_down() -> Result<()> {
+    let mut cluster = Cluster::start().await?;
+    run(&cluster, 1, &["machine", "create", "orders", "--module", &key_value_module(&cluster)?]).await?.json()?;
+    put(&cluster, 1, "orders", "before").await?;
+    run(&cluster, 1, &["cluster", "transfer-leader", "--to", "1", "--machine", "orders"]).await?.json()?;
+    let (id, (group, _)) = (join(&mut cluster).await?, placed(&cluster, "orders").await?);
+    cluster.kill(id)?;
+    // The drain waits for that host.
+    let operator = cluster.client(1)?.clone();
+    let drain = tokio::spawn(async move { at(&operator, &["cluster", "drain", "3"]).await });
+    until("the move to be decided", PATIENCE, async || {
+        placed(&cluster, "orders").await?.1.contains(&id).then_some(()).context("not yet")
+    })
+    .await?;
+    // A slow computer can only make the test miss a move.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    let changed = format!("changing the members group={group} ");
+    ensure!(!cluster.host(1)?.output()?.contains(&changed), "{}", cluster.host(1)?.tail(10));
+    cluster.start_host(id).await?;
+    let drained = drain.await??;
+    ensure!(drained.code == 0 && cluster.host(1)?.output()?.contains(&changed), "{drained:?}");
+    get(&cluster, id, "orders", "before", "linearizable").await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_operator_who_is_too_late_is_told_who_has_changed_the_machine() -> Result<()> {
+    let cluster = Cluster::start().await?;
+    let told = async |command: &str, done: &str| {
+        let ran = run(&cluster, 2, &command.split(' ').collect::<Vec<_>>()).await?;
+        let says = ran.stderr.contains("an anonymous caller (at 127.0.0.1:") && ran.stderr.contains(done);
+        ensure!(ran.code == 1 && says, "{ran:?}");
+        Ok(())
+    };
+    run(&cluster, 1, &["machine", "create", "old"]).await?.json()?;
+    told("machine create old", "has created it").await?;
+    run(&cluster, 1, &["machine", "rename", "old", "new"]).await?.json()?;
+    told("machine rename old other", "has renamed it").await?;
+    told("machine create new", "has given it this name").await?;
+    run(&cluster, 1, &["machine", "drop", "new", "--yes"]).await?.json()?;
+    told("machine drop new --yes", "has dropped it").await?;
     cluster.passed()
 }

@@ -19,7 +19,7 @@ use telegraft_tests::{
 };
 use tokio::sync::oneshot;
 
-/// The host that gets the commands, and is never killed; and the one that they are about.
+/// The host that gets the commands, and the one that they are about.
 const OPERATOR: u64 = 2;
 const SUBJECT: u64 = 3;
 
@@ -33,6 +33,11 @@ enum Verb {
     Resume,
     Remove,
     Replace,
+    Join,
+}
+
+fn tries_all() -> bool {
+    std::env::var_os("TELEGRAFT_TEST_ALL_STEPS").is_some()
 }
 
 /// The kills that are tried, and at how many syncs each at most.
@@ -41,11 +46,7 @@ fn kills(files: &[FileKind]) -> (Vec<Failpoint>, u32) {
         [Failure::KillAfter, Failure::KillBefore].map(|failure| Failpoint { file: *file, call: Call::Sync, failure })
     };
     let all = files.iter().flat_map(at);
-    if std::env::var_os("TELEGRAFT_TEST_ALL_STEPS").is_some() {
-        (all.collect(), 100)
-    } else {
-        (all.take(1).collect(), 1)
-    }
+    if tries_all() { (all.collect(), 100) } else { (all.take(1).collect(), 1) }
 }
 
 /// Runs a command until it succeeds, or fails because an earlier attempt has succeeded.
@@ -86,12 +87,11 @@ async fn run_with_kill(cluster: &mut Cluster, (operator, command): (u64, &[&str]
     Ok(was_hit)
 }
 
-/// Starts the subject with an empty data folder.
-fn wipe(cluster: &mut Cluster) -> Result<()> {
-    let host = cluster.host_mut(SUBJECT)?;
+/// Stops a host, and removes its data folder.
+fn wipe(cluster: &mut Cluster, id: u64) -> Result<()> {
+    let host = cluster.host_mut(id)?;
     host.end();
-    fs::remove_dir_all(host.data_dir())?;
-    host.start()
+    Ok(fs::remove_dir_all(host.data_dir())?)
 }
 
 /// Prepares what a verb needs, runs it with a kill, and restores three voters. Returns whether the failpoint was hit.
@@ -110,15 +110,22 @@ async fn try_step(cluster: &mut Cluster, verb: Verb, victim: u64, (kill, spared)
         Verb::Resume => (&["cluster", "drain", id], &["cluster", "resume", id], &[]),
         Verb::Remove => (&[], &["cluster", "remove", id], &[]),
         Verb::Replace => (&[], &["cluster", "replace", id], &[]),
+        // Only a member answers this.
+        Verb::Join => (&["cluster", "remove", id], &["cluster", "hosts"], &[]),
     };
     if !before.is_empty() {
         insist(&operator, before).await?;
     }
-    if verb == Verb::Replace {
-        wipe(cluster)?;
+    let is_new = matches!(verb, Verb::Replace | Verb::Join);
+    if is_new {
+        wipe(cluster, SUBJECT)?;
     }
     cluster.host(victim)?.disk()?.set(kill, spared)?;
-    let was_hit = run_with_kill(cluster, (OPERATOR, command), victim).await?;
+    if is_new {
+        cluster.host_mut(SUBJECT)?.start()?;
+    }
+    let was_hit =
+        run_with_kill(cluster, (if verb == Verb::Join { SUBJECT } else { OPERATOR }, command), victim).await?;
     if matches!(verb, Verb::Create | Verb::Rename | Verb::Drop) {
         let expected = if verb == Verb::Drop { ["main", "orders"].as_slice() } else { &["main", "new", "orders"] };
         until("the machines on the host that was killed", PATIENCE, async || {
@@ -134,7 +141,8 @@ async fn try_step(cluster: &mut Cluster, verb: Verb, victim: u64, (kill, spared)
         insist(&operator, after).await?;
     }
     if verb == Verb::Remove {
-        wipe(cluster)?;
+        wipe(cluster, SUBJECT)?;
+        cluster.host_mut(SUBJECT)?.start()?;
     }
     cluster.wait_for_members(3).await?;
     Ok(was_hit)
@@ -151,6 +159,23 @@ async fn write_keys(hosts: Vec<HostClient>, mut stop: oneshot::Receiver<()>) -> 
     Ok(count)
 }
 
+/// Checks that a host has so many keys of [`write_keys`].
+async fn has_keys(host: &HostClient, count: usize) -> Result<()> {
+    for key in 0..count {
+        let payload = prost::Message::encode_to_vec(&GetRequest { key: key.to_string() }).into();
+        let (machine, method) = ("orders".to_owned(), "kv.v1.Kv/Get".to_owned());
+        let read = ReadCall { machine, method, payload, consistency: Consistency::Linearizable.into(), min_index: 0 };
+        decoded::<GetReply>(host.query(read, PATIENCE).await?)?;
+    }
+    Ok(())
+}
+
+async fn create_orders(cluster: &Cluster) -> Result<()> {
+    let module = cluster.folder()?.join("kv.wasm");
+    fs::write(&module, telegraft_modules::KV)?;
+    insist(cluster.client(OPERATOR)?, &["machine", "create", "orders", "--module", &module.to_string_lossy()]).await
+}
+
 async fn start_on_simulated_disks(hosts: u64) -> Result<Cluster> {
     let mut cluster = Cluster::prepare(Plan { hosts, ..Plan::default() }).await?;
     cluster.ids().into_iter().try_for_each(|id| cluster.host_mut(id)?.simulate_disk())?;
@@ -160,16 +185,20 @@ async fn start_on_simulated_disks(hosts: u64) -> Result<Cluster> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_command_survives_a_kill_at_each_of_its_steps() -> Result<()> {
-    use Verb::{Create, Drain, Drop, Remove, Rename, Replace, Resume, Transfer};
+    use Verb::{Create, Drain, Drop, Join, Remove, Rename, Replace, Resume, Transfer};
     let mut cluster = start_on_simulated_disks(3).await?;
-    let module = cluster.folder()?.join("kv.wasm");
-    fs::write(&module, telegraft_modules::KV)?;
-    insist(cluster.client(OPERATOR)?, &["machine", "create", "orders", "--module", &module.to_string_lossy()]).await?;
+    create_orders(&cluster).await?;
     let (stop, stopped) = oneshot::channel();
     let writer = tokio::spawn(write_keys(cluster.clients()[..2].to_vec(), stopped));
-    let (failpoints, steps) = kills(&[FileKind::LogWal, FileKind::Directory]);
-    let of_others = [Create, Rename, Drop, Transfer, Drain, Resume, Remove, Replace].map(|verb| (verb, 1));
-    for (verb, victim) in of_others.into_iter().chain([(Drain, SUBJECT), (Resume, SUBJECT)]) {
+    let of_other = [Create, Rename, Drop, Transfer, Drain, Resume, Remove, Replace, Join].map(|verb| (verb, 1));
+    let of_subject = [Drain, Resume, Remove, Replace, Join].map(|verb| (verb, SUBJECT));
+    let of_operator = [Create, Rename, Drop, Transfer, Drain, Resume, Remove, Replace].map(|verb| (verb, OPERATOR));
+    let of_operator = of_operator.into_iter().filter(|(verb, _)| tries_all() || *verb == Create);
+    for (verb, victim) in of_other.into_iter().chain(of_subject).chain(of_operator) {
+        let (failpoints, steps) = match (verb, victim) {
+            (Replace | Join, SUBJECT) => kills(&[FileKind::Identity, FileKind::LogWal, FileKind::Directory]),
+            _ => kills(&[FileKind::LogWal, FileKind::Directory]),
+        };
         let mut hits = 0;
         for kill in &failpoints {
             for spared in 0..steps {
@@ -183,12 +212,46 @@ async fn each_command_survives_a_kill_at_each_of_its_steps() -> Result<()> {
         ensure!(hits > 0, "{verb:?} has no durable step on host {victim}");
     }
     drop(stop);
-    for key in 0..writer.await?? {
-        let payload = prost::Message::encode_to_vec(&GetRequest { key: key.to_string() }).into();
-        let (machine, method) = ("orders".to_owned(), "kv.v1.Kv/Get".to_owned());
-        let read = ReadCall { machine, method, payload, consistency: Consistency::Linearizable.into(), min_index: 0 };
-        decoded::<GetReply>(cluster.client(SUBJECT)?.query(read, PATIENCE).await?)?;
+    has_keys(cluster.client(SUBJECT)?, writer.await??).await?;
+    cluster.passed()
+}
+
+/// Of four hosts, three have the machine `orders`. Removing one of these copies its replica to the fourth, which is killed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_move_survives_a_kill_of_its_receiver_at_each_of_its_steps() -> Result<()> {
+    let mut cluster = start_on_simulated_disks(3).await?;
+    create_orders(&cluster).await?;
+    let fourth = cluster.join(1)?;
+    let host = cluster.host_mut(fourth)?;
+    host.end();
+    host.simulate_disk()?;
+    host.start()?;
+    insist(cluster.client(fourth)?, &["cluster", "hosts"]).await?;
+    let (stop, stopped) = oneshot::channel();
+    let writer = tokio::spawn(write_keys(cluster.clients()[..2].to_vec(), stopped));
+    let (failpoints, steps) = kills(&[FileKind::LogWal, FileKind::Database, FileKind::DatabaseWal]);
+    let (mut from, mut to, mut hits) = (SUBJECT, fourth, 0);
+    for kill in failpoints {
+        for spared in 0..steps {
+            let id = cluster.client(from)?.status(false).await?.host_id.to_string();
+            cluster.host(to)?.disk()?.set(kill, spared)?;
+            let was_hit = run_with_kill(&mut cluster, (OPERATOR, &["cluster", "remove", &id]), to).await?;
+            insist(cluster.client(to)?, &["cluster", "hosts"]).await?;
+            ensure!(cluster.host(to)?.data_dir().join("machines/2").exists(), "host {to} has no replica");
+            wipe(&mut cluster, from)?;
+            cluster.host_mut(from)?.start()?;
+            insist(cluster.client(from)?, &["cluster", "hosts"]).await?;
+            (from, to) = (to, from);
+            if !was_hit {
+                break;
+            }
+            hits += 1;
+        }
     }
+    println!("the receiver of a move was killed at {hits} steps");
+    ensure!(hits > 0, "a move has no durable step");
+    drop(stop);
+    has_keys(cluster.client(from)?, writer.await??).await?;
     cluster.passed()
 }
 

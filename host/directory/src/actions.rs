@@ -8,7 +8,11 @@ use telegraft_proto::internal::{
     directory_command::Body,
 };
 
-use crate::{access::kind_name, audit::DONE, state::State};
+use crate::{
+    access::kind_name,
+    audit::{DONE, actor_name},
+    state::State,
+};
 
 /// Records a command that has changed the state from `before` to `state`, and was answered with `reply`. The reply to
 /// [`BeginAction`] becomes the number of its record.
@@ -26,6 +30,24 @@ pub(crate) fn record(before: &State, state: &mut State, command: DirectoryComman
             }
         }
         None => {}
+    }
+}
+
+impl State {
+    /// Says who has last created, dropped or renamed the machine with this name, if that is among the audit log's recent records.
+    #[must_use]
+    pub fn who_changed(&self, name: &str) -> Option<String> {
+        let is_new_name = |record: &AuditRecord| record.detail.split([' ', ',']).nth(1) == Some(name);
+        let done = |record: &AuditRecord| match (&*record.action, record.target == name) {
+            ("machine.create", true) => Some("created it"),
+            ("machine.restore", true) => Some("restored it"),
+            ("machine.drop", true) => Some("dropped it"),
+            ("machine.rename", true) => Some("renamed it"),
+            ("machine.rename", false) if is_new_name(record) => Some("given it this name"),
+            _ => None,
+        };
+        let record = self.audit.recent(|record| done(record).is_some())?;
+        Some(format!("{} has {}", actor_name(record)?, done(record)?))
     }
 }
 

@@ -122,6 +122,12 @@ impl<S: Storage, R: Responder> Node<S, R> {
         self.quiescence.set_after(ticks);
     }
 
+    /// Lets the group become quiescent without the learners whose hosts are away, until the next call. The runner must wake this
+    /// node when such a host is back, for example with a read.
+    pub fn excuse_learners(&mut self, is_away: impl Fn(NodeId) -> bool) {
+        self.quiescence.excuse(self.raft.configuration().learners.iter().copied().filter(|id| is_away(*id)));
+    }
+
     /// See [`Raft::limit_catch_up`].
     pub fn limit_catch_up(&mut self, limit: Option<CatchUp>) -> u64 {
         self.raft.limit_catch_up(limit)
@@ -317,7 +323,7 @@ impl<S: Storage, R: Responder> Node<S, R> {
         let is_there = |id: NodeId| id == me || status.progress.get(&id).is_some_and(|peer| peer.recent_active);
         let others = || status.progress.iter().filter(|(id, peer)| **id != me && peer.recent_active);
         let mut behind = status.progress.iter().filter(|(id, peer)| **id != me && peer.match_index < last);
-        let is_ready = behind.all(|(_, peer)| quiescence::may_leave_out(peer));
+        let is_ready = behind.all(|(id, peer)| self.quiescence.may_leave_out(*id, peer));
         // All live nodes have responded within two election timeouts: the core restarts its count after each.
         let may_be_gone = self.quiescence.is_due(2 * self.config.election_ticks);
         if !may_be_gone && (self.quiescence.has_lost_peer() || others().count() + 1 < status.progress.len()) {

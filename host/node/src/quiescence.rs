@@ -10,7 +10,8 @@
 //! because it missed the heartbeat or was restarted, soon campaigns, which wakes the leader. A quiescent node cannot
 //! notice that its leader is gone: the runner must report it ([`Input::Unreachable`](crate::Input::Unreachable)).
 //! A node that does not vote, or has not learned of its promotion, never campaigns. It asks the voters to wake up instead
-//! ([`WAKE`]). A new learner knows no voters yet, so the leader stays awake while a learner lacks entries.
+//! ([`WAKE`]). A new learner knows no voters yet, so the leader stays awake while a learner lacks entries, unless the runner has
+//! promised to wake it ([`Node::excuse_learners`](crate::Node::excuse_learners)).
 
 use telegraft_raft::{
     Index, Message, MessageKind, NodeId, PeerProgress, Term,
@@ -34,11 +35,19 @@ pub(crate) struct Quiescence {
     quiescent: bool,
     /// Whether a peer was reported unreachable since the node was last quiescent. The core may still count it as active.
     has_lost_peer: bool,
+    /// The learners for which the runner will wake this leader.
+    excused: Vec<NodeId>,
 }
 
 impl Quiescence {
     pub(crate) fn new(after_ticks: Option<u32>) -> Self {
-        Quiescence { after_ticks, idle_ticks: 0, unled_ticks: 0, quiescent: false, has_lost_peer: false }
+        let excused = Vec::new();
+        Quiescence { after_ticks, idle_ticks: 0, unled_ticks: 0, quiescent: false, has_lost_peer: false, excused }
+    }
+
+    pub(crate) fn excuse(&mut self, learners: impl Iterator<Item = NodeId>) {
+        self.excused.clear();
+        self.excused.extend(learners);
     }
 
     /// Changes the number of idle ticks, unless the node is never to become quiescent.
@@ -92,14 +101,14 @@ impl Quiescence {
     pub(crate) fn is_due(&self, more_ticks: u32) -> bool {
         !self.quiescent && self.after_ticks.is_some_and(|after| self.idle_ticks >= after.saturating_add(more_ticks))
     }
-}
 
-/// Whether a group may become quiescent although `member` lacks entries: it is a silent voter, which wakes the group when it
-/// is back.
-pub(crate) fn may_leave_out(member: &PeerProgress) -> bool {
-    // Class 106: a member counts as silent as soon as a check-quorum interval begins, and wakes the group only if it campaigns.
-    let active_before = member.active_before && !defects::active(Defect::QuiescentWithoutMember);
-    !member.recent_active && !active_before && !member.is_learner
+    /// Whether a group may become quiescent although `member` lacks entries: it is silent, and the group is woken when it is back.
+    /// A voter does that itself.
+    pub(crate) fn may_leave_out(&self, id: NodeId, member: &PeerProgress) -> bool {
+        // Class 106: a member counts as silent as soon as a check-quorum interval begins, and wakes the group only if it campaigns.
+        let active_before = member.active_before && !defects::active(Defect::QuiescentWithoutMember);
+        !member.recent_active && !active_before && (!member.is_learner || self.excused.contains(&id))
+    }
 }
 
 /// Whether `member` gets the last heartbeat of a leader whose log ends at `last`. One that is left out campaigns.

@@ -16,6 +16,7 @@ use super::{
     peers::{identity::timing, join::Candidate},
     state::{
         connections::Port,
+        folder_lock::FolderLock,
         identity::{Id, Identity, Membership},
         stop::Stop,
         systemd,
@@ -69,7 +70,7 @@ pub fn record(settings: &Settings, address: &HostAddress, folder_id: Id) -> Host
 
 /// Waits until this host is a member of a cluster and its membership is on disk, and returns the membership. Returns
 /// `None` if the host is told to stop first. `waiting` serves requests meanwhile; `known` is the content of the data
-/// folder.
+/// folder, and `lock` its lock.
 ///
 /// # Errors
 ///
@@ -78,7 +79,7 @@ pub async fn become_member(
     settings: &Settings,
     waiting: &mut Waiting,
     peer_port: &Arc<Port>,
-    known: Option<Identity>,
+    (known, lock): (Option<Identity>, &mut FolderLock),
     mut stop: Stop,
 ) -> anyhow::Result<Option<Identity>> {
     let address = own_address(settings, settings.host_id)?;
@@ -91,6 +92,7 @@ pub async fn become_member(
         tracing::warn!("{ALONE}");
     } else {
         // Write the folder's id first: the cluster may admit this folder without this host learning of it.
+        lock.create(&settings.data_dir)?;
         keep(settings, &folder)?;
         waiting.why.send_replace("this host is not a member yet: it is asking the others".to_owned());
     }
@@ -108,6 +110,7 @@ pub async fn become_member(
         }
     };
     let identity = Identity { member: Some(member.clone()), ..folder };
+    lock.create(&settings.data_dir)?;
     keep(settings, &identity)?;
     tracing::info!(host = member.host_id, cluster = member.cluster, id = %member.cluster_id, "this host is a member");
     if let Some(answer) = answer {

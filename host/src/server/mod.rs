@@ -94,6 +94,7 @@ use self::{
         connections::{self, Ports},
         disk,
         faults::{Fault, Faults, spawn_task},
+        folder_lock::FolderLock,
         host::HostState,
         identity::{Identity, Recovery},
         stop::{Stop, exit_at_once},
@@ -185,6 +186,7 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     // Bind the sockets first: a host that cannot be reached should not touch its data.
     let (sockets, waiting_sockets) = Sockets::bind(&settings).await?.share()?;
     let ports = Arc::new(Ports::new(&settings).with_tls(&settings)?);
+    let mut lock = FolderLock::of(&settings.data_dir)?;
     if settings.log == LogKind::Memory {
         start::forget(&settings.data_dir)?;
     }
@@ -198,7 +200,7 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     let mut waiting = Waiting::start(client, peer, http, &ports, address, &settings, authenticator.clone());
     let identity = match known {
         Some(identity) if identity.member.is_some() => Some(identity),
-        known => become_member(&settings, &mut waiting, &ports.peer, known, stop.clone()).await?,
+        known => become_member(&settings, &mut waiting, &ports.peer, (known, &mut lock), stop.clone()).await?,
     };
     let Some(Identity { member: Some(member), folder_id, has_log, recovery, .. }) = identity else { return Ok(()) };
     check_folder(&settings, &member)?;

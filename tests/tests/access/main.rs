@@ -89,6 +89,8 @@ async fn no_method_serves_a_stranger_or_the_admin_of_another_machine() -> Result
         let ran = closed.run(1, &other, unknown).await?;
         ensure!(ran.stderr.contains("no machine others") && !ran.stderr.contains("did you mean"), "{ran:?}");
     }
+    let again = closed.run(1, &other, "machine create other").await?;
+    ensure!(again.stderr.contains("already exists") && !again.stderr.contains("has created"), "{again:?}");
     refused(&closed.run(1, &other, "machine create other2 --from main").await?, &["PERMISSION_DENIED"])?;
     refused(&closed.run(1, &other, "machine rename other main --replace --yes").await?, &["PERMISSION_DENIED"])?;
     closed.cluster.passed()

@@ -110,6 +110,31 @@ fn a_voter_that_has_missed_its_promotion_wakes_the_group() {
 }
 
 #[test]
+fn a_silent_learner_that_is_behind_keeps_the_leader_awake_unless_it_is_excused() {
+    let mut world = World::new(100);
+    let leader = world.elect(&[1, 2, 3]);
+    let learner = leader % 3 + 1;
+    let changes = vec![ConfChangeSingle { kind: ConfChangeKind::AddLearnerNode, node: learner }];
+    let change = ConfChangeV2 { changes, ..ConfChangeV2::default() };
+    world.give(leader, Input::ChangeMembers { change, responder: Client(1, world.answers.clone()) });
+    world.tick(20);
+    world.cut_off = Some(learner);
+    world.write(leader, 7);
+    world.tick(100);
+    assert!(!world.quiescent().contains(&leader));
+    world.nodes.values_mut().for_each(|(node, ..)| node.excuse_learners(|id| id == learner));
+    world.tick(20);
+    assert!(world.quiescent().contains(&leader));
+
+    world.cut_off = None;
+    world.nodes.values_mut().for_each(|(node, ..)| node.excuse_learners(|_| false));
+    world.read(leader, 8);
+    world.tick(20);
+    assert_eq!(world.quiescent(), [1, 2, 3]);
+    assert_eq!(world.nodes[&learner].0.raft().last_index(), world.nodes[&leader].0.raft().last_index());
+}
+
+#[test]
 fn a_leader_stays_awake_for_a_follower_that_responds_and_is_behind() {
     // The responses of one of the followers arrive after those of the other.
     for offset in [0, 1] {

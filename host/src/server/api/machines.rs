@@ -67,16 +67,44 @@ pub struct MachinesService {
 impl MachinesService {
     /// Has the directory change a machine. Returns the machine's record; it is empty if the reply has none.
     async fn change(&self, who: &Who, body: Change, timeout: Option<Duration>) -> Result<MachineRecord, Refusal> {
+        // The name that must exist, and the one that must not.
+        let (old, new) = match &body {
+            Change::CreateMachine(create) => (String::new(), create.name.clone()),
+            Change::DropMachine(dropped) => (dropped.name.clone(), String::new()),
+            Change::RenameMachine(rename) => (rename.name.clone(), rename.to.clone()),
+            _ => Default::default(),
+        };
         let command = command_by(who.actor_in(&self.machines.shared().host), body);
-        let (_, reply) = self.directory.submit(command, self.directory.deadline(timeout)).await?;
-        MachineRecord::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e))
+        match self.directory.submit(command, self.directory.deadline(timeout)).await {
+            Ok((_, reply)) => MachineRecord::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e)),
+            Err(refusal) => Err(match refusal.cause.code() {
+                Code::NotFound if !old.is_empty() => self.missing(who, refusal, &old, timeout).await,
+                Code::AlreadyExists => match self.changer(who, &new, timeout).await {
+                    Some(changer) => Refusal { message: format!("{}: {changer}", refusal.message), ..refusal },
+                    None => refusal,
+                },
+                _ => refusal,
+            }),
+        }
     }
 
-    /// Replaces the directory's refusal of an unknown machine, which suggests names that the caller may not know.
-    fn without_other_names(&self, refusal: Refusal, name: &str) -> Refusal {
+    /// Improves the directory's refusal of an unknown machine. That suggests names which the caller may not know.
+    async fn missing(&self, who: &Who, refusal: Refusal, name: &str, timeout: Option<Duration>) -> Refusal {
         let host = &self.machines.shared().host;
-        let hides = host.settings.access.required && refusal.cause.code() == Code::NotFound;
-        if hides { host.unknown_machine(name) } else { refusal }
+        match self.changer(who, name, timeout).await {
+            Some(changer) => Refusal { message: format!("there is no machine {name}: {changer}"), ..refusal },
+            None if host.settings.access.required => host.unknown_machine(name),
+            None => refusal,
+        }
+    }
+
+    /// Says who has last changed a machine, if the caller may read the audit log.
+    async fn changer(&self, who: &Who, name: &str, timeout: Option<Duration>) -> Option<String> {
+        let host = &self.machines.shared().host;
+        let directory =
+            self.machines.replica(DIRECTORY_GROUP).filter(|_| who.may_everywhere(host, Permission::Audit))?;
+        directory.until_current(host, self.directory.deadline(timeout)).await.ok()?;
+        host.directory.current().who_changed(name)
     }
 
     /// Returns the caller of a request, if it has the permission for a machine.
@@ -205,8 +233,7 @@ impl MachinesApi for MachinesService {
         let timeout = timeout(request.metadata());
         let who = self.permit(&request, Permission::Machines, &request.get_ref().name)?;
         let name = request.into_inner().name;
-        let dropped = self.change(&who, Change::DropMachine(DropMachine { name: name.clone() }), timeout).await;
-        dropped.map_err(|refusal| self.without_other_names(refusal, &name))?;
+        self.change(&who, Change::DropMachine(DropMachine { name }), timeout).await?;
         Ok(Response::new(DroppedMachine {}))
     }
 
@@ -218,9 +245,8 @@ impl MachinesApi for MachinesService {
         if replace {
             replacing::check(&self.machines, &name).await?;
         }
-        let renamed =
-            self.change(&who, Change::RenameMachine(RenameMachine { name: name.clone(), to, replace }), timeout).await;
-        Ok(Response::new(info(&renamed.map_err(|refusal| self.without_other_names(refusal, &name))?)))
+        let renamed = self.change(&who, Change::RenameMachine(RenameMachine { name, to, replace }), timeout).await?;
+        Ok(Response::new(info(&renamed)))
     }
 
     async fn limits(&self, request: Request<GetLimits>) -> Result<Response<MachineLimits>, Status> {

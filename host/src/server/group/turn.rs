@@ -295,6 +295,7 @@ impl<S: LogReader> Turn<S> {
                 break;
             }
             self.node.quiesce_after(self.clock.quiesce_after_ticks(&self.host.settings.raft));
+            self.node.excuse_learners(|id| self.host.peer(id).is_some_and(|peer| peer.is_away.load(Relaxed)));
             self.inbox.push(Input::Tick);
             *next += tick;
             if number == TICKS_CAUGHT_UP_MAX {

@@ -28,7 +28,8 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// Time limit for one step. After that the step is attempted again if it is still needed.
 const STEP_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Time after which a new voter that has not caught up no longer keeps the replicas of other groups from moving.
+/// Time after which a new voter that has not caught up no longer keeps the replicas of other groups from moving, unless the
+/// host's moves are sending data.
 const MOVE_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Size from which a machine moves by snapshot. Its entries would be written to the new host's log, merged there with those of all
@@ -76,6 +77,7 @@ pub async fn follow_directory(host: Arc<HostState>, group: Arc<GroupState>, node
                 let permit = Box::pin(begin_move(&host, &group)).await;
                 moving = Some((Instant::now(), permit));
             }
+            Some(_) if shares_the_rate(&host, &group) => {}
             Some((begun, permit)) => drop(permit.take_if(|_| begun.elapsed() > MOVE_TIME_MAX)),
         }
         choose_pace(&host, &group, moving.as_ref().is_none_or(|(begun, _)| begun.elapsed() <= MOVE_TIME_MAX));
@@ -102,6 +104,14 @@ pub async fn follow_directory(host: Arc<HostState>, group: Arc<GroupState>, node
         };
         let _ = tokio::time::timeout(pause, woken).await;
     }
+}
+
+/// Whether a move may only be slow because the host's moves use their rate. A host without disk space is sent the same bytes again.
+fn shares_the_rate(host: &HostState, group: &GroupState) -> bool {
+    let is_full = |id: &NodeId| host.peer(*id).is_some_and(|peer| peer.is_full());
+    group.is_paced.load(Relaxed)
+        && host.moves.are_sending(Instant::now())
+        && !group.members().learners.iter().any(is_full)
 }
 
 /// Publishes how a new voter gets its data. If no snapshot could be taken while the move `is_young`, it gets the log after all.
@@ -183,7 +193,12 @@ fn next_step(host: &HostState, group: &GroupState, needed: Index) -> Option<Step
     let counted = |id| Some(group.match_index(id)).filter(|has| *has >= needed || !learners.contains(&id));
     let match_index = |id| host.peer(id).filter(|peer| peer.connected()).map(|_| counted(id).unwrap_or(0));
     let (members, last_index) = (&group.members(), group.positions.last.load(Relaxed));
-    Leader { id: host.id(), members, last_index, match_index: &match_index }.next_step(&wanted(host, group)?)
+    let step =
+        Leader { id: host.id(), members, last_index, match_index: &match_index }.next_step(&wanted(host, group)?)?;
+    // Such a move would begin without a permit, together with all others, when that host is back.
+    let is_absent = |id: NodeId| !members.voters.contains(&id) && !learners.contains(&id) && match_index(id).is_none();
+    let adds_absent = matches!(&step, Step::Change(change) if change.changes.iter().any(|one| is_absent(one.node)));
+    (!adds_absent || !is_unhurried(host, group) || gets_a_voter(host, group)).then_some(step)
 }
 
 /// Takes one step. Returns `false` if the group has stopped.

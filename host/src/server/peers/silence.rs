@@ -4,6 +4,7 @@
 //! Owns how many quiescent nodes are woken at a time. Thousands at once would keep the I/O threads so busy that the hosts seem
 //! silent to each other again. So they take turns, and a call wakes its machine's node itself. If the host is back before all have
 //! had their turn, the others only confirm their leaders: their groups may have continued without them, and be quiescent again.
+//! So do the groups in which that host is a learner: they have not waited for it, and a new one cannot wake them.
 
 use std::{
     collections::BTreeMap,
@@ -45,7 +46,16 @@ pub async fn watch(host: Arc<HostState>, groups: Groups) {
         for (id, loss) in &mut losses {
             let lost = peers.get(id).map(|(peer, _)| peer).filter(|peer| is_lost(&host, peer));
             loss.missed_messages |= lost.is_some_and(|peer| host.silence(peer) > DELAY_MAX);
-            loss.is_over = lost.is_none();
+            let was_over = std::mem::replace(&mut loss.is_over, lost.is_none());
+            if let Some((peer, _)) = peers.get(id) {
+                peer.is_away.store(!loss.is_over && loss.missed_messages, Relaxed);
+            }
+            if loss.is_over && !was_over && loss.missed_messages {
+                let has_learner =
+                    |node: &NodeHandle| node.group().leads() && node.group().members().learners.contains(id);
+                loss.waiting.retain(|node| !has_learner(node));
+                loss.waiting.splice(..0, groups.all().into_iter().filter(has_learner));
+            }
             loss.wake_next(&host).await;
         }
         losses.retain(|_, loss| !loss.is_over || loss.missed_messages && !loss.waiting.is_empty());

@@ -63,6 +63,8 @@ pub struct PeerState {
     pub load: AtomicU32,
     /// Set when a stream to the peer ends that it had accepted, until the quiescent nodes are taken care of.
     pub stream_has_ended: AtomicBool,
+    /// Set while the peer is lost, if the groups in which it is a learner will be woken when it is back.
+    pub is_away: AtomicBool,
     /// Why the peer refuses this host, and when it last did.
     refusal: Mutex<Option<(Arc<str>, Instant)>>,
 }
@@ -72,7 +74,7 @@ impl PeerState {
     pub fn new(address: HostAddress, as_of: Index, channel: Channel) -> Self {
         let (streams, heard_ms, full, engine) = (Arc::default(), Arc::default(), Arc::default(), Arc::default());
         let (for_clients, clock) = (OnceLock::new(), Arc::new(AtomicI64::new(UNKNOWN)));
-        let stream_has_ended = AtomicBool::new(false);
+        let (stream_has_ended, is_away) = (AtomicBool::new(false), AtomicBool::new(false));
         let (leads, load, refusal) = (AtomicU32::new(u32::MAX), AtomicU32::new(u32::MAX), Mutex::default());
         Self {
             address,
@@ -87,6 +89,7 @@ impl PeerState {
             leads,
             load,
             stream_has_ended,
+            is_away,
             refusal,
         }
     }

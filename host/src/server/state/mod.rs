@@ -18,6 +18,7 @@ pub mod doubts;
 pub mod engines;
 pub mod faults;
 pub mod files;
+pub mod folder_lock;
 pub mod gate;
 pub mod given_up;
 pub mod group;

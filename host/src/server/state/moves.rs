@@ -16,6 +16,9 @@ const MOVE_PAUSE: Duration = Duration::from_millis(100);
 /// The time for which unused bytes are saved. Longer than the interval of heartbeats, at which a group asks again.
 const SAVED_MAX: Duration = Duration::from_millis(100);
 
+/// Time without a sent byte after which the moves count as stalled.
+const STALLED_AFTER: Duration = Duration::from_secs(10);
+
 /// The moves of a host.
 pub struct Moves {
     urgent: Semaphore,
@@ -43,6 +46,11 @@ impl Moves {
         let _turn = self.turn.lock().await;
         tokio::time::sleep(MOVE_PAUSE).await;
         permit
+    }
+
+    /// Whether moves that are not urgent have lately sent data. More of them would then only share the same rate.
+    pub fn are_sending(&self, now: Instant) -> bool {
+        now.saturating_duration_since(*self.pace.lock()) < STALLED_AFTER
     }
 
     /// The rate of the moves that are not urgent. There is none during urgent ones: their receivers take only a few snapshots at a
@@ -108,13 +116,25 @@ impl Share {
         let used = self.used.get_or_insert(applied_bytes);
         let own = bytes.min(applied_bytes.saturating_sub(*used));
         *used += own;
-        pace.spend(bytes - own, now);
+        if bytes > own {
+            pace.spend(bytes - own, now);
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn moves_are_sending_only_while_they_use_the_rate() {
+        let (moves, mut share) = (Moves::new(1_000), Share::default());
+        let now = Instant::now() + STALLED_AFTER;
+        share.spend(&moves.pace, 0, 0, now);
+        assert!(!moves.are_sending(now), "a turn that sends nothing");
+        share.spend(&moves.pace, 0, 500, now);
+        assert!(moves.are_sending(now + STALLED_AFTER / 2) && !moves.are_sending(now + STALLED_AFTER * 2));
+    }
 
     #[tokio::test]
     async fn an_urgent_move_waits_for_no_other_and_ends_the_limit() {
