@@ -119,7 +119,7 @@ MACHINE ?= wasm
 SIM = $(BIN)/telegraft-sim
 
 .PHONY: test-steps
-test-steps: setup announce ## Kill a host before and after each durable step of each command that changes a cluster (some minutes)
+test-steps: setup announce ## Kill a host before and after each durable step of each command that changes a cluster (up to half an hour)
 	TELEGRAFT_TEST_ALL_STEPS=1 $(CARGO) test --release --workspace --test steps -- --nocapture
 
 .PHONY: sim

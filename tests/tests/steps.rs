@@ -1,7 +1,7 @@
 //! Whole-cluster tests that kill a host in the middle of each command that changes the cluster: before and after each sync of its
 //! log and of its directory, one after the other. The command is repeated until it succeeds, and no acknowledged write is lost.
 //!
-//! All steps take some minutes, so by default only the first one of each command is tried; `make test-steps` tries all.
+//! All steps take up to half an hour, so by default only the first one of each command is tried; `make test-steps` tries all.
 
 use std::{fs, time::Duration};
 

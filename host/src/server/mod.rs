@@ -262,7 +262,7 @@ impl Host {
         let (logs, writer) = open_log(&host, has_log)?;
         let (log, log_thread) = LogThread::start(writer, faults.clone())?;
         let groups = Groups::default();
-        let pools = Pools::start(settings.raft.tick, host.ports.open_machines_max, &faults)?;
+        let pools = Pools::start(&host, &faults)?;
         spawn_task("idle machines", faults.clone(), pools.open.clone().close_idle());
         spawn_task("records", faults.clone(), members::watch_directory(host.clone(), groups.clone()));
         spawn_task("condition", faults.clone(), condition::watch(host.clone()));

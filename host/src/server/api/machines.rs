@@ -192,8 +192,8 @@ impl MachinesApi for MachinesService {
         let create = CreateMachine { name, replicas, down: self.hosts_down(), ..CreateMachine::default() };
         let created = self.change(&who, Change::CreateMachine(create), timeout).await?;
         self.until_known(created.group, timeout).await;
-        // Until its first turn, the replica would be taken for one that does not vote.
-        self.until_it_runs(&created, timeout, |replica| !replica.group.members().voters.is_empty()).await;
+        // Otherwise a client could create machines faster than they elect their leaders.
+        self.until_it_runs(&created, timeout, |replica| replica.group.leader() != 0).await;
         if let Some(template) = template.or_else(|| Template::of_cluster(&self.machines.shared().host))
             && let Err(refusal) = template.apply((&self.machines, &self.directory), &created.name, timeout).await
         {

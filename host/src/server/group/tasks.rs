@@ -19,7 +19,6 @@ use std::{
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     thread,
-    time::Duration,
 };
 
 use bytes::Bytes;
@@ -64,20 +63,20 @@ pub struct Pools {
 }
 
 impl Pools {
-    /// Starts the threads. At most `open_max` machines have their files open.
+    /// Starts the threads.
     ///
     /// # Errors
     ///
     /// Returns the operating system's error if a thread cannot be started.
-    pub fn start(tick: Duration, open_max: usize, faults: &Faults) -> io::Result<Self> {
+    pub fn start(host: &Arc<HostState>, faults: &Faults) -> io::Result<Self> {
         let cores = thread::available_parallelism().map_or(THREADS_MIN, usize::from);
         let threads = cores.clamp(THREADS_MIN, THREADS_MAX);
         Ok(Self {
             faults: faults.clone(),
             machines: Pool::start("apply", threads, faults)?,
             directory: Pool::start("directory", 1, faults)?,
-            clock: Clock::start(tick, faults),
-            open: OpenMachines::new(open_max),
+            clock: Clock::start(host.clone(), faults),
+            open: OpenMachines::new(host.ports.open_machines_max),
         })
     }
 }

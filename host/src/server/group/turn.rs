@@ -290,6 +290,10 @@ impl<S: LogReader> Turn<S> {
             *next = now + tick;
             return;
         }
+        if *next > now {
+            return;
+        }
+        let tick = tick * self.stretch();
         for number in 1..=TICKS_CAUGHT_UP_MAX {
             if *next > now {
                 break;
@@ -302,6 +306,18 @@ impl<S: LogReader> Turn<S> {
                 *next = (*next).max(now + tick / 2);
             }
         }
+    }
+
+    /// The factor by which this node's ticks are longer ([`super::ticks`]). Writes must not wait longer for the successor of a host
+    /// that is gone.
+    fn stretch(&self) -> u32 {
+        let (stretch, leader) = (self.host.stretch(), self.node.raft().leader());
+        let is_gone = |id: &NodeId| self.host.peer(*id).is_some_and(|peer| !peer.connected());
+        let has_lost =
+            || if leader == 0 { self.node.raft().configuration().voters.iter().any(is_gone) } else { is_gone(&leader) };
+        let is_electing = stretch > 1 && has_lost();
+        self.group.is_electing.store(is_electing, Relaxed);
+        if is_electing { 1 } else { stretch }
     }
 
     fn collect(&mut self) {

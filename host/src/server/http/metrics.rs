@@ -32,7 +32,10 @@ pub fn render(all: &Machines) -> String {
         let rows = consensus(group).into_iter().chain(work(group)).chain(verification(group, reader));
         (host.machine_name(group.id), rows.chain(sizes(all, machine)).chain(alarms(machine)).collect::<Vec<Row>>())
     };
-    let counts = [("machines_open_max", "Machines whose databases may be open.", host.ports.open_machines_max as u64)];
+    let counts = [
+        ("machines_open_max", "Machines whose databases may be open.", host.ports.open_machines_max as u64),
+        ("tick_stretch", "Factor by which ticks are longer, because many groups are awake.", host.stretch().into()),
+    ];
     let counts = counts.into_iter().chain(condition(host)).chain(in_directory(host, directory));
     // A machine that has just been dropped has no name, and two of them would have the same labels.
     let machines: Vec<(String, Vec<Row>)> =

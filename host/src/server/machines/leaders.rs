@@ -85,6 +85,10 @@ pub async fn spread(machines: Arc<Machines>) {
         let mut own = Led { groups: u32::try_from(led.len()).unwrap_or(u32::MAX), load };
         host.leads.store(own.groups, Relaxed);
         host.load.store(if rates.are_known { own.load } else { u32::MAX }, Relaxed);
+        if host.stretch() > 1 {
+            // Each transfer would wake another group.
+            continue;
+        }
         // A group or a host that refuses must not be the only one that is tried. Busy groups come first.
         led.shuffle(&mut rand::rng());
         led.sort_by_cached_key(|replica| rates.of(replica) < BUSY);

@@ -73,7 +73,7 @@ const START_PATIENCE: Duration = Duration::from_secs(2);
 const START_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Number of machines that a periodic task looks at in its usual interval.
-const SCANNED_PER_INTERVAL: usize = 2_500;
+const SCANNED_PER_INTERVAL: usize = 1_250;
 
 /// The logs of all groups.
 pub enum Logs {

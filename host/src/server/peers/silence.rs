@@ -25,6 +25,9 @@ use crate::server::{
 
 /// Maximum number of nodes that are awake because of one host. An election also opens the machine's database on all of its hosts.
 const WOKEN_MAX: usize = 64;
+/// Number of machines for each further election timeout for which a host may be silent. Tasks that look at thousands of machines
+/// delay heartbeats, and would cause elections in an idle cluster.
+const MACHINES_PER_TIMEOUT: usize = 2_500;
 /// Time after which a node that is still awake no longer delays others.
 const TURN_MAX: Duration = Duration::from_secs(2);
 /// The longest silence in which messages are only delayed, if the streams stay open. After a longer one, queues may have overflowed.
@@ -75,7 +78,9 @@ pub async fn stream_ended(host: &HostState, groups: &Groups, peer: &PeerState, h
 }
 
 fn is_lost(host: &HostState, peer: &PeerState) -> bool {
-    !peer.connected() || host.silence(peer) >= host.settings.raft.election_min
+    let (silence, timeout) = (host.silence(peer), host.settings.raft.election_min);
+    let of_machines = || u32::try_from(1 + host.directory.current().machines.len() / MACHINES_PER_TIMEOUT).unwrap_or(1);
+    !peer.connected() || silence >= timeout && silence >= timeout * host.stretch().max(of_machines())
 }
 
 /// Whether a group has a quorum without this peer and the other lost ones.

@@ -95,6 +95,7 @@ pub fn of(host: &HostState) -> HostCondition {
         clock_us: host.clock.now_us(),
         leads,
         load: Some(host.load.load(Relaxed)),
+        stretch: host.own_stretch.load(Relaxed),
     }
 }
 
@@ -103,6 +104,7 @@ pub fn heard(host: &HostState, peer: &PeerState, condition: &HostCondition) {
     peer.set_full(condition.disk_full);
     peer.leads.store(condition.leads.unwrap_or(u32::MAX), Relaxed);
     peer.load.store(condition.load.unwrap_or(u32::MAX), Relaxed);
+    peer.stretch.store(condition.stretch, Relaxed);
     let clock = host.clock.origin(condition.clock_us);
     // A host that has just been elected must know the clocks of its voters before its first entry.
     if peer.set_clock(clock).is_none_or(|before| clock.abs_diff(before) > CLOCK_CHANGE_US) {

@@ -144,6 +144,8 @@ pub struct GroupState {
     pub record_changed: Notify,
     /// On the leader: whether the data for a new voter is sent at the host's limited rate.
     pub is_paced: AtomicBool,
+    /// Whether the node's ticks are not stretched, because it must replace a leader whose host is gone.
+    pub is_electing: AtomicBool,
     /// Whether it then begins with a snapshot, even if the log has all entries.
     pub moves_by_snapshot: AtomicBool,
     /// On the leader: the newest index known to be in each peer's log.
@@ -181,6 +183,7 @@ impl GroupState {
             archive: Archive::default(),
             record_changed: Notify::new(),
             is_paced: AtomicBool::new(false),
+            is_electing: AtomicBool::new(false),
             moves_by_snapshot: AtomicBool::new(false),
             match_indexes: Mutex::default(),
             created: Instant::now(),

@@ -61,6 +61,8 @@ pub struct PeerState {
     pub leads: AtomicU32,
     /// Entries a second of these groups; `u32::MAX` if the peer has not said it.
     pub load: AtomicU32,
+    /// The factor by which the peer wants ticks to be longer.
+    pub stretch: AtomicU32,
     /// Set when a stream to the peer ends that it had accepted, until the quiescent nodes are taken care of.
     pub stream_has_ended: AtomicBool,
     /// Set while the peer is lost, if the groups in which it is a learner will be woken when it is back.
@@ -88,6 +90,7 @@ impl PeerState {
             engine,
             leads,
             load,
+            stretch: AtomicU32::new(1),
             stream_has_ended,
             is_away,
             refusal,
@@ -152,6 +155,9 @@ impl PeerState {
     }
 }
 
+/// Maximum factor by which ticks are longer.
+pub const STRETCH_MAX: u32 = 8;
+
 /// The other hosts by id, with the queues of messages to them.
 pub type Peers = BTreeMap<NodeId, (Arc<PeerState>, Outboxes)>;
 
@@ -196,6 +202,8 @@ pub struct HostState {
     pub leads: AtomicU32,
     /// Entries a second that these groups have had lately; `u32::MAX` until that is measured.
     pub load: AtomicU32,
+    /// The factor by which this host wants ticks to be longer; see [`Self::stretch`].
+    pub own_stretch: AtomicU32,
     /// Whether this host was told to stop. Then it must not get leadership again.
     pub stopping: AtomicBool,
     /// Whether other hosts should lead instead of this one.
@@ -212,6 +220,7 @@ impl HostState {
         ports: Arc<Ports>,
     ) -> Arc<Self> {
         Arc::new(Self {
+            own_stretch: AtomicU32::new(1),
             subscribers: Subscribers::new(&settings),
             moves: Moves::new(settings.machine.move_rate_max),
             settings,
@@ -337,6 +346,14 @@ impl HostState {
     pub fn hear(&self, peer: &PeerState) {
         let now = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
         peer.heard_ms.store(now, Relaxed);
+    }
+
+    /// The factor by which ticks are longer than `raft.tick`, because a host has many groups awake (`group::ticks`). It is the
+    /// largest that a connected host wants: a leader's heartbeats must fit its followers' timeouts.
+    pub fn stretch(&self) -> u32 {
+        let peers = self.peers.read().unwrap_or_else(PoisonError::into_inner);
+        let wanted = peers.values().filter(|(peer, _)| peer.connected()).map(|(peer, _)| peer.stretch.load(Relaxed));
+        wanted.fold(self.own_stretch.load(Relaxed), u32::max).min(STRETCH_MAX)
     }
 
     /// Time since a peer was last heard from, or since this host's start if it never was.
