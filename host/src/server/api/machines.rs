@@ -42,7 +42,10 @@ use crate::server::{
     calls::writes::Writes,
     machines::{Machines, rebuild, replica::Replica, snapshots},
     peers::identity::{introduced, is_introduced},
-    state::refusal::{Applied, Cause, Refusal},
+    state::{
+        host::PeerState,
+        refusal::{Applied, Cause, Refusal},
+    },
 };
 
 /// Interval at which a host checks whether a machine that was just created runs on it.
@@ -54,6 +57,10 @@ const COPY_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Default and maximum number of machines on a page of the list.
 const PAGE: usize = 100;
 const PAGE_MAX: usize = 1_000;
+/// How long a creation waits for the new machine's first leader. The machine exists without one too.
+const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
+/// Time without a message after which a host that is still connected gets no replicas of new machines.
+const SILENCE_MAX: Duration = Duration::from_secs(1);
 
 /// The gRPC service `telegraft.v1.Machines`.
 #[derive(Clone)]
@@ -132,7 +139,8 @@ impl MachinesService {
     fn hosts_down(&self) -> Vec<u64> {
         let host = &self.machines.shared().host;
         let is_understood = host.directory.current().level >= CONDITIONS_LEVEL;
-        host.peers().iter().filter(|(_, (peer, _))| is_understood && !peer.connected()).map(|(id, _)| *id).collect()
+        let is_down = |peer: &PeerState| !peer.connected() || host.silence(peer) > SILENCE_MAX;
+        host.peers().iter().filter(|(_, (peer, _))| is_understood && is_down(peer)).map(|(id, _)| *id).collect()
     }
 
     /// Waits until this host knows of a new machine, for which the client may send its next call.
@@ -192,18 +200,19 @@ impl MachinesApi for MachinesService {
         let create = CreateMachine { name, replicas, down: self.hosts_down(), ..CreateMachine::default() };
         let created = self.change(&who, Change::CreateMachine(create), timeout).await?;
         self.until_known(created.group, timeout).await;
+        // Until its first turn, the replica would be taken for one that does not vote.
+        self.until_it_runs(&created, timeout, |replica| !replica.group.members().voters.is_empty()).await;
         // Otherwise a client could create machines faster than they elect their leaders.
-        self.until_it_runs(&created, timeout, |replica| replica.group.leader() != 0).await;
+        let patience = timeout.map_or(ELECTION_PATIENCE, |timeout| ELECTION_PATIENCE.min(timeout / 2));
+        self.until_it_runs(&created, Some(patience), |replica| replica.group.leader() != 0).await;
         if let Some(template) = template.or_else(|| Template::of_cluster(&self.machines.shared().host))
             && let Err(refusal) = template.apply((&self.machines, &self.directory), &created.name, timeout).await
         {
             // Another client may already have written to it, so it is not dropped here.
             let setup = if from.is_empty() { "with the default limits".to_owned() } else { format!("like {from}") };
-            let message = format!("the machine {} was created, but it could not be set up {setup}", created.name);
-            return Err(Refusal::new(refusal.cause.clone(), message)
-                .with_applied(Applied::Unknown)
-                .caused_by(refusal)
-                .into());
+            let (name, why) = (&created.name, &refusal.message);
+            let message = format!("the machine {name} was created, but it could not be set up {setup}: {why}");
+            return Err(Refusal { message, applied: Applied::Unknown, ..refusal }.into());
         }
         Ok(Response::new(info(&created)))
     }
