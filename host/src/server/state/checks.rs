@@ -71,10 +71,11 @@ impl GroupState {
         up.count() > voters.len() / 2
     }
 
-    /// Whether the node is quiescent although no quorum has been heard from for a while. Then it still names its last leader.
+    /// Whether no quorum has been heard from for a while. The node may still name its last leader: it is quiescent, has just been
+    /// woken, or has stretched ticks. One that is awake and hears its leader is not cut off.
     pub fn is_cut_off(&self, host: &HostState) -> bool {
         let is_heard = |peer: &PeerState| host.silence(peer) < host.settings.raft.election_max * CUT_OFF_TIMEOUTS;
-        self.is_quiescent()
+        (self.is_quiescent() || !host.peer(self.leader()).is_some_and(|leader| is_heard(&leader)))
             && !host.peers().values().all(|(peer, _)| is_heard(peer))
             && !self.has_quorum(host, is_heard)
     }
