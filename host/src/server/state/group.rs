@@ -144,10 +144,10 @@ pub struct GroupState {
     pub record_changed: Notify,
     /// On the leader: whether the data for a new voter is sent at the host's limited rate.
     pub is_paced: AtomicBool,
-    /// Whether the node's ticks are not stretched, because it must replace a leader whose host is gone.
-    pub is_electing: AtomicBool,
     /// Whether it then begins with a snapshot, even if the log has all entries.
     pub moves_by_snapshot: AtomicBool,
+    /// Whether the node's ticks are not stretched, because it must replace a leader whose host is gone.
+    pub is_electing: AtomicBool,
     /// On the leader: the newest index known to be in each peer's log.
     match_indexes: Mutex<BTreeMap<NodeId, Index>>,
     /// When this value was created.
@@ -183,8 +183,8 @@ impl GroupState {
             archive: Archive::default(),
             record_changed: Notify::new(),
             is_paced: AtomicBool::new(false),
-            is_electing: AtomicBool::new(false),
             moves_by_snapshot: AtomicBool::new(false),
+            is_electing: AtomicBool::new(false),
             match_indexes: Mutex::default(),
             created: Instant::now(),
             leading_since_ms: AtomicU64::new(0),
