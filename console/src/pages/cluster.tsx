@@ -61,6 +61,7 @@ function stateOf(host: Seen): [Tone, string] {
   if (!host.own && !host.connected) return ["bad", "down"];
   if (host.state === HostState.DRAINING) return ["warn", host.votes ? "draining" : "drained"];
   if (!host.own) return ["warn", "not reachable"];
+  if (host.state === HostState.JOINING) return ["warn", "joining"];
   return host.activity?.notReady ? ["warn", "not ready"] : ["good", "up"];
 }
 
