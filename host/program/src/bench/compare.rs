@@ -179,7 +179,12 @@ pub async fn run(args: &CompareArgs, timeout: Timeout, output: Output) -> Result
             round.push((row, system, read(if is_kv { &kv } else { &args.module })?));
         }
         // The row failover repeats its runs on one cluster.
-        turns.extend(vec![round; if row == Row::Failover { 1 } else { args.rounds.into() }].concat());
+        for _ in 0..if row == Row::Failover { 1 } else { args.rounds } {
+            turns.extend(round.iter().cloned());
+            // Each round begins with another system.
+            let first = round.len().min(1);
+            round.rotate_left(first);
+        }
     }
     let mut results = Results::new();
     for (row, system, module) in turns {
