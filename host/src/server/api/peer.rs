@@ -118,7 +118,7 @@ impl Peer for PeerService {
         let asked = Digest::try_from(&*module);
         let module_ready = asked.is_ok_and(|digest| !self.compiler.is_compiling(&digest));
         let has_other_entry = replica.forks.differs_from(entry_index, entry_term).await;
-        let applied_index = replica.group.applied_index();
+        let applied_index = replica.group.applied_ahead();
         let awaits_engine = replica.group.waits_for() == Some(WaitsFor::Entry);
         Ok(Response::new(ConditionReply { halted, applied_index, module_ready, has_other_entry, awaits_engine }))
     }

@@ -44,7 +44,7 @@ pub struct Page {
 impl Stored {
     /// The newest entry that the machine has applied, even if reads cannot see it yet.
     pub fn applied(&self) -> Index {
-        self.group.ahead.index().max(self.group.applied_index())
+        self.group.applied_ahead()
     }
 
     /// Names the machine's log.

@@ -157,7 +157,7 @@ fn consensus(group: &GroupState) -> [Row; 11] {
             group.doubts.count(),
         ),
         ("applied_index", GAUGE, "Newest applied entry that reads can see.", group.applied_index()),
-        ("apply_lag", GAUGE, "Committed entries that reads cannot see yet.", group.apply_lag()),
+        ("apply_lag", GAUGE, "Committed entries that are not applied yet.", group.apply_lag()),
     ]
 }
 

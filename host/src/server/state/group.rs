@@ -252,6 +252,12 @@ impl GroupState {
         *self.applied.borrow()
     }
 
+    /// Index of the newest applied entry, even if reads cannot see it yet. A busy machine commits thousands of entries at once, each
+    /// replica at another time, so only this index says how far it is.
+    pub fn applied_ahead(&self) -> Index {
+        self.ahead.index().max(self.applied_index())
+    }
+
     /// Waits until reads see the entry at `index`. Returns whether they do at the deadline.
     pub async fn until_visible(&self, index: Index, deadline: Instant) -> bool {
         self.ahead.until_visible(index, &self.applied, deadline).await
@@ -267,9 +273,9 @@ impl GroupState {
         self.until_visible(self.ahead.index(), Instant::now() + time.min(REFRESH_PATIENCE)).await;
     }
 
-    /// Number of committed entries that reads cannot see yet.
+    /// Number of committed entries that are not applied yet.
     pub fn apply_lag(&self) -> u64 {
-        self.positions.commit.load(Relaxed).saturating_sub(self.applied_index())
+        self.positions.commit.load(Relaxed).saturating_sub(self.applied_ahead())
     }
 
     /// Why the machine has halted; `None` while it runs.
@@ -411,5 +417,19 @@ impl GroupState {
     /// The machine as the source of its guests' lines.
     pub fn logger(&self) -> Logger<'_> {
         Logger { group: self.id, lines: &self.positions.guest_lines }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_in_the_open_transaction_are_no_lag() {
+        let group = GroupState::new(1, 100);
+        group.positions.commit.store(6_000, Relaxed);
+        assert_eq!(group.apply_lag(), 5_900);
+        group.ahead.applied(5_990);
+        assert_eq!((group.apply_lag(), group.applied_index()), (10, 100));
     }
 }
