@@ -8,8 +8,9 @@ use telegraft_raft::{Entry, Index};
 
 use crate::core::batch::Batch;
 
-/// Maximum number of entries in a transaction that is left open. If SQLite aborts it, all of them are applied again.
-const OPEN_ENTRIES_MAX: usize = 4_096;
+/// Maximum number of entries in a transaction that is left open. If SQLite aborts it, all of them are applied again. With more,
+/// less is written to disk for each entry, but a host needs more memory (docs/performance.md has both figures).
+const OPEN_ENTRIES_MAX: usize = 4_600;
 
 /// Maximum size of these entries and their replies, in bytes. They are kept until the commit.
 const OPEN_BYTES_MAX: usize = 4 << 20;

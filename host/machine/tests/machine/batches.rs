@@ -235,5 +235,5 @@ fn a_transaction_stays_open_only_for_a_limited_number_of_writes() {
     rig.ahead([insert(0), set(Default::default())]);
     assert_eq!(rig.number(ROWS), 1, "the limits are not a client's write");
     (1..5_000).for_each(|key| drop(rig.ahead([insert(key)])));
-    assert_eq!(rig.number(ROWS), 1 + 4_096);
+    assert_eq!(rig.number(ROWS), 1 + 4_600);
 }

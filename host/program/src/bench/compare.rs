@@ -30,6 +30,8 @@ const VALUE_BYTES: usize = 256;
 const SMALL_VALUE_BYTES: usize = 64;
 /// Time limit for a cluster to take writes again after its leader was killed.
 const FAILOVER_LIMIT: Duration = Duration::from_secs(30);
+/// Time without load after which a host's memory is measured again.
+const REST: Duration = Duration::from_secs(4);
 
 /// A compared figure: its key in the JSON line, and its name in the table.
 type Figure = (&'static str, &'static str);
@@ -40,8 +42,9 @@ const CPU: Figure = ("cpu_us_per_operation", "CPU us/call");
 const DISK: Figure = ("disk_bytes_per_operation", "disk B/call");
 const GAP: Figure = ("leader_gap_ms", "ms without a write");
 const RESTART: Figure = ("restart_ms", "ms");
-const MEMORY: Figure = ("host_memory_mb_max", "memory MB before it");
+const MEMORY: Figure = ("host_memory_mb_max", "memory MB at the end of the load");
 const OWN_MEMORY: Figure = ("own_memory_mb_max", "of which not mapped files");
+const IDLE_MEMORY: Figure = ("idle_memory_mb_max", "memory MB 4 s after the load");
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 enum Row {
@@ -76,7 +79,7 @@ impl Row {
             Self::Clients64 | Self::Clients256 | Self::Stream => &[RATE, P50, P99, CPU, DISK],
             Self::Linearizable | Self::Local | Self::Busy => &[RATE, P99, CPU],
             Self::Failover => &[GAP],
-            Self::Restart => &[RESTART, MEMORY, OWN_MEMORY],
+            Self::Restart => &[RESTART, MEMORY, OWN_MEMORY, IDLE_MEMORY],
         }
     }
 
@@ -231,7 +234,9 @@ async fn turn(
     for _ in 0..if row == Row::Failover { args.kills } else { 1 } {
         let run = if row == Row::Restart {
             let used: Vec<_> = cluster.usage().into_iter().flatten().collect();
+            tokio::time::sleep(REST).await;
             json!({
+                IDLE_MEMORY.0: cluster.usage().into_iter().flatten().map(|used| used.memory_mb).max(),
                 MEMORY.0: used.iter().map(|used| used.memory_mb).max(),
                 OWN_MEMORY.0: used.iter().map(|used| used.own_memory_mb).max(),
                 RESTART.0: measure::restart(cluster, &workload).await?, "errors": 0,

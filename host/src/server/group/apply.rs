@@ -54,7 +54,7 @@ const AHEAD_MAX: Duration = Duration::from_millis(250);
 /// Number of entries in the open transaction from which it stays open for [`BUSY_AHEAD_MAX`] instead. The longer it is open,
 /// the more entries share the pages that its commit writes.
 const BUSY_ENTRIES: u64 = 256;
-const BUSY_AHEAD_MAX: Duration = Duration::from_secs(1);
+const BUSY_AHEAD_MAX: Duration = Duration::from_millis(1_500);
 
 /// Time for which a transaction stays open for each of the host's machines that has one, if that is longer, and its maximum. A
 /// commit costs more than a write, and among many machines, each gets its writes one by one.
@@ -252,6 +252,7 @@ impl Applier {
             next_alarm.observe();
         }
         let visible = self.machine.visible_index();
+        self.open.committed(visible.saturating_sub(self.group.applied_index()));
         if self.group.applied.send_if_modified(|now| mem::replace(now, visible) != visible) {
             self.commit_due = None;
         }
