@@ -1,13 +1,14 @@
 //! Measures the parts of a write's cost: the log's synced write, and the machine's apply with a fresh instance per
 //! entry and with a reused one, each with and without the effect digest, for several batch sizes and numbers of chats.
-//! Also a whole write of one client on three nodes, without a network, and the floor under the creation of machines.
+//! Also a whole write of one client on three nodes, without a network, and the floors under a message, under writes to many
+//! machines, and under their creation.
 //! Compare only rows of one run; absolute numbers depend on the computer.
 
 mod chat;
 mod nodes;
 
 use std::{
-    cell::RefCell,
+    cell::{LazyCell, RefCell},
     sync::{
         atomic::{AtomicU64, Ordering::Relaxed},
         mpsc::channel,
@@ -17,6 +18,7 @@ use std::{
 
 use bytes::Bytes;
 use criterion::{BatchSize, Bencher, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use rusqlite::Connection;
 use telegraft_machine::SqliteMachine;
 use telegraft_ports::{LogWrite, LogWriter, Machine, MachineFault, Outcome};
@@ -96,6 +98,32 @@ fn apply_to_chats(criterion: &mut Criterion) {
     }
 }
 
+/// Measures the least that a host can spend on applying the writes of 64 clients to so many machines. The clients' writes to one
+/// machine are one batch. Only full transactions are committed, so 1,000 machines never commit, which a host must do.
+fn apply_to_machines(criterion: &mut Criterion) {
+    const CLIENTS: u64 = 64;
+    let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE).expect("the limit of open files");
+    setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max).expect("a higher limit of open files");
+    let mut group = criterion.benchmark_group("apply_machines");
+    group.throughput(Throughput::Elements(CLIENTS));
+    for count in [1, 8, 1_000] {
+        let (first, mut machines, mut next) = (LazyCell::new(|| Chat::new(false, 0)), Vec::new(), 0);
+        let batch = (CLIENTS / count as u64).max(1);
+        group.bench_function(BenchmarkId::from_parameter(count), |bencher| {
+            machines.resize_with(count, || first.another());
+            bencher.iter(|| {
+                for _ in 0..CLIENTS / batch {
+                    next = (next + 1) % count;
+                    let entries = machines[next].users(batch);
+                    let outcomes = machines[next].machine.apply_ahead(&entries).expect("no fault");
+                    assert!(outcomes.iter().all(Result::is_ok), "a user was refused");
+                }
+            });
+        });
+    }
+    group.finish();
+}
+
 type Apply = fn(&mut SqliteMachine, &[Entry]) -> Result<Vec<Outcome>, MachineFault>;
 
 fn send(bencher: &mut Bencher<'_>, chat: &RefCell<Chat>, batch: u64, apply: Apply) {
@@ -133,15 +161,46 @@ fn one_client(criterion: &mut Criterion) {
     group.finish();
 }
 
+/// The statements that create a plain SQLite database with the chat's tables.
+fn plain_tables(chat: &Chat) -> String {
+    let database = Connection::open(chat.folder.path().join("machine/machine.db")).expect("the chat's database");
+    let of_chat = "SELECT group_concat(sql, ';') FROM sqlite_schema WHERE substr(tbl_name, 1, 11) <> '_telegraft_'";
+    let tables: String = database.query_row(of_chat, [], |row| row.get(0)).expect("the chat's tables");
+    format!("PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; BEGIN; {tables}; COMMIT")
+}
+
+/// Measures the least that storing a message can cost a host: plain SQLite inserts only its row, into one of so many chats, and
+/// commits and copies its WAL as rarely as a machine does, without waiting for the disk.
+fn message_floor(criterion: &mut Criterion) {
+    const ROWS_PER_COMMIT: i64 = 4_600;
+    const SETTINGS: &str = "PRAGMA cache_size = -65536; PRAGMA wal_autocheckpoint = 8000; PRAGMA synchronous = OFF";
+    let (chat, content) = (Chat::new(false, 1), "x".repeat(200));
+    let mut group = criterion.benchmark_group("message_floor");
+    group.throughput(Throughput::Elements(1));
+    for chats in [64, 256] {
+        let plain = Connection::open(chat.folder.path().join(format!("{chats}.db"))).expect("a database");
+        plain.execute_batch(&format!("{}; {SETTINGS}; BEGIN", plain_tables(&chat))).expect("tables");
+        let mut insert = plain.prepare("INSERT INTO messages VALUES (?1, ?2, ?2, ?1, ?1, ?3)").expect("a statement");
+        let mut entry = 0_i64;
+        group.bench_function(BenchmarkId::from_parameter(chats), |bencher| {
+            bencher.iter(|| {
+                entry += 1;
+                insert.execute((i128::from(entry % chats).to_be_bytes(), entry, &content)).expect("a row");
+                if entry % ROWS_PER_COMMIT == 0 {
+                    plain.execute_batch("COMMIT; BEGIN").expect("a commit");
+                }
+            });
+        });
+    }
+    group.finish();
+}
+
 /// Measures the least that creating a machine with three replicas can cost: plain SQLite creates three databases with the chat's
 /// tables, and closes them. Several are created at a time, so that all cores work while others wait for the disk.
 fn create_floor(criterion: &mut Criterion) {
     const MACHINES: u64 = 8;
     let chat = Chat::new(false, 1);
-    let database = Connection::open(chat.folder.path().join("machine/machine.db")).expect("the chat's database");
-    let of_chat = "SELECT group_concat(sql, ';') FROM sqlite_schema WHERE substr(tbl_name, 1, 11) <> '_telegraft_'";
-    let tables: String = database.query_row(of_chat, [], |row| row.get(0)).expect("the chat's tables");
-    let script = format!("PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL; BEGIN; {tables}; COMMIT");
+    let script = plain_tables(&chat);
     let numbers = AtomicU64::new(0);
     let create = || {
         let folder = chat.folder.path().join(numbers.fetch_add(1, Relaxed).to_string());
@@ -156,5 +215,5 @@ fn create_floor(criterion: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(benches, log_write, apply, apply_to_chats, one_client, create_floor);
+criterion_group!(benches, log_write, apply, apply_to_chats, apply_to_machines, one_client, message_floor, create_floor);
 criterion_main!(benches);

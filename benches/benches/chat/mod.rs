@@ -25,6 +25,7 @@ fn entry(index: Index, body: Body) -> Entry {
 /// A machine with the chat active, and with one user, who writes to some chats in turn.
 pub struct Chat {
     pub machine: SqliteMachine,
+    compiler: Compiler,
     next: Index,
     user_id: String,
     chat_ids: Vec<String>,
@@ -37,10 +38,20 @@ impl Chat {
     pub fn new(reuse: bool, chats: u64) -> Self {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let compiler = Compiler::new(CompilerOptions::new(folder.path().join("modules"))).expect("a compiler");
+        Self::with(compiler, folder, reuse, chats)
+    }
+
+    /// Another machine of the same host, with fresh instances and without chats.
+    #[allow(dead_code, reason = "not all benchmarks have several machines")]
+    pub fn another(&self) -> Self {
+        Self::with(self.compiler.clone(), tempfile::tempdir().expect("a temporary folder"), false, 0)
+    }
+
+    fn with(compiler: Compiler, folder: tempfile::TempDir, reuse: bool, chats: u64) -> Self {
         let path = folder.path().join("machine");
         std::fs::create_dir_all(&path).expect("a folder");
-        let (machine, _reader) = telegraft_machine::open(compiler, &path).expect("a machine");
-        let mut chat = Self { machine, next: 1, user_id: String::new(), chat_ids: Vec::new(), folder };
+        let (machine, _reader) = telegraft_machine::open(compiler.clone(), &path).expect("a machine");
+        let mut chat = Self { machine, compiler, next: 1, user_id: String::new(), chat_ids: Vec::new(), folder };
         let digest = Bytes::copy_from_slice(&Digest::of(telegraft_modules::CHAT).0);
         chat.apply(Body::ModuleChunk(ModuleChunk {
             digest: digest.clone(),
@@ -73,6 +84,20 @@ impl Chat {
         self.next += 1;
         let mut outcomes = self.machine.apply(&entries).expect("no fault");
         outcomes.remove(0).expect("an accepted command")
+    }
+
+    /// The next entries, each with a new user, as `telegraft bench many` writes them.
+    #[allow(dead_code, reason = "not all benchmarks have several machines")]
+    pub fn users(&mut self, count: u64) -> Vec<Entry> {
+        let first = self.next;
+        self.next += count;
+        let user = |index: Index| {
+            let request =
+                CreateUserRequest { name: format!("bench-{:016x}", index.wrapping_mul(0x9e37_79b9_7f4a_7c15)) };
+            let call = Call { method: "chat.v1.Chat/CreateUser".into(), payload: request.encode_to_vec().into() };
+            entry(index, Body::Call(call))
+        };
+        (first..first + count).map(user).collect()
     }
 
     /// The next entries, each with a message of 200 bytes.
