@@ -115,10 +115,11 @@ impl Peer for PeerService {
         let replica = self.replica(group)?;
         // A host that is stopping applies nothing soon. One that waits for another engine would return leadership to it.
         let halted = replica.group.halted().is_some() || self.host.stopping.load(Relaxed);
+        // Read this first: a module's compilation begins before its entry counts as applied.
+        let applied_index = replica.group.applied_ahead();
         let asked = Digest::try_from(&*module);
         let module_ready = asked.is_ok_and(|digest| !self.compiler.is_compiling(&digest));
         let has_other_entry = replica.forks.differs_from(entry_index, entry_term).await;
-        let applied_index = replica.group.applied_ahead();
         let awaits_engine = replica.group.waits_for() == Some(WaitsFor::Entry);
         Ok(Response::new(ConditionReply { halted, applied_index, module_ready, has_other_entry, awaits_engine }))
     }

@@ -98,7 +98,7 @@ impl OpenMachines {
         }
     }
 
-    /// Whether a load with large transactions has ended by `now`. True once for each such load.
+    /// Whether the last large commit is long enough ago at `now`. True at most once after each such commit.
     fn has_load_ended(&self, now: Instant) -> bool {
         self.lock().large_commit.take_if(|at| now.saturating_duration_since(*at) >= RETURN_AFTER).is_some()
     }

@@ -262,7 +262,7 @@ impl Transfers {
 
     /// Transfers leadership to a voter, if its machine runs and has kept up. Does not wait for the result.
     pub async fn offer_to(&self, id: NodeId) {
-        let needed = self.group.applied_index().saturating_sub(OFFER_LAG_MAX).max(1);
+        let needed = self.group.applied_ahead().saturating_sub(OFFER_LAG_MAX).max(1);
         let Some(peer) = self.host.peer(id).filter(|_| self.group.match_index(id) >= needed) else { return };
         let condition = self.condition(id, peer.channel.clone()).await;
         if condition.is_some_and(|(_, other)| !other.halted && other.applied_index >= needed) {
