@@ -75,7 +75,7 @@ ETCD ?= etcd
 
 .PHONY: bench-etcd
 bench-etcd: setup-etcd modules ## The same load on etcd and Telegraft, in turns: make bench-etcd [ARGS="--rows 64,256 --rounds 5 --seconds 8"]
-	$(BIN)/telegraft bench etcd $(BENCH_FILES) --kv-module $(MODULES)/kv.wasm --etcd $(ETCD) $(ARGS)
+	$(BIN)/telegraft bench etcd $(BENCH_FILES) --etcd $(ETCD) $(ARGS)
 
 .PHONY: modules
 modules: programs ## Write chat.wasm and the other modules to a folder of files to upload

@@ -5,9 +5,10 @@ use std::{path::Path, process::ExitCode};
 use telegraft_components::Guests;
 
 /// The package of each guest, and the name of its component.
-const GUESTS: [(&str, &str); 6] = [
+const GUESTS: [(&str, &str); 7] = [
     ("guest-beacon", "beacon"),
     ("guest-chat", "chat"),
+    ("guest-echo", "echo"),
     ("guest-greetings", "greetings"),
     ("guest-kv", "kv"),
     ("guest-mirror", "mirror"),
@@ -31,6 +32,10 @@ const SOURCES: &[&str] = &[
     "tests/modules/beacon/Cargo.toml",
     "tests/modules/beacon/build.rs",
     "tests/modules/beacon/src",
+    "tests/modules/echo/Cargo.toml",
+    "tests/modules/echo/build.rs",
+    "tests/modules/echo/proto",
+    "tests/modules/echo/src",
     "tests/modules/greetings/Cargo.toml",
     "tests/modules/greetings/build.rs",
     "tests/modules/greetings/proto",

@@ -296,6 +296,22 @@ async fn the_benchmark_counts_the_writes_that_a_given_cluster_has_applied() -> R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_benchmark_drops_its_machines_from_a_given_cluster_and_no_others() -> Result<()> {
+    let cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    let (client, host) = (cluster.client(1)?, cluster.client(1)?.address().to_string());
+    let count = async || {
+        anyhow::Ok(at(client, &["--json", "machine", "list"]).await?.json()?["machines"].as_array().map(Vec::len))
+    };
+    let found = bench(CHAT, &format!("many --machines 2 --clients 2 --hosts {host}")).await?.remove(0);
+    ensure!(found["shares_of_one_machine"]["2"].is_number() && count().await? == Some(1), "{found}");
+    at(client, &["--json", "machine", "create", "bench/1"]).await?.json()?;
+    let refused = telegraft(&["bench", "--machines", "2", "--hosts", &host]).await?;
+    ensure!(refused.code == 1 && refused.stderr.contains("has the machine bench/1"), "{refused:?}");
+    ensure!(count().await? == Some(2), "a machine was created or dropped");
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_benchmark_measures_and_restarts_a_cluster_of_its_own() -> Result<()> {
     let runs = bench(KV, "reads --own-cluster --cluster-size 1 --clients 1 --preload 10 --restart").await?;
     ensure!(runs.iter().map(|run| &run["consistency"]).eq(["local", "at-least", "linearizable"]), "{runs:?}");

@@ -25,9 +25,18 @@ pub const MIRROR: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/mirror.wasm"
 /// `telegraft:machine/state-machine`.
 pub const BEACON: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/beacon.wasm"));
 
+/// The module whose read returns its request (`echo.v1.Echo`), a component for the world `telegraft:machine/state-machine`.
+pub const ECHO: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/echo.wasm"));
+
 /// The chat module as it was built for version 0.1 of the contract; see `contract-0.1/README.md`.
 pub const CHAT_0_1: &[u8] = include_bytes!("../contract-0.1/chat.wasm");
 
 /// All modules that can be written as files, with the names of these.
-pub const ALL: [(&str, &[u8]); 5] =
-    [("beacon.wasm", BEACON), ("chat.wasm", CHAT), ("greetings.wasm", GREETINGS), ("kv.wasm", KV), ("poll.wasm", POLL)];
+pub const ALL: [(&str, &[u8]); 6] = [
+    ("beacon.wasm", BEACON),
+    ("chat.wasm", CHAT),
+    ("echo.wasm", ECHO),
+    ("greetings.wasm", GREETINGS),
+    ("kv.wasm", KV),
+    ("poll.wasm", POLL),
+];

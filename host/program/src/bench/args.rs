@@ -253,7 +253,6 @@ impl BenchArgs {
         let (scenario, loses) = (self.scenario(), self.loss().is_some());
         let has_lists = self.clients.len() > 1 || self.cluster_size.len() > 1;
         let mistakes = [
-            (scenario == Many && !self.own_cluster, "the scenario many needs --own-cluster"),
             (
                 !matches!(scenario, Many | Join | Restart) && self.machines.is_some(),
                 "--machines is only for many, join and restart",

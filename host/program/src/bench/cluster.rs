@@ -83,6 +83,11 @@ impl Cluster {
         Self { addresses: addresses.to_vec(), hosts: Hosts::Given, _folder: None }
     }
 
+    /// Whether someone else runs it.
+    pub fn is_given(&self) -> bool {
+        matches!(self.hosts, Hosts::Given)
+    }
+
     /// Starts a cluster of Telegraft, and waits for its leader.
     pub async fn telegraft(site: &Site, size: usize) -> Result<Self, Failure> {
         Self::telegraft_with(site, size, None).await
@@ -185,7 +190,7 @@ impl Cluster {
                     return Ok(host);
                 }
             }
-            if matches!(self.hosts, Hosts::Given) || begun.elapsed() > LEADER_LIMIT {
+            if self.is_given() || begun.elapsed() > LEADER_LIMIT {
                 let role = if leads { "the leader" } else { "a follower" };
                 return Err(Failure::refused(format!("none of these hosts is {role}: {}", self.addresses.join(", "))));
             }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::{
     cluster::{Cluster, Site},
     etcd,
-    install::install,
+    install::serve,
     link::Level,
     measure::{self, PROBE_TIMEOUT},
     plan::{Loss, Plan, To, name_of},
@@ -83,9 +83,17 @@ impl Row {
         }
     }
 
-    /// Whether the floor is measured for this row.
-    fn has_floor(self) -> bool {
-        !matches!(self, Self::Linearizable | Self::Failover | Self::Restart)
+    /// The calls with which a system runs this row; `None` if it does not.
+    fn api(self, system: System) -> Option<Api> {
+        match (system, self) {
+            (System::Etcd, _) => Some(Api::Etcd),
+            (System::Fresh | System::Reuse, Self::Linearizable | Self::Local) => Some(Api::Kv),
+            (System::Fresh | System::Reuse, _) => Some(Api::Chat),
+            (System::Health, row) => (row == Self::Local).then_some(Api::Floor),
+            (System::Floor | System::FreshFloor, Self::Linearizable | Self::Failover | Self::Restart) => None,
+            (System::Floor | System::FreshFloor, Self::Local) => Some(Api::Echo),
+            (System::Floor | System::FreshFloor, _) => Some(Api::Floor),
+        }
     }
 
     fn plan(self, system: System, args: &CompareArgs) -> Plan {
@@ -122,12 +130,8 @@ enum System {
     Floor,
     /// The same calls with fresh instances
     FreshFloor,
-}
-
-impl System {
-    fn is_floor(self) -> bool {
-        matches!(self, Self::Floor | Self::FreshFloor)
-    }
+    /// Telegraft's health checks, which run no module; only in the row local
+    Health,
 }
 
 /// `telegraft bench etcd`
@@ -136,9 +140,12 @@ pub struct CompareArgs {
     /// The chat module, for writes
     #[arg(long, value_name = "FILE")]
     module: PathBuf,
-    /// The key-value module, for reads and for the floor [default: kv.wasm next to the chat module]
+    /// The key-value module, for reads and for the floor under writes [default: kv.wasm next to the chat module]
     #[arg(long, value_name = "FILE")]
     kv_module: Option<PathBuf>,
+    /// The echo module, for the floor under reads [default: echo.wasm next to the chat module]
+    #[arg(long, value_name = "FILE")]
+    echo_module: Option<PathBuf>,
     /// The etcd program
     #[arg(long, value_name = "FILE", default_value = "etcd")]
     etcd: PathBuf,
@@ -167,19 +174,29 @@ pub struct CompareArgs {
     pub site: Site,
 }
 
+impl CompareArgs {
+    /// The file of the module that answers these calls.
+    fn module_for(&self, api: Api) -> PathBuf {
+        let (given, name) = match api {
+            Api::Kv | Api::Floor => (&self.kv_module, "kv.wasm"),
+            Api::Echo => (&self.echo_module, "echo.wasm"),
+            _ => return self.module.clone(),
+        };
+        given.clone().unwrap_or_else(|| self.module.with_file_name(name))
+    }
+}
+
 /// The figures of all runs.
 type Results = BTreeMap<Row, BTreeMap<System, Vec<Value>>>;
 
 /// Runs the comparison, and prints its table and its JSON line.
 pub async fn run(args: &CompareArgs, timeout: Timeout, output: Output) -> Result<(), Failure> {
     let version = args.systems.contains(&System::Etcd).then(|| etcd::version(&args.etcd)).transpose()?;
-    let kv = args.kv_module.clone().unwrap_or_else(|| args.module.with_file_name("kv.wasm"));
     let mut turns = Vec::new();
     for &row in if args.rows.is_empty() { Row::value_variants() } else { &args.rows } {
         let mut round = Vec::new();
-        for &system in args.systems.iter().filter(|system| !system.is_floor() || row.has_floor()) {
-            let is_kv = system.is_floor() || matches!(row, Row::Linearizable | Row::Local);
-            round.push((row, system, read(if is_kv { &kv } else { &args.module })?));
+        for (system, api) in args.systems.iter().filter_map(|&system| Some((system, row.api(system)?))) {
+            round.push((row, system, api, read(&args.module_for(api))?));
         }
         // The row failover repeats its runs on one cluster.
         for _ in 0..if row == Row::Failover { 1 } else { args.rounds } {
@@ -190,12 +207,12 @@ pub async fn run(args: &CompareArgs, timeout: Timeout, output: Output) -> Result
         }
     }
     let mut results = Results::new();
-    for (row, system, module) in turns {
+    for (row, system, api, module) in turns {
         let mut cluster = match system {
             System::Etcd => Cluster::etcd(&args.site, HOSTS, &args.etcd).await?,
             _ => Cluster::telegraft(&args.site, HOSTS).await?,
         };
-        let runs = turn(args, &mut cluster, (row, system), module, timeout).await;
+        let runs = turn(args, &mut cluster, (row, system), (api, module), timeout).await;
         results.entry(row).or_default().entry(system).or_default().extend(cluster.check().and(runs)?);
     }
     let medians = medians(&results);
@@ -214,18 +231,14 @@ async fn turn(
     args: &CompareArgs,
     cluster: &mut Cluster,
     (row, system): (Row, System),
-    module: Bytes,
+    (api, module): (Api, Bytes),
     timeout: Timeout,
 ) -> Result<Vec<Value>, Failure> {
     let plan = row.plan(system, args);
-    let (api, written_bytes) = match system {
-        System::Etcd => (Api::Etcd, VALUE_BYTES),
-        _ => {
-            let reuse = matches!(system, System::Reuse | System::Floor);
-            let (_, api) = install(&cluster.addresses, Some(module), reuse, timeout).await?;
-            if system.is_floor() { (Api::Floor, VALUE_BYTES) } else { (api, MESSAGE_BYTES) }
-        }
-    };
+    if system != System::Etcd {
+        serve(&cluster.addresses, Some(module), matches!(system, System::Reuse | System::Floor), timeout).await?;
+    }
+    let written_bytes = if api == Api::Chat { MESSAGE_BYTES } else { VALUE_BYTES };
     let payload_bytes = if plan.reads_percent > 0 { SMALL_VALUE_BYTES } else { written_bytes };
     let data = Data::new(plan.clients, if row == Row::Restart { args.preload } else { 0 }, payload_bytes);
     let workload = Workload::set_up(api, data, &cluster.addresses).await?;

@@ -17,9 +17,7 @@ pub async fn install(
     reuse: bool,
     timeout: Timeout,
 ) -> Result<(ModuleInfo, Api), Failure> {
-    let connection = Connection::to_any(hosts, timeout).await?;
-    let module = active_module(&connection, module, reuse).await?;
-    wait_for_module(hosts, &module.digest, timeout).await?;
+    let (connection, module) = serve(hosts, module, reuse, timeout).await?;
     let service = Service::active(&connection).await?;
     let methods = [(SEND_MESSAGE, Api::Chat), (PUT, Api::Kv)].map(|(path, api)| (path.trim_start_matches('/'), api));
     match methods.iter().find(|(method, _)| service.as_ref().is_some_and(|service| service.method(method).is_ok())) {
@@ -30,6 +28,19 @@ pub async fn install(
             methods.map(|(method, _)| method).join(" or ")
         ))),
     }
+}
+
+/// Has all hosts serve a module, whatever its service is. Returns it, and a connection to one of the hosts.
+pub async fn serve(
+    hosts: &[String],
+    module: Option<bytes::Bytes>,
+    reuse: bool,
+    timeout: Timeout,
+) -> Result<(Connection, ModuleInfo), Failure> {
+    let connection = Connection::to_any(hosts, timeout).await?;
+    let module = active_module(&connection, module, reuse).await?;
+    wait_for_module(hosts, &module.digest, timeout).await?;
+    Ok((connection, module))
 }
 
 /// Returns the active module. Uploads and activates one if none is active.

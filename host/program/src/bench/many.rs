@@ -1,6 +1,6 @@
 //! The scenario `many`: creates many machines with one module, and measures how fast that is, what they cost while they are
 //! idle, the writes a second to one, to a few and to many of them, how soon all take writes again after a host is killed, and
-//! how soon a host with them is ready after a restart.
+//! how soon a host with them is ready after a restart. On a given cluster, it measures only the creation and the writes.
 
 use std::{
     collections::BTreeMap,
@@ -12,8 +12,9 @@ use futures::{StreamExt as _, future::try_join_all, stream};
 use serde_json::{Value, json};
 use telegraft_directory::MACHINES_MAX;
 use telegraft_proto::v1::{
-    CreateMachine, HostStatus, MachineStatus, TransferLeadership, cluster_client::ClusterClient,
+    CreateMachine, DropMachine, HostStatus, MachineStatus, TransferLeadership, cluster_client::ClusterClient,
 };
+use tonic::Code;
 
 use super::{
     cluster::{Cluster, LEADER_LIMIT, led_by},
@@ -22,9 +23,9 @@ use super::{
     plan::{Loss, Plan},
     progress,
     report::{Run, merge, milliseconds, rounded},
-    workload::{Api, Data, Workload, machine_name, write_to_machine},
+    workload::{Api, Data, MACHINES_PREFIX, Workload, machine_name, write_to_machine},
 };
-use crate::cli::{Connection, Failure, Timeout, counted, stderr_line};
+use crate::cli::{Connection, Failure, Timeout, counted, hosts_of, machines_named, stderr_line};
 
 /// Number of machines that are being created at the same time.
 const CREATORS: usize = 32;
@@ -46,6 +47,7 @@ const APPLIED_POLL: Duration = Duration::from_millis(250);
 const ROUNDS: u32 = 2;
 
 /// Creates `count` machines like the machine `main`, and measures them. Returns the results, and the runs with writes.
+/// Drops them from a given cluster afterwards.
 pub async fn run(
     cluster: &mut Cluster,
     count: u32,
@@ -54,12 +56,59 @@ pub async fn run(
 ) -> Result<(Value, Vec<Run>), Failure> {
     // The limit counts `main` too.
     let count = count.min(MACHINES_MAX as u32 - 1);
-    let replicas = if cluster.addresses.len() < 3 { 1 } else { 3 };
+    if !cluster.is_given() {
+        return create_and_measure(cluster, count, plan, timeout).await;
+    }
+    let connection = Connection::to_any(&cluster.addresses, timeout).await?;
+    if let Some(found) = machines_named(&connection, MACHINES_PREFIX).await?.first() {
+        return Err(Failure::refused(format!(
+            "the scenario many names its machines {MACHINES_PREFIX}N, and the cluster has the machine {}. If an interrupted run has \
+             left such machines, drop them: `telegraft machine list {MACHINES_PREFIX}` lists them",
+            found.name
+        )));
+    }
+    let measured = create_and_measure(cluster, count, plan, timeout).await;
+    let dropped = drop_machines(&connection, count).await;
+    measured.and_then(|measured| dropped.map(|()| measured))
+}
+
+async fn create_and_measure(
+    cluster: &mut Cluster,
+    count: u32,
+    plan: Plan,
+    timeout: Timeout,
+) -> Result<(Value, Vec<Run>), Failure> {
+    // The clients may know only some hosts of a given cluster.
+    let hosts = hosts_of(&Connection::to_any(&cluster.addresses, timeout).await?).await?;
+    let replicas = if hosts.len().max(cluster.addresses.len()) < 3 { 1 } else { 3 };
     let per_second = create(&cluster.addresses, count, replicas, timeout).await?;
     stderr_line(format_args!("{} created, {per_second:.0} a second", counted(count.into(), "machine")));
-    until_compared(&cluster.addresses[0]).await;
-    let mut results = measure::idle(cluster, CLOSING_TIME, IDLE_TIME).await?;
+    let mut results = json!({ "machines": count, "replicas": replicas, "created_per_second": per_second.round() });
+    if !cluster.is_given() {
+        until_compared(&cluster.addresses[0]).await;
+        merge(&mut results, measure::idle(cluster, CLOSING_TIME, IDLE_TIME).await?);
+    }
     let active = ACTIVE_MAX.min(count as usize);
+    let (figures, runs) = write(cluster, active, plan).await?;
+    merge(&mut results, figures);
+    if cluster.is_given() {
+        return Ok((results, runs));
+    }
+    let killed = if cluster.addresses.len() > 1 {
+        let (killed, figures) = fail_over(cluster, active).await?;
+        merge(&mut results, figures);
+        killed
+    } else {
+        cluster.end(0, Loss::Killed).await.map(|()| 0)?
+    };
+    let ready = start_again(cluster, killed).await?;
+    stderr_line(format_args!("a host was ready {ready:.1?} after its restart"));
+    results["ready_after_restart_ms"] = json!(milliseconds(ready));
+    Ok((results, runs))
+}
+
+/// Measures the writes to one, to a few and to all `active` machines, in turns.
+async fn write(cluster: &mut Cluster, active: usize, plan: Plan) -> Result<(Value, Vec<Run>), Failure> {
     let (mut rates, mut runs) = (BTreeMap::from([1, 8.min(active), active].map(|spread| (spread, 0.0))), Vec::new());
     let opened = open(&cluster.addresses, active).await?;
     stderr_line(format_args!("all hosts had applied a first write to {active} idle machines after {opened:.1?}"));
@@ -74,21 +123,28 @@ pub async fn run(
     }
     let ratios: BTreeMap<_, _> = rates.iter().map(|(spread, rate)| (*spread, rounded(rate / rates[&1], 2))).collect();
     stderr_line(format_args!("writes to so many machines, as a share of those to one: {ratios:?}"));
-    let killed = if cluster.addresses.len() > 1 {
-        let (killed, figures) = fail_over(cluster, active).await?;
-        merge(&mut results, figures);
-        killed
-    } else {
-        cluster.end(0, Loss::Killed).await.map(|()| 0)?
+    Ok((
+        json!({ "writes_per_second": rates, "shares_of_one_machine": ratios, "opened_ms": milliseconds(opened) }),
+        runs,
+    ))
+}
+
+/// Drops those of the scenario's `count` machines that were created.
+async fn drop_machines(connection: &Connection, count: u32) -> Result<(), Failure> {
+    let bar = progress(count.into(), "machines dropped");
+    let drop_one = async |name| {
+        let dropped = connection.machines().drop(connection.request_within(DropMachine { name }, CREATION_LIMIT)).await;
+        bar.inc(1);
+        match dropped {
+            Err(status) if status.code() != Code::NotFound => {
+                Err(Failure::of_status("dropping the benchmark's machines", &status))
+            }
+            _ => Ok(()),
+        }
     };
-    let ready = start_again(cluster, killed).await?;
-    stderr_line(format_args!("a host was ready {ready:.1?} after its restart"));
-    let more = json!({
-        "writes_per_second": rates, "shares_of_one_machine": ratios, "machines": count, "created_per_second": per_second.round(),
-        "opened_ms": milliseconds(opened), "ready_after_restart_ms": milliseconds(ready),
-    });
-    merge(&mut results, more);
-    Ok((results, runs))
+    let dropped = stream::iter((0..count as usize).map(machine_name)).map(drop_one).buffer_unordered(CREATORS);
+    // One failure must not leave the other machines behind.
+    dropped.collect::<Vec<_>>().await.into_iter().collect()
 }
 
 /// Waits until the replicas of all new machines have been compared, or until no more of them are.

@@ -22,6 +22,8 @@ use crate::cli::Failure;
 /// The writes of the two modules, by which they are recognized.
 pub const SEND_MESSAGE: &str = "/chat.v1.Chat/SendMessage";
 pub const PUT: &str = "/kv.v1.Kv/Put";
+/// How the names of many machines begin.
+pub const MACHINES_PREFIX: &str = "bench/";
 const CREATE_USER: &str = "/chat.v1.Chat/CreateUser";
 /// Maximum number of concurrent calls during the set-up.
 const SET_UP_CONCURRENCY: usize = 768;
@@ -36,8 +38,10 @@ pub enum Api {
     Chat,
     Kv,
     Etcd,
-    /// The least that a call can do: writes of the key-value module that change nothing, and health checks as reads.
+    /// Writes of the key-value module that change nothing, and health checks as reads.
     Floor,
+    /// The least that a module's read can do: that of the echo module. It has no writes.
+    Echo,
     /// So many machines with the chat module, in which users are created.
     Machines(usize),
     /// So many machines with the key-value module.
@@ -96,7 +100,7 @@ impl Workload {
         match api {
             Api::Chat => this.create_chats(&links).await?,
             Api::Kv | Api::Etcd => drop(send_all::<()>(&links, "keys", data.users, &|user| this.write(user, 0)).await?),
-            Api::Floor | Api::Stores(_) => {}
+            Api::Floor | Api::Echo | Api::Stores(_) => {}
             Api::Machines(count) => {
                 // Hosts open a machine's database at its first write.
                 send_all::<()>(&links, "machines", count, &write_to_machine).await?;
@@ -168,6 +172,7 @@ impl Workload {
                 Call { machine: machine_name(rand::random_range(0..count)), ..put }
             }
             Api::Floor => Call::new("/kv.v1.Kv/Delete", &DeleteRequest { key: content }),
+            Api::Echo => self.read(user, (Level::Local, 0), &[]),
             Api::Etcd => etcd::put(self.name_of(user), content),
             Api::Machines(count) => Call { session: None, ..write_to_machine(rand::random_range(0..count)) },
         }
@@ -184,6 +189,7 @@ impl Workload {
             }
             Api::Kv => Call::new("/kv.v1.Kv/Get", &GetRequest { key: self.name_of(user) }),
             Api::Floor => Call::new("/grpc.health.v1.Health/Check", &()),
+            Api::Echo => Call::new("/echo.v1.Echo/Read", &self.content),
             Api::Etcd => etcd::get(self.name_of(user), consistency.0),
             // These machines have no data to read.
             Api::Machines(_) | Api::Stores(_) => return self.write(user, 0),
@@ -199,7 +205,7 @@ pub fn unique_name() -> String {
 
 /// The name of one of many machines.
 pub fn machine_name(number: usize) -> String {
-    format!("bench/{number}")
+    format!("{MACHINES_PREFIX}{number}")
 }
 
 /// A write to one of many machines, which may be retried.

@@ -154,7 +154,7 @@ pub async fn list(target: &Target, args: &ListArgs, output: Output) -> Result<()
 }
 
 /// The machines whose names begin with `prefix`, and which the caller may see.
-pub(super) async fn all(connection: &Connection, prefix: &str) -> Result<Vec<MachineInfo>, Failure> {
+pub async fn all(connection: &Connection, prefix: &str) -> Result<Vec<MachineInfo>, Failure> {
     pages(connection, prefix, "local").await
 }
 

@@ -52,11 +52,13 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use telegraft::settings::parse_duration;
 use telegraft_wasm::CompilerProcess;
 
+pub(crate) use cluster::hosts as hosts_of;
 pub(crate) use connect::{Connection, Timeout, endpoint};
 pub use descriptors::{Method, Service};
 pub(crate) use dev::StopSignals;
 pub(crate) use failure::{Failure, status_name};
 pub(crate) use local::{LocalCluster, free_ports, tail};
+pub(crate) use machines::all as machines_named;
 pub(crate) use module::{activate, digest_of, list, read, upload};
 pub(crate) use output::{Output, counted, grouped, number};
 pub(crate) use secure::{open_channel, open_stream};
