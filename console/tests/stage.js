@@ -4,7 +4,7 @@
 import assert from "node:assert/strict";
 import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { mkdirSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -49,6 +49,7 @@ export class Stage {
     const listed = ids.map((id) => `{ id = ${id}, client = "${address(id, 0)}", peer = "${address(id, 1)}" }`);
     this.hosts = ids.map((id) => {
       const config = join(this.folder, `${id}.toml`);
+      mkdirSync(join(this.folder, String(id)));
       writeFileSync(
         config,
         `

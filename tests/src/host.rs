@@ -168,6 +168,17 @@ impl HostProcess {
         })
     }
 
+    /// Replaces the host's data folder, if it has one, with an empty one, as on a new disk.
+    ///
+    /// # Errors
+    ///
+    /// If the folder cannot be removed or created.
+    pub fn wipe(&self) -> Result<()> {
+        let data = self.data_dir();
+        let removed = if data.exists() { fs::remove_dir_all(&data) } else { Ok(()) };
+        removed.and_then(|()| fs::create_dir(&data)).with_context(|| format!("emptying the folder {}", data.display()))
+    }
+
     /// The host's id.
     pub fn id(&self) -> u64 {
         self.id

@@ -171,7 +171,7 @@ async fn a_host_with_an_old_copy_of_its_data_says_so_until_it_is_replaced() -> R
 
     // Rebuild the host, as the message recommends.
     cluster.kill(victim)?;
-    fs::remove_dir_all(cluster.host(victim)?.data_dir())?;
+    cluster.host(victim)?.wipe()?;
     cluster.host_mut(victim)?.start()?;
     let address = cluster.client(leader)?.address().to_string();
     until("the replacement", PATIENCE, async || {

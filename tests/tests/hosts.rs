@@ -23,6 +23,16 @@ async fn waiting(cluster: &Cluster, id: u64) -> Result<String> {
     Ok(status.waiting)
 }
 
+/// Starts a host whose data folder is missing. It must end, say `why`, and create no folder.
+fn refuses_to_start(cluster: &mut Cluster, id: u64, why: &str) -> Result<()> {
+    let host = cluster.host_mut(id)?;
+    host.start()?;
+    let (ended, said) = (host.wait_for_end(PATIENCE)?, host.tail(3));
+    ensure!(!ended.success() && said.contains("does not exist") && said.contains(why), "{ended}: {said}");
+    ensure!(!host.data_dir().exists(), "host {id} has created its data folder");
+    Ok(())
+}
+
 /// Follows the steps of docs/operations.md, "Replace a host".
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_acknowledged_write_survives_a_host_that_lost_its_data() -> Result<()> {
@@ -35,6 +45,8 @@ async fn an_acknowledged_write_survives_a_host_that_lost_its_data() -> Result<()
     cluster.kill(1)?;
     cluster.kill(2)?;
     fs::rename(cluster.host(2)?.data_dir(), cluster.folder()?.join("lost"))?;
+    refuses_to_start(&mut cluster, 2, "is the disk mounted")?;
+    cluster.host(2)?.wipe()?;
     cluster.host_mut(2)?.start()?;
     cluster.start_host(3).await?;
 
@@ -248,8 +260,8 @@ async fn a_host_with_the_data_of_another_cluster_answers_no_reads() -> Result<()
         cluster.kill(id)?;
     }
     fs::rename(&third, &aside)?;
-    for id in [1, 2] {
-        fs::remove_dir_all(cluster.host(id)?.data_dir())?;
+    for id in cluster.ids() {
+        cluster.host(id)?.wipe()?;
     }
     // Create another cluster with the same name and the same addresses.
     for id in cluster.ids() {
@@ -301,6 +313,9 @@ async fn a_first_host_without_its_folder_creates_no_second_cluster() -> Result<(
     cluster.kill(1)?;
     let (folder, unmounted) = (cluster.host(1)?.data_dir(), cluster.folder()?.join("unmounted"));
     fs::rename(&folder, &unmounted)?;
+    refuses_to_start(&mut cluster, 1, "has a member at this host's address")?;
+    // A mount point without its disk is an empty folder.
+    cluster.host(1)?.wipe()?;
     cluster.host_mut(1)?.start()?;
     until("host 1 to learn that it was a member", PATIENCE, async || {
         let why = waiting(&cluster, 1).await?;
@@ -309,7 +324,8 @@ async fn a_first_host_without_its_folder_creates_no_second_cluster() -> Result<(
     })
     .await?;
     let init = at(cluster.client(1)?, &["cluster", "init"]).await?;
-    ensure!(init.code == 1 && init.stderr.contains("Is the disk mounted") && !folder.exists(), "{init:?}");
+    ensure!(init.code == 1 && init.stderr.contains("Is the disk mounted"), "{init:?}");
+    ensure!(fs::read_dir(&folder)?.count() == 0, "the host has written to the empty folder");
     cluster.kill(1)?;
     fs::rename(&unmounted, &folder)?;
     cluster.start_host(1).await?;
@@ -399,7 +415,8 @@ async fn a_cluster_continues_with_the_only_host_that_is_left() -> Result<()> {
     })
     .await?;
     cluster.kill(3)?;
-    fs::remove_dir_all(cluster.host(3)?.data_dir())?;
+    cluster.host(2)?.wipe()?;
+    cluster.host(3)?.wipe()?;
     cluster.start_all().await?;
     cluster.wait_for_members(3).await?;
     cluster.wait_for_agreement().await?;

@@ -87,11 +87,11 @@ async fn run_with_kill(cluster: &mut Cluster, (operator, command): (u64, &[&str]
     Ok(was_hit)
 }
 
-/// Stops a host, and removes its data folder.
+/// Stops a host, and empties its data folder.
 fn wipe(cluster: &mut Cluster, id: u64) -> Result<()> {
     let host = cluster.host_mut(id)?;
     host.end();
-    Ok(fs::remove_dir_all(host.data_dir())?)
+    host.wipe()
 }
 
 /// Prepares what a verb needs, runs it with a kill, and restores three voters. Returns whether the failpoint was hit.

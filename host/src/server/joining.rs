@@ -74,7 +74,8 @@ pub fn record(settings: &Settings, address: &HostAddress, folder_id: Id) -> Host
 ///
 /// # Errors
 ///
-/// Fails if an address in the settings cannot be used, or if the data folder cannot be written.
+/// Fails if an address in the settings cannot be used, if the data folder cannot be written, or if it is missing on a host that
+/// may have been a member.
 pub async fn become_member(
     settings: &Settings,
     waiting: &mut Waiting,
@@ -86,6 +87,13 @@ pub async fn become_member(
     let listed = settings.hosts.iter().filter(|host| host.id != settings.host_id).map(|host| &host.peer);
     let candidates = settings.join.iter().chain(listed).map(|other| Candidate::new(other, peer_port));
     let candidates = candidates.collect::<Result<Vec<Candidate>, _>>()?;
+    if !lock.has_folder() && settings.join.is_empty() && !candidates.is_empty() {
+        bail!(
+            "the data folder {} does not exist. If this host was a member: is the disk mounted, and is `data_dir` right? If the \
+             host is new, or its data is lost, create the folder, and start the host again",
+            settings.data_dir.display()
+        );
+    }
     let folder = known.unwrap_or_else(Identity::new);
     let request = JoinRequest { host: Some(record(settings, &address, folder.folder_id)), timing: timing(settings) };
     if candidates.is_empty() {
@@ -101,6 +109,9 @@ pub async fn become_member(
             () = stop.wait() => return Ok(None),
             () = systemd::report_waiting(&waiting.why, Duration::ZERO) => continue,
             reply = join(&request, &candidates, &waiting.why) => break (membership(settings, reply)?, None),
+            Some(why) = waiting.expected.recv(), if !lock.has_folder() => {
+                bail!("the data folder {} does not exist: {why}", settings.data_dir.display())
+            }
             Some(create) = waiting.create_requests.recv() => create,
         };
         match existing(&request, &settings.join, &candidates).await {

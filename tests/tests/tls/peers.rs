@@ -176,7 +176,7 @@ async fn hosts_move_and_are_replaced_with_their_certificates() -> Result<()> {
 
     // Host 3 loses its data, and comes back with the same certificate.
     site.cluster.kill(3)?;
-    fs::remove_dir_all(site.cluster.host(3)?.data_dir())?;
+    site.cluster.host(3)?.wipe()?;
     site.cluster.host_mut(3)?.start()?;
     site.wait_for_status(3, "telegraft cluster replace 3").await?;
     until("the replacement", PATIENCE, async || site.ask(1, &["cluster", "replace", "3"]).await?.json()).await?;

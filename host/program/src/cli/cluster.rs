@@ -45,7 +45,8 @@ Example:
   telegraft cluster init --from cluster.tar           instead of the second line: with the data of a backup
   telegraft cluster init --once --host A --host B     in a script that runs at every start
 
-If the host's settings list the first hosts (`[[hosts]]`), those join automatically when they start.")]
+If the host's settings list the first hosts (`[[hosts]]`), those join automatically when they start. Create their data
+folders first.")]
     Init(InitArgs),
     /// Show the hosts of the cluster
     Hosts,

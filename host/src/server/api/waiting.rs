@@ -73,6 +73,8 @@ pub struct Waiting {
     pub why: Arc<watch::Sender<String>>,
     /// Requests to create a cluster.
     pub create_requests: mpsc::Receiver<CreateRequest>,
+    /// Says what to do when a cluster has a member at the address of this host, which knows no cluster.
+    pub expected: mpsc::Receiver<String>,
     member: Arc<OnceLock<Membership>>,
     /// The servers for clients and monitoring.
     servers: Servers,
@@ -100,6 +102,7 @@ struct Service {
     why: Arc<watch::Sender<String>>,
     member: Arc<OnceLock<Membership>>,
     create_requests: mpsc::Sender<CreateRequest>,
+    tell_expected: mpsc::Sender<String>,
     started: Instant,
     address: String,
     /// The earliest time at which a cluster is created.
@@ -121,6 +124,7 @@ impl Waiting {
     ) -> Self {
         let why = Arc::new(watch::Sender::new(ALONE.to_owned()));
         let (create_requests, asked) = mpsc::channel(1);
+        let (tell_expected, expected) = mpsc::channel(1);
         let member = Arc::<OnceLock<Membership>>::default();
         let (started, expected_by) = (Instant::now(), Arc::default());
         let knows_hosts = !settings.hosts.is_empty() || !settings.join.is_empty();
@@ -129,6 +133,7 @@ impl Waiting {
             why: why.clone(),
             member: member.clone(),
             create_requests,
+            tell_expected,
             started,
             address,
             creates_from,
@@ -166,7 +171,7 @@ impl Waiting {
         ];
         let peer_tasks = vec![tokio::spawn(listen::serve_clients(others, for_peers, peers_stopped))];
         let peers = Some(Servers { stop: stop_peers, tasks: peer_tasks });
-        Self { why, create_requests: asked, member, servers: Servers { stop, tasks }, peers }
+        Self { why, create_requests: asked, expected, member, servers: Servers { stop, tasks }, peers }
     }
 
     /// Reports that the host is a member and is starting. It accepts no more requests to create a cluster, and leaves
@@ -271,6 +276,8 @@ impl Peer for Service {
             let before = self.expected_by.lock().unwrap_or_else(PoisonError::into_inner).replace(by);
             if let Some(why) = self.expected().filter(|_| before.is_none()) {
                 tracing::error!("{why}");
+                // There is room for this one message.
+                let _ = self.tell_expected.try_send(why);
             }
         }
         Err(self.refusal().into())

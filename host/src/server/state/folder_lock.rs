@@ -34,6 +34,11 @@ impl FolderLock {
         Ok(Self(Some(folder)))
     }
 
+    /// Whether the folder existed at the start, or has been created since.
+    pub fn has_folder(&self) -> bool {
+        self.0.is_some()
+    }
+
     /// Creates and locks the folder, if it did not exist at the start.
     ///
     /// # Errors

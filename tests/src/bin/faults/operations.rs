@@ -242,7 +242,7 @@ pub fn stop(cluster: &mut Cluster, host: u64) -> Result<()> {
 
 fn start_without_data(cluster: &mut Cluster, host: u64) -> Result<()> {
     let host = cluster.host_mut(host)?;
-    fs::remove_dir_all(host.data_dir()).context("removing a data folder")?;
+    host.wipe()?;
     host.start()
 }
 

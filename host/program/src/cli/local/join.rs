@@ -42,6 +42,8 @@ impl LocalHost {
         let (config, log) = (own.join("host.toml"), own.join("host.log"));
         write_config(&own, &config, &settings)
             .map_err(|error| Failure::usage(format!("cannot write {}: {error}", config.display())))?;
+        std::fs::create_dir_all(&settings.data_dir)
+            .map_err(|error| Failure::usage(format!("cannot create {}: {error}", settings.data_dir.display())))?;
         Ok(Self { id, settings, config, log, child: None })
     }
 }
