@@ -210,9 +210,9 @@ async fn new_hosts_get_their_share_of_the_machines() -> Result<()> {
     cluster.passed()
 }
 
-/// Moves a replica of a machine with so many values of 64 KiB, at a rate at which that takes six seconds. Returns whether the new
-/// host got a snapshot.
-async fn move_slowly(values: u32) -> Result<bool> {
+/// Starts three hosts with the machine `large`, whose so many `values` of 64 KiB take six seconds to move. Adds a fourth host, and
+/// returns its id.
+async fn before_a_slow_move(values: u32) -> Result<(Cluster, u64)> {
     let tables = format!("[machine]\nmove_rate_max = \"{}KiB\"\n", values * 64 / 6);
     let mut cluster = Cluster::start_with(Plan { tables, ..Plan::default() }).await?;
     run(&cluster, 1, &["machine", "create", "large", "--module", &key_value_module(&cluster)?]).await?.json()?;
@@ -225,6 +225,13 @@ async fn move_slowly(values: u32) -> Result<bool> {
     }
     run(&cluster, 1, &["cluster", "transfer-leader", "--to", "1", "--machine", "large"]).await?.json()?;
     let id = join(&mut cluster).await?;
+    Ok((cluster, id))
+}
+
+/// Moves a replica of a machine with so many values of 64 KiB, at a rate at which that takes six seconds. Returns whether the new
+/// host got a snapshot.
+async fn move_slowly(values: u32) -> Result<bool> {
+    let (cluster, id) = before_a_slow_move(values).await?;
     let begun = Instant::now();
     // Through the host whose replica is catching up, which takes longer than the command waits for an answer.
     run(&cluster, id, &["cluster", "drain", "3", "--timeout", "2s"]).await?.json()?;
@@ -337,6 +344,39 @@ async fn a_replica_does_not_begin_to_move_to_a_host_that_is_down() -> Result<()>
     let drained = drain.await??;
     ensure!(drained.code == 0 && cluster.host(1)?.output()?.contains(&changed), "{drained:?}");
     get(&cluster, id, "orders", "before", "linearizable").await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_move_pauses_while_its_machine_could_lose_no_further_voter() -> Result<()> {
+    let (mut cluster, id) = before_a_slow_move(24).await?;
+    let copied = async |cluster: &Cluster| {
+        let machines = cluster.client(id)?.status(false).await?.machines;
+        anyhow::Ok(machines.iter().find(|one| one.machine == "large").map_or(0, |one| one.last_index))
+    };
+    cluster.kill(2)?;
+    let operator = cluster.client(1)?.clone();
+    let drain = tokio::spawn(async move { at(&operator, &["cluster", "drain", "3", "--timeout", "60s"]).await });
+    until("the move to be decided", PATIENCE, async || {
+        placed(&cluster, "large").await?.1.contains(&id).then_some(()).context("not yet")
+    })
+    .await?;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    ensure!(copied(&cluster).await? == 0, "the move has begun");
+
+    cluster.start_host(2).await?;
+    until("the move to begin", PATIENCE, async || (copied(&cluster).await? > 0).then_some(()).context("not yet"))
+        .await?;
+    cluster.kill(2)?;
+    // Longer than the whole move.
+    tokio::time::sleep(Duration::from_secs(8)).await;
+    put(&cluster, 1, "large", "meanwhile").await?;
+    ensure!(copied(&cluster).await? < 24 && !drain.is_finished(), "the move has continued");
+
+    cluster.start_host(2).await?;
+    let drained = drain.await??;
+    ensure!(drained.code == 0 && drained.stderr.contains("waiting for host 2, which is down"), "{drained:?}");
+    get(&cluster, id, "large", "meanwhile", "linearizable").await?;
     cluster.passed()
 }
 

@@ -16,6 +16,8 @@ pub struct CatchUp {
     pub bytes_max: u64,
     /// Whether a learner without any entry gets a snapshot, even if the log has all entries.
     pub by_snapshot: bool,
+    /// Whether they get neither entries nor a snapshot for now.
+    pub is_paused: bool,
 }
 
 impl<S: Storage> Raft<S> {
@@ -65,6 +67,9 @@ impl<S: Storage> Raft<S> {
         let next = progress.next_index();
         let catches_up = progress.is_learner() && next <= self.log.committed();
         let limit = self.catch_up.filter(|_| catches_up);
+        if limit.is_some_and(|limit| limit.is_paused) {
+            return false;
+        }
         if next == 1 && limit.is_some_and(|limit| limit.by_snapshot) {
             return self.try_snapshot(to);
         }

@@ -96,7 +96,7 @@ fn a_learner_that_is_behind_gets_no_more_than_the_limit() {
     settle(&mut raft);
     let term = raft.term();
     let mut sent_after = |limit: Option<u64>, answer: Message| {
-        raft.limit_catch_up(limit.map(|bytes_max| CatchUp { bytes_max, by_snapshot: false }));
+        raft.limit_catch_up(limit.map(|bytes_max| CatchUp { bytes_max, by_snapshot: false, is_paused: false }));
         let to = answer.from;
         raft.step(answer).unwrap();
         let appends = settle(&mut raft).into_iter().filter(|message| message.to == to);
@@ -111,6 +111,29 @@ fn a_learner_that_is_behind_gets_no_more_than_the_limit() {
     assert_eq!(sent_after(Some(1), from(4, MessageKind::HeartbeatResponse, term)), (1, 1_000));
     assert_eq!(sent_after(Some(0), acknowledgement(3, 1)), (10, 0), "a voter is not limited");
     assert_eq!(sent_after(None, acknowledgement(4, 4)), (7, 0));
+}
+
+#[test]
+fn a_learner_whose_catching_up_is_paused_gets_no_snapshot() {
+    let mut raft = leader(&[]);
+    let last = raft.propose(vec![Bytes::from_static(b"entry")]).unwrap();
+    settle(&mut raft);
+    acknowledge(&mut raft, 2, last);
+    raft.apply_conf_change(&ConfChangeV2::single(ConfChangeKind::AddLearnerNode, 4));
+    settle(&mut raft);
+    let term = raft.term();
+    let meta = SnapshotMeta { conf_state: raft.conf_state(), index: last, term };
+    raft.storage_mut().set_snapshot(Snapshot { meta, data: Bytes::new() });
+    raft.storage_mut().compact(last).unwrap();
+    let mut sent_after = |is_paused, answer| -> Vec<MessageKind> {
+        raft.limit_catch_up(Some(CatchUp { bytes_max: 0, by_snapshot: false, is_paused }));
+        raft.step(answer).unwrap();
+        settle(&mut raft).iter().filter(|message| message.to == 4).map(|message| message.kind).collect()
+    };
+    let rejection = Message { reject: true, index: last - 1, ..from(4, MessageKind::AppendResponse, term) };
+    assert_eq!(sent_after(true, rejection), []);
+    assert_eq!(sent_after(true, from(4, MessageKind::HeartbeatResponse, term)), []);
+    assert_eq!(sent_after(false, from(4, MessageKind::HeartbeatResponse, term)), [MessageKind::Snapshot]);
 }
 
 #[test]

@@ -242,7 +242,9 @@ impl<S: LogReader> Turn<S> {
         }
         let (pace, applied) = (self.host.moves.pace(), self.group.positions.applied_bytes.load(Relaxed));
         let bytes_max = pace.map_or(u64::MAX, |pace| self.share.available(pace, applied, now));
-        self.node.limit_catch_up(Some(CatchUp { bytes_max, by_snapshot: self.group.moves_by_snapshot.load(Relaxed) }));
+        let [by_snapshot, is_paused] =
+            [&self.group.moves_by_snapshot, &self.group.move_is_paused].map(|flag| flag.load(Relaxed));
+        self.node.limit_catch_up(Some(CatchUp { bytes_max, by_snapshot, is_paused }));
         let turned = self.node.turn(lease_now, self.inbox.drain(..), &mut self.ports);
         let sent = self.node.limit_catch_up(None);
         pace.inspect(|pace| self.share.spend(pace, applied, sent, now));

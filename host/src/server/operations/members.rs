@@ -1,5 +1,5 @@
 //! Makes the members of a group follow the directory: the group's leader changes them, one step at a time, until they
-//! are those that the directory wants. Owns when a step is taken, and which moves are urgent;
+//! are those that the directory wants. Owns when a step is taken, and which moves are urgent or paused;
 //! [`Leader::next_step`] decides which one.
 
 use std::{
@@ -36,7 +36,7 @@ const MOVE_TIME_MAX: Duration = Duration::from_secs(60);
 /// other machines several times, and applied again.
 const SNAPSHOT_BYTES_MIN: u64 = 2 << 20;
 
-/// Interval at which a move that waits for others checks whether it has become urgent.
+/// Interval at which a move that waits checks whether it has become urgent, or is no longer paused.
 const URGENCY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of intervals by which a learner's log may be behind the leader's when it gets a vote. A number of entries alone would
@@ -71,9 +71,11 @@ pub async fn follow_directory(host: Arc<HostState>, group: Arc<GroupState>, node
     loop {
         match &mut moving {
             _ if !gets_a_voter(&host, &group) => moving = None,
+            Some(_) if is_paused(&host, &group) => {
+                moving = None;
+                continue;
+            }
             None => {
-                // A new leader may find a learner that an earlier one has added.
-                choose_pace(&host, &group, true);
                 let permit = Box::pin(begin_move(&host, &group)).await;
                 moving = Some((Instant::now(), permit));
             }
@@ -118,6 +120,7 @@ fn shares_the_rate(host: &HostState, group: &GroupState) -> bool {
 fn choose_pace(host: &HostState, group: &GroupState, is_young: bool) {
     let is_paced = is_unhurried(host, group);
     let by_snapshot = is_paced && (is_young || group.snapshots.index() > 0) && is_large(host, group);
+    group.move_is_paused.store(is_paused(host, group), Relaxed);
     group.moves_by_snapshot.store(by_snapshot, Relaxed);
     group.is_paced.store(is_paced, Relaxed);
 }
@@ -131,6 +134,21 @@ fn is_large(host: &HostState, group: &GroupState) -> bool {
 
 /// Waits until a move may begin, and returns its permit.
 async fn begin_move<'h>(host: &'h HostState, group: &GroupState) -> Option<SemaphorePermit<'h>> {
+    loop {
+        // The group may have a learner already: from before a pause, or from an earlier leader.
+        choose_pace(host, group, true);
+        while is_paused(host, group) {
+            tokio::time::sleep(URGENCY_INTERVAL).await;
+        }
+        let permit = permit(host, group).await;
+        if !is_paused(host, group) {
+            return permit;
+        }
+    }
+}
+
+/// Waits until few enough other moves are under way.
+async fn permit<'h>(host: &'h HostState, group: &GroupState) -> Option<SemaphorePermit<'h>> {
     let until_urgent = async {
         while is_unhurried(host, group) {
             tokio::time::sleep(URGENCY_INTERVAL).await;
@@ -145,7 +163,8 @@ async fn begin_move<'h>(host: &'h HostState, group: &GroupState) -> Option<Semap
     if gets_a_voter(host, group) { host.moves.begin_urgent().await } else { None }
 }
 
-/// Whether this host leads a machine that is to get another voter, although it has as many as it should, and all are up.
+/// Whether this host leads a machine that is to get another voter, although it has as many as it should, and none that is
+/// to leave is down.
 fn is_unhurried(host: &HostState, group: &GroupState) -> bool {
     let directory = host.directory.current();
     let Some(record) = directory.machines.get(&group.id).filter(|record| group.leads() && !is_everywhere(record))
@@ -153,8 +172,20 @@ fn is_unhurried(host: &HostState, group: &GroupState) -> bool {
         return false;
     };
     let voters = group.members().voters;
-    let is_up = |id: &NodeId| *id == host.id() || host.peer(*id).is_some_and(|peer| peer.connected());
-    voters != record.voters && voters.len() >= record.voters.len() && voters.iter().all(is_up)
+    let is_replaced = |id: &NodeId| !record.voters.contains(id) && !is_up(host, *id);
+    voters != record.voters && voters.len() >= record.voters.len() && !voters.iter().any(is_replaced)
+}
+
+/// Whether a move must wait, because a voter is down and the group could lose no other. Every write then needs the remaining
+/// voters, which a copy would slow down. A move that replaces the voter never waits.
+fn is_paused(host: &HostState, group: &GroupState) -> bool {
+    let voters = group.members().voters;
+    let up = voters.iter().filter(|id| is_up(host, **id)).count();
+    up < voters.len() && up <= voters.len() / 2 + 1 && is_unhurried(host, group) && gets_a_voter(host, group)
+}
+
+fn is_up(host: &HostState, id: NodeId) -> bool {
+    id == host.id() || host.peer(id).is_some_and(|peer| peer.connected())
 }
 
 /// The members that the directory wants for the group. `None` if it does not know the group.

@@ -146,6 +146,8 @@ pub struct GroupState {
     pub is_paced: AtomicBool,
     /// Whether it then begins with a snapshot, even if the log has all entries.
     pub moves_by_snapshot: AtomicBool,
+    /// Whether it then gets nothing for now, because a voter is down and the group could lose no other.
+    pub move_is_paused: AtomicBool,
     /// Whether the node's ticks are not stretched, because it must replace a leader whose host is gone.
     pub is_electing: AtomicBool,
     /// On the leader: the newest index known to be in each peer's log.
@@ -184,6 +186,7 @@ impl GroupState {
             record_changed: Notify::new(),
             is_paced: AtomicBool::new(false),
             moves_by_snapshot: AtomicBool::new(false),
+            move_is_paused: AtomicBool::new(false),
             is_electing: AtomicBool::new(false),
             match_indexes: Mutex::default(),
             created: Instant::now(),

@@ -1,5 +1,5 @@
 //! The replicas that move to other hosts from the groups that this host leads. Owns how many move at a time, and how fast. A move is
-//! *urgent* if its machine lacks a replica, or has one on a host that is down. The others share one rate (`machine.move_rate_max`),
+//! *urgent* if its machine lacks a replica, or replaces one on a host that is down. The others share one rate (`machine.move_rate_max`),
 //! for entries and for snapshots.
 
 use std::{
