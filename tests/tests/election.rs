@@ -16,7 +16,7 @@ use telegraft_tests::{
     chat,
     client::HostClient,
     cluster::{Cluster, machine_of},
-    polling::until,
+    polling::{PATIENCE, until},
 };
 use tokio::task::JoinHandle;
 
@@ -70,6 +70,23 @@ async fn three_hosts_elect_a_leader_within_five_seconds() -> Result<()> {
         })
         .await?;
     }
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_frozen_leader_is_replaced_without_a_call_after_heartbeats_have_slowed_down() -> Result<()> {
+    let mut cluster = Cluster::start().await?;
+    // Hosts without Raft messages pause their heartbeats after two seconds.
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    let frozen = cluster.wait_for_leader().await?.id;
+    cluster.host_mut(frozen)?.pause()?;
+    until("another leader", PATIENCE, async || {
+        let leader = cluster.machine(frozen % 3 + 1).await?.leader_id;
+        ensure!(![0, frozen].contains(&leader), "the leader is {leader}");
+        Ok(())
+    })
+    .await?;
+    cluster.host_mut(frozen)?.resume()?;
     cluster.passed()
 }
 

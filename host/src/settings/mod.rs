@@ -216,7 +216,8 @@ impl RaftSettings {
     }
 
     /// Interval at which a host tells each other host that it is up, even if its groups are quiescent. A host counts as silent
-    /// after `election_min`. Hosts may differ in that, so a longer one does not make this longer than two heartbeats.
+    /// after `election_min`. Hosts may differ in that, so a longer one does not make this longer than two heartbeats. Between idle
+    /// hosts, the interval is longer, and is announced.
     pub fn host_heartbeat(&self) -> Duration {
         self.heartbeat.max((self.heartbeat * 2).min(self.election_min * 2 / 3))
     }

@@ -30,9 +30,10 @@ pub use self::{
 
 /// Interval at which a silent client's connection is probed, and time limit for the client's answer.
 const CLIENT_KEEP_ALIVE: Duration = Duration::from_secs(20);
-/// Interval at which a silent peer's connection is probed, and time limit for the peer's answer.
-const PEER_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
-const PEER_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Interval at which a silent peer's connection is probed, and time limit for the peer's answer. After their sum, a host that was cut
+/// off no longer counts as connected. Each probe wakes both hosts.
+const PEER_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(4);
+const PEER_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a client or a peer may be connected before it has begun HTTP.
 pub const FIRST_BYTE: Silence = Silence::AtFirst(Duration::from_secs(10));
 /// How long a monitoring connection may be silent.

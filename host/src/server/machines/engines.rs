@@ -31,7 +31,7 @@ use crate::server::{
 };
 
 /// Interval at which the machines are checked.
-const INTERVAL: Duration = Duration::from_millis(200);
+const INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of machines that are moved at once.
 const JOBS_MAX: usize = 16;
 /// Time limit for another host's answer.

@@ -30,7 +30,7 @@ use crate::{
 
 /// Time limit for connecting to a peer.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Interval at which a silent connection is probed, and time limit for the answer.
+/// Interval at which a silent connection is probed while it has a call or a stream, and time limit for the answer.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same interval for the connection of appends, which is closed when that of urgent messages fails.
@@ -70,7 +70,7 @@ pub const RELAY_WINDOW_BYTES: u32 = 1 << 20;
 ///
 /// Fails if the address is malformed.
 pub fn channel(address: &str, callee: Callee) -> anyhow::Result<Channel> {
-    channel_with(address, callee, (STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES), KEEP_ALIVE_INTERVAL)
+    Ok(callee.channel(endpoint(address)?, CONNECT_TIMEOUT))
 }
 
 /// Like [`channel`], for appends.
@@ -79,7 +79,7 @@ pub fn channel(address: &str, callee: Callee) -> anyhow::Result<Channel> {
 ///
 /// Fails if the address is malformed.
 pub fn append_channel(address: &str, callee: Callee) -> anyhow::Result<Channel> {
-    channel_with(address, callee, (STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES), APPENDS_KEEP_ALIVE_INTERVAL)
+    Ok(callee.channel(endpoint(address)?.http2_keep_alive_interval(APPENDS_KEEP_ALIVE_INTERVAL), CONNECT_TIMEOUT))
 }
 
 /// Like [`channel`], for the calls of this host's clients. Its window is the largest that HTTP/2 has, so that streams that are not
@@ -89,24 +89,22 @@ pub fn append_channel(address: &str, callee: Callee) -> anyhow::Result<Channel> 
 ///
 /// Fails if the address is malformed.
 pub fn relay_channel(address: &str, callee: Callee) -> anyhow::Result<Channel> {
-    channel_with(address, callee, (RELAY_WINDOW_BYTES, i32::MAX.unsigned_abs()), KEEP_ALIVE_INTERVAL)
+    let endpoint = endpoint(address)?
+        // The other connections always have a stream, or get a call every few seconds.
+        .keep_alive_while_idle(true)
+        .initial_stream_window_size(RELAY_WINDOW_BYTES)
+        .initial_connection_window_size(i32::MAX.unsigned_abs());
+    Ok(callee.channel(endpoint, CONNECT_TIMEOUT))
 }
 
-fn channel_with(
-    address: &str,
-    callee: Callee,
-    (stream_window, window): (u32, u32),
-    probe: Duration,
-) -> anyhow::Result<Channel> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))
+fn endpoint(address: &str) -> anyhow::Result<Endpoint> {
+    Ok(Endpoint::from_shared(format!("http://{address}"))
         .with_context(|| format!("`{address}` is not a host and a port"))?
-        .http2_keep_alive_interval(probe)
+        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
-        .keep_alive_while_idle(true)
-        .initial_stream_window_size(stream_window)
-        .initial_connection_window_size(window)
-        .tcp_nodelay(true);
-    Ok(callee.channel(endpoint, CONNECT_TIMEOUT))
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .tcp_nodelay(true))
 }
 
 /// The refusal for a host that was removed from the cluster.

@@ -3,6 +3,7 @@
 pub mod dial;
 pub mod fetch;
 mod frame;
+mod heartbeats;
 pub mod identity;
 pub mod join;
 mod modules;

@@ -1,5 +1,5 @@
 //! Detects silent hosts, and tells the nodes. Each host sends something to every other host more than once in an election timeout,
-//! whatever its groups do; quiescent nodes rely on being told when a host does not.
+//! or has announced a pause; quiescent nodes rely on being told when a host does not.
 //!
 //! Owns how many quiescent nodes are woken at a time. Thousands at once would keep the I/O threads so busy that the hosts seem
 //! silent to each other again. So they take turns, and a call wakes its machine's node itself. If the host is back before all have
@@ -31,13 +31,19 @@ const MACHINES_PER_TIMEOUT: usize = 2_500;
 /// Time after which a node that is still awake no longer delays others.
 const TURN_MAX: Duration = Duration::from_secs(2);
 /// The longest silence in which messages are only delayed, if the streams stay open. After a longer one, queues may have overflowed.
+/// The pause of an idle host comes on top, so the sum stays well below the time after which streams are closed.
 const DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Informs the nodes whenever another host has not been heard from for the shortest election timeout, or its stream has ended.
 pub async fn watch(host: Arc<HostState>, groups: Groups) {
     let mut losses: BTreeMap<NodeId, Loss> = BTreeMap::new();
     loop {
-        beat::wait(host.settings.raft.host_heartbeat()).await;
+        let heartbeat = host.settings.raft.host_heartbeat();
+        match shortest_pause(&host).filter(|_| losses.is_empty()) {
+            // By then, the next heartbeat is overdue.
+            Some(left) => drop(tokio::time::timeout(left + heartbeat * 2, host.stream_ended.notified()).await),
+            None => beat::wait(heartbeat).await,
+        }
         let peers = host.peers();
         for (id, (peer, _)) in peers.iter() {
             let has_ended = peer.stream_has_ended.swap(false, Relaxed);
@@ -65,6 +71,11 @@ pub async fn watch(host: Arc<HostState>, groups: Groups) {
     }
 }
 
+/// What is left of the shortest pause, if all other hosts have announced one.
+fn shortest_pause(host: &HostState) -> Option<Duration> {
+    host.peers().values().map(|(peer, _)| host.pause_left(peer)).min().filter(|left| !left.is_zero())
+}
+
 /// Informs the nodes that the stream to a host has ended. If it `had_lasted`, that host has probably just stopped, and the first
 /// elections begin at once.
 pub async fn stream_ended(host: &HostState, groups: &Groups, peer: &PeerState, had_lasted: bool) {
@@ -72,6 +83,7 @@ pub async fn stream_ended(host: &HostState, groups: &Groups, peer: &PeerState, h
     if had_lasted {
         peer.stream_has_ended.store(true, Relaxed);
         Loss::begin(host, groups, id).await.wake_next(host).await;
+        host.stream_ended.notify_one();
     } else {
         tell(&groups.all().into_iter().filter(|node| !node.is_quiescent()).collect::<Vec<_>>(), id).await;
     }

@@ -13,7 +13,7 @@ use std::{
 use telegraft_node::Input;
 use telegraft_proto::internal::{HostState as Standing, RaftFrame, RaftFrames, peer_client::PeerClient};
 use telegraft_raft::{MessageKind, NodeId};
-use tokio::{sync::mpsc, time::MissedTickBehavior};
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status, transport::Channel};
 
@@ -21,6 +21,7 @@ use super::{
     dial::Callee,
     fetch::Fetches,
     frame,
+    heartbeats::Heartbeats,
     identity::{append_channel, introduce, removed},
     plausible, refusals, silence, wire,
 };
@@ -28,7 +29,7 @@ use crate::{
     server::{
         group::groups::Groups,
         state::{
-            beat, condition,
+            condition,
             host::{HostState, PeerState},
             outboxes::{Outgoing, Queued},
             refusal::{Cause, Refusal},
@@ -106,26 +107,25 @@ impl Sender {
         let mut request = Request::new(ReceiverStream::new(stream));
         introduce(&mut request, &self.host);
         // Send an empty frame to open the stream, so that the peer learns that this host is up.
-        let _ = frames.try_send(self.in_frames(std::iter::empty()));
+        let _ = frames.try_send(self.in_frames(std::iter::empty(), Duration::ZERO));
         let mut call = std::pin::pin!(client.raft(request));
         let (mut messages, mut carried) = (Vec::with_capacity(FRAME_MESSAGES_MAX), frame::Carried::default());
-        let heartbeat = self.host.settings.raft.host_heartbeat();
-        let mut heartbeats = tokio::time::interval_at(beat::next(heartbeat), heartbeat);
-        heartbeats.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let mut heartbeats = Heartbeats::new(self.host.settings.raft.host_heartbeat());
         loop {
             let count = tokio::select! {
                 biased;
                 end = &mut call => return self.ended(end),
                 count = outbox.recv_many(&mut messages, FRAME_MESSAGES_MAX) => count,
-                _ = heartbeats.tick(), if unsent.is_none() => {
+                pause = heartbeats.next(&self.peer.allows_pauses), if unsent.is_none() => {
                     // If the queue is full, another frame is on its way.
-                    let _ = frames.try_send(self.in_frames(std::iter::empty()));
+                    let _ = frames.try_send(self.in_frames(std::iter::empty(), pause));
                     continue;
                 }
             };
             if count == 0 {
                 return;
             }
+            heartbeats.note_messages();
             if frame::can_wait(&messages) {
                 let _ = tokio::time::timeout(frame::HOLD, more_urgent(outbox, &mut messages)).await;
             }
@@ -136,14 +136,14 @@ impl Sender {
             tokio::select! {
                 biased;
                 end = &mut call => return self.ended(end),
-                sent = frames.send(self.in_frames(messages.drain(..))) => if sent.is_err() { return },
+                sent = frames.send(self.in_frames(messages.drain(..), Duration::ZERO)) => if sent.is_err() { return },
             }
             unsent.iter_mut().for_each(|unsent| unsent.clear());
         }
     }
 
     /// Packs messages into a frame, grouped by their Raft groups, with this host's condition.
-    fn in_frames(&self, messages: impl Iterator<Item = Outgoing>) -> RaftFrames {
+    fn in_frames(&self, messages: impl Iterator<Item = Outgoing>, pause: Duration) -> RaftFrames {
         let mut frames: Vec<RaftFrame> = Vec::new();
         for (group, message) in messages {
             let message = wire::to_wire(message);
@@ -152,7 +152,7 @@ impl Sender {
                 _ => frames.push(RaftFrame { group, messages: vec![message] }),
             }
         }
-        RaftFrames { frames, condition: Some(condition::of(&self.host)), traced: entries::to_tell(self.id()) }
+        RaftFrames { frames, condition: Some(condition::of(&self.host, pause)), traced: entries::to_tell(self.id()) }
     }
 
     fn ended<T>(&self, end: Result<T, Status>) {
@@ -248,9 +248,9 @@ async fn take_in(
             }
         };
         let Some(frames) = message else { return Ok(()) };
-        host.hear(&open.peer);
-        if let Some(condition) = &frames.condition {
-            condition::heard(host, &open.peer, condition);
+        match &frames.condition {
+            Some(condition) => condition::heard(host, &open.peer, condition),
+            None => host.hear(&open.peer, Duration::ZERO),
         }
         entries::heard(&frames.traced);
         for frame in frames.frames {

@@ -87,8 +87,8 @@ fn free_in_all(data_dir: &Path) -> Option<u64> {
     all.filter_map(|folder| free_bytes(&folder).ok()).min()
 }
 
-/// This host's condition, for the others.
-pub fn of(host: &HostState) -> HostCondition {
+/// This host's condition, for another host, whose next heartbeat is `pause` later than usual.
+pub fn of(host: &HostState, pause: Duration) -> HostCondition {
     let leads = (!host.stopping.load(Relaxed)).then(|| host.leads.load(Relaxed));
     HostCondition {
         disk_full: host.space.is_full(),
@@ -96,6 +96,7 @@ pub fn of(host: &HostState) -> HostCondition {
         leads,
         load: Some(host.load.load(Relaxed)),
         stretch: host.own_stretch.load(Relaxed),
+        pause_ms: Some(u32::try_from(pause.as_millis()).unwrap_or(u32::MAX)),
     }
 }
 
@@ -105,6 +106,8 @@ pub fn heard(host: &HostState, peer: &PeerState, condition: &HostCondition) {
     peer.leads.store(condition.leads.unwrap_or(u32::MAX), Relaxed);
     peer.load.store(condition.load.unwrap_or(u32::MAX), Relaxed);
     peer.stretch.store(condition.stretch, Relaxed);
+    peer.allows_pauses.store(condition.pause_ms.is_some(), Relaxed);
+    host.hear(peer, Duration::from_millis(condition.pause_ms.unwrap_or(0).into()));
     let clock = host.clock.origin(condition.clock_us);
     // A host that has just been elected must know the clocks of its voters before its first entry.
     if peer.set_clock(clock).is_none_or(|before| clock.abs_diff(before) > CLOCK_CHANGE_US) {

@@ -34,6 +34,9 @@ use crate::settings::{HostAddress, Settings};
 /// How long a refusal by another host stays valid. That host is asked again at least every second.
 const REFUSAL_LASTS: Duration = Duration::from_secs(2);
 
+/// Interval of a host's heartbeats to another one for which it has long had no Raft messages. Also the longest pause.
+pub const IDLE_HEARTBEAT: Duration = Duration::from_millis(500);
+
 /// The origin of a clock that is not known.
 const UNKNOWN: Origin = Origin::MIN;
 
@@ -49,7 +52,7 @@ pub struct PeerState {
     pub for_clients: OnceLock<Channel>,
     /// Number of open streams of Raft messages from this peer: two, or briefly more while it reconnects.
     pub streams: Arc<AtomicU64>,
-    /// When the peer was last heard from, in milliseconds after this host's start.
+    /// When the peer was last heard from, or the end of the pause that it has announced, in milliseconds after this host's start.
     heard_ms: Arc<AtomicU64>,
     /// Whether the peer has too little disk space for clients' writes.
     full: Arc<AtomicBool>,
@@ -67,6 +70,8 @@ pub struct PeerState {
     pub stream_has_ended: AtomicBool,
     /// Set while the peer is lost, if the groups in which it is a learner will be woken when it is back.
     pub is_away: AtomicBool,
+    /// Whether the peer knows that heartbeats may pause.
+    pub allows_pauses: AtomicBool,
     /// Why the peer refuses this host, and when it last did.
     refusal: Mutex<Option<(Arc<str>, Instant)>>,
 }
@@ -93,6 +98,7 @@ impl PeerState {
             stretch: AtomicU32::new(1),
             stream_has_ended,
             is_away,
+            allows_pauses: AtomicBool::new(false),
             refusal,
         }
     }
@@ -208,6 +214,8 @@ pub struct HostState {
     pub stopping: AtomicBool,
     /// Whether other hosts should lead instead of this one.
     pub unfit: watch::Sender<bool>,
+    /// Notified when [`PeerState::stream_has_ended`] is set.
+    pub stream_ended: tokio::sync::Notify,
 }
 
 impl HostState {
@@ -242,6 +250,7 @@ impl HostState {
             load: AtomicU32::new(u32::MAX),
             stopping: AtomicBool::new(false),
             unfit: watch::Sender::default(),
+            stream_ended: tokio::sync::Notify::new(),
         })
     }
 
@@ -342,10 +351,16 @@ impl HostState {
         self.space.left_by_copies(&self.settings.disk)
     }
 
-    /// Records that a peer was heard from.
-    pub fn hear(&self, peer: &PeerState) {
-        let now = u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        peer.heard_ms.store(now, Relaxed);
+    /// Records that a peer was heard from, and that its next heartbeat comes `pause` later than usual.
+    pub fn hear(&self, peer: &PeerState, pause: Duration) {
+        let until = self.started.elapsed() + pause.min(IDLE_HEARTBEAT);
+        // A frame of the other stream does not end the pause.
+        peer.heard_ms.fetch_max(u64::try_from(until.as_millis()).unwrap_or(u64::MAX), Relaxed);
+    }
+
+    /// What is left of the pause that a peer has announced.
+    pub fn pause_left(&self, peer: &PeerState) -> Duration {
+        Duration::from_millis(peer.heard_ms.load(Relaxed)).saturating_sub(self.started.elapsed())
     }
 
     /// The factor by which ticks are longer than `raft.tick`, because a host has many groups awake (`group::ticks`). It is the
@@ -356,7 +371,7 @@ impl HostState {
         wanted.fold(self.own_stretch.load(Relaxed), u32::max).min(STRETCH_MAX)
     }
 
-    /// Time since a peer was last heard from, or since this host's start if it never was.
+    /// Time since a peer was last heard from, or since this host's start if it never was. An announced pause does not count.
     pub fn silence(&self, peer: &PeerState) -> Duration {
         self.started.elapsed().saturating_sub(Duration::from_millis(peer.heard_ms.load(Relaxed)))
     }
