@@ -290,8 +290,14 @@ async fn the_benchmark_counts_the_writes_that_a_given_cluster_has_applied() -> R
         runs[0]["errors"] == 0 && runs[0]["reads"].is_object() && runs[0]["operations"].as_u64() <= Some(20),
         "{runs:?}"
     );
-    let refused = telegraft(&["bench", "stress", "--rate", "5"]).await?;
-    ensure!(refused.code == 2 && refused.stderr.contains("only for ramp, throttle, snapshot and join"), "{refused:?}");
+    for (command, reason) in [
+        ("bench stress --rate 5", "only for ramp, throttle, snapshot and join"),
+        ("bench stress --report .", "is a folder"),
+        ("bench etcd --module m.wasm --rows 64 --systems health", "none of these systems"),
+    ] {
+        let refused = telegraft(&command.split(' ').collect::<Vec<_>>()).await?;
+        ensure!(refused.code == 2 && refused.stderr.contains(reason), "{refused:?}");
+    }
     cluster.passed()
 }
 

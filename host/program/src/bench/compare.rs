@@ -206,6 +206,9 @@ pub async fn run(args: &CompareArgs, timeout: Timeout, output: Output) -> Result
             round.rotate_left(first);
         }
     }
+    if turns.is_empty() {
+        return Err(Failure::usage("none of these systems runs any of these rows: add other --systems or --rows"));
+    }
     let mut results = Results::new();
     for (row, system, api, module) in turns {
         let mut cluster = match system {

@@ -87,6 +87,9 @@ async fn scenario(args: &BenchArgs, hosts: &[String], timeout: Timeout, output: 
     {
         return Err(Failure::usage(format!("cannot write the report: {} is not a folder", folder.display())));
     }
+    if let Some(folder) = report.as_deref().filter(|report| report.is_dir()) {
+        return Err(Failure::usage(format!("{} is a folder: name a file with --report", folder.display())));
+    }
     let cores = args.divides_cores().then(|| Cores::divided(args.site.threads.into())).flatten();
     let mut bench = Bench { args, plans, module, cores, timeout, output, runs: Vec::new(), facts: Value::Null };
     for size in args.sizes() {
