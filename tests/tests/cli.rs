@@ -1,14 +1,20 @@
 //! Whole-cluster tests of the command line: its JSON output, its errors, and its treatment of invalid configurations.
 
-use std::{fs, io, process::Stdio};
+use std::{fs, io, process::Stdio, time::Duration};
 
 use anyhow::{Context, Result, ensure};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 use serde_json::Value;
 use telegraft_modules::{CHAT, KV};
 use telegraft_proto::v1::{ListModules, modules_client::ModulesClient};
 use telegraft_tests::{
     cluster::{Cluster, Plan},
     command::{Ran, at, telegraft, telegraft_with},
+    host::binary,
+    polling::until,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -310,6 +316,20 @@ async fn the_benchmark_drops_its_machines_from_a_given_cluster_and_no_others() -
     };
     let found = bench(CHAT, &format!("many --machines 2 --clients 2 --hosts {host}")).await?.remove(0);
     ensure!(found["shares_of_one_machine"]["2"].is_number() && count().await? == Some(1), "{found}");
+
+    let mut command = tokio::process::Command::new(binary()?);
+    let report = cluster.folder()?.join("r.html");
+    command.args(["bench", "many", "--machines", "200", "--seconds", "600", "--hosts", &host, "--report"]).arg(report);
+    let running = command.stdout(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true).spawn()?;
+    until("the benchmark to create machines", Duration::from_secs(60), async || {
+        ensure!(count().await? > Some(1), "there is only main");
+        Ok(())
+    })
+    .await?;
+    kill(Pid::from_raw(running.id().context("it has ended")?.try_into()?), Signal::SIGINT)?;
+    let ended = running.wait_with_output().await?;
+    ensure!(ended.status.code() == Some(1) && count().await? == Some(1), "Ctrl-C left machines: {ended:?}");
+
     at(client, &["--json", "machine", "create", "bench/1"]).await?.json()?;
     let refused = telegraft(&["bench", "--machines", "2", "--hosts", &host]).await?;
     ensure!(refused.code == 1 && refused.stderr.contains("has the machine bench/1"), "{refused:?}");

@@ -3,6 +3,7 @@
 //! how soon a host with them is ready after a restart. On a given cluster, it measures only the creation and the writes.
 
 use std::{
+    cell::Cell,
     collections::BTreeMap,
     sync::atomic::{AtomicU32, Ordering::Relaxed},
     time::{Duration, Instant},
@@ -46,13 +47,50 @@ const APPLIED_POLL: Duration = Duration::from_millis(250);
 /// Number of times that the writes are measured. The runs take turns, so that other work on this computer affects all of them.
 const ROUNDS: u32 = 2;
 
+/// The scenario's machines on a given cluster.
+pub struct Created {
+    connection: Connection,
+    count: u32,
+}
+
+impl Created {
+    /// Drops those that exist. It tries every name, because a listing would lack a machine that is still being created.
+    pub async fn drop_all(self) -> Result<(), Failure> {
+        let Self { connection, count } = self;
+        stderr_line("dropping the benchmark's machines");
+        let bar = progress(count.into(), "machines dropped");
+        let drop_one = async |name| {
+            let dropped =
+                connection.machines().drop(connection.request_within(DropMachine { name }, CREATION_LIMIT)).await;
+            bar.inc(1);
+            match dropped {
+                Err(status) if status.code() != Code::NotFound => {
+                    Err(Failure::of_status("dropping the benchmark's machines", &status))
+                }
+                _ => Ok(()),
+            }
+        };
+        let dropped = stream::iter((0..count as usize).map(machine_name)).map(drop_one).buffer_unordered(CREATORS);
+        // One failure must not leave the other machines behind.
+        dropped.collect::<Vec<_>>().await.into_iter().collect()
+    }
+}
+
+/// An error that says how to find the machines that a run has left.
+pub fn left_behind(what: &str) -> Failure {
+    Failure::refused(format!(
+        "{what}. If an interrupted run has left machines, drop them: `telegraft machine list {MACHINES_PREFIX}` lists them"
+    ))
+}
+
 /// Creates `count` machines like the machine `main`, and measures them. Returns the results, and the runs with writes.
-/// Drops them from a given cluster afterwards.
+/// On a given cluster, sets `created` before the first one.
 pub async fn run(
     cluster: &mut Cluster,
     count: u32,
     plan: Plan,
     timeout: Timeout,
+    created: &Cell<Option<Created>>,
 ) -> Result<(Value, Vec<Run>), Failure> {
     // The limit counts `main` too.
     let count = count.min(MACHINES_MAX as u32 - 1);
@@ -61,15 +99,13 @@ pub async fn run(
     }
     let connection = Connection::to_any(&cluster.addresses, timeout).await?;
     if let Some(found) = machines_named(&connection, MACHINES_PREFIX).await?.first() {
-        return Err(Failure::refused(format!(
-            "the scenario many names its machines {MACHINES_PREFIX}N, and the cluster has the machine {}. If an interrupted run has \
-             left such machines, drop them: `telegraft machine list {MACHINES_PREFIX}` lists them",
+        return Err(left_behind(&format!(
+            "the scenario many names its machines {MACHINES_PREFIX}N, and the cluster has the machine {}",
             found.name
         )));
     }
-    let measured = create_and_measure(cluster, count, plan, timeout).await;
-    let dropped = drop_machines(&connection, count).await;
-    measured.and_then(|measured| dropped.map(|()| measured))
+    created.set(Some(Created { connection, count }));
+    create_and_measure(cluster, count, plan, timeout).await
 }
 
 async fn create_and_measure(
@@ -127,24 +163,6 @@ async fn write(cluster: &mut Cluster, active: usize, plan: Plan) -> Result<(Valu
         json!({ "writes_per_second": rates, "shares_of_one_machine": ratios, "opened_ms": milliseconds(opened) }),
         runs,
     ))
-}
-
-/// Drops those of the scenario's `count` machines that were created.
-async fn drop_machines(connection: &Connection, count: u32) -> Result<(), Failure> {
-    let bar = progress(count.into(), "machines dropped");
-    let drop_one = async |name| {
-        let dropped = connection.machines().drop(connection.request_within(DropMachine { name }, CREATION_LIMIT)).await;
-        bar.inc(1);
-        match dropped {
-            Err(status) if status.code() != Code::NotFound => {
-                Err(Failure::of_status("dropping the benchmark's machines", &status))
-            }
-            _ => Ok(()),
-        }
-    };
-    let dropped = stream::iter((0..count as usize).map(machine_name)).map(drop_one).buffer_unordered(CREATORS);
-    // One failure must not leave the other machines behind.
-    dropped.collect::<Vec<_>>().await.into_iter().collect()
 }
 
 /// Waits until the replicas of all new machines have been compared, or until no more of them are.

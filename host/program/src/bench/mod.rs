@@ -36,7 +36,7 @@ mod subscribers;
 mod tally;
 mod workload;
 
-use std::{fs, path::Path, time::Duration};
+use std::{cell::Cell, fs, path::Path, time::Duration};
 
 use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
@@ -47,6 +47,7 @@ use self::{
     args::{Comparison, Scenario},
     cluster::Cluster,
     cores::Cores,
+    many::Created,
     plan::{Plan, name_of},
     report::{Run, merge},
     workload::{Api, Workload},
@@ -61,25 +62,37 @@ pub fn run(args: &BenchArgs, hosts: &[String], timeout: Timeout, output: Output)
     let site = args.comparison.as_ref().map_or(&args.site, |Comparison::Etcd(args)| &args.site);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(site.threads.into()).enable_all().build();
     let runtime = runtime.map_err(|error| Failure::refused(format!("cannot start the async runtime: {error}")))?;
+    let created = Cell::new(None);
     let work = async {
         match &args.comparison {
             Some(Comparison::Etcd(args)) => compare::run(args, timeout, output).await,
-            None => scenario(args, hosts, timeout, output).await,
+            None => scenario(args, hosts, timeout, output, &created).await,
         }
     };
     // Start the hosts on this thread: they are killed when the thread that started them ends.
     let result = runtime.block_on(async {
         let mut stop = StopSignals::new()?;
-        tokio::select! {
+        let result = tokio::select! {
             result = work => result,
             () = stop.wait() => Err(Failure::refused("stopped by a signal before the end")),
+        };
+        let Some(created) = created.take() else { return result };
+        tokio::select! {
+            dropped = created.drop_all() => result.and(dropped),
+            () = stop.wait() => Err(many::left_behind("stopped by a signal while dropping machines")),
         }
     });
     runtime.shutdown_background();
     result
 }
 
-async fn scenario(args: &BenchArgs, hosts: &[String], timeout: Timeout, output: Output) -> Result<(), Failure> {
+async fn scenario(
+    args: &BenchArgs,
+    hosts: &[String],
+    timeout: Timeout,
+    output: Output,
+    created: &Cell<Option<Created>>,
+) -> Result<(), Failure> {
     let (plans, module) = (args.plans(timeout)?, args.module.as_deref().map(read).transpose()?);
     let report = args.report();
     if let Some(folder) =
@@ -91,7 +104,8 @@ async fn scenario(args: &BenchArgs, hosts: &[String], timeout: Timeout, output: 
         return Err(Failure::usage(format!("{} is a folder: name a file with --report", folder.display())));
     }
     let cores = args.divides_cores().then(|| Cores::divided(args.site.threads.into())).flatten();
-    let mut bench = Bench { args, plans, module, cores, timeout, output, runs: Vec::new(), facts: Value::Null };
+    let mut bench =
+        Bench { args, plans, module, cores, timeout, output, created, runs: Vec::new(), facts: Value::Null };
     for size in args.sizes() {
         let mut cluster = match size {
             Some(size) => bench.start(size).await?,
@@ -121,6 +135,8 @@ struct Bench<'a> {
     cores: Option<Cores>,
     timeout: Timeout,
     output: Output,
+    /// What must be dropped from a given cluster, however the scenario ends.
+    created: &'a Cell<Option<Created>>,
     runs: Vec<Run>,
     /// Conditions and results that belong to no single run.
     facts: Value,
@@ -201,7 +217,7 @@ impl Bench<'_> {
             Scenario::Many if api != Api::Chat => {
                 return Err(Failure::usage("the scenario many needs the chat module"));
             }
-            Scenario::Many => many::run(cluster, args.machines.unwrap_or(1_000), plan, timeout).await?,
+            Scenario::Many => many::run(cluster, args.machines.unwrap_or(1_000), plan, timeout, self.created).await?,
             Scenario::Snapshot | Scenario::Join if api != Api::Kv => {
                 return Err(Failure::usage("this scenario needs the key-value module"));
             }
