@@ -22,26 +22,25 @@ const ROWS_PER_QUERY: usize = 200;
 /// message more expensive, so this bounds the cost of a page.
 pub const SEARCHED_PER_PAGE: usize = 1_000;
 
-/// Reads at most ?4 messages of each of the user's chats, directly by the primary key, and then
-/// sorts them together.
+/// Finds the keys of the first ?4 messages of all the user's chats, and then reads only these messages. SQLite leaves a
+/// chat at its first key that is not among the first ?4 so far, so it reads at most ?4 + 1 keys of each.
 macro_rules! messages_of_my_chats {
     ($beyond:literal, $order:literal) => {
         concat!(
             "SELECT m.id, m.chat, m.sender, users.name, m.content, m.time_us, m.entry, \
-             coalesce(edited_us, 0) AS edited_us, coalesce(expires_us, 0) AS expires_us FROM members \
-             JOIN messages AS m ON m.chat = members.chat AND (m.time_us, m.entry) IN ( \
-             SELECT time_us, entry FROM messages WHERE chat = members.chat AND (time_us, entry) ",
+             coalesce(edited_us, 0) AS edited_us, coalesce(expires_us, 0) AS expires_us FROM ( \
+             SELECT chat, time_us, entry FROM members CROSS JOIN messages USING (chat) \
+             WHERE user = ?1 AND (time_us, entry) ",
             $beyond,
             " (?2, ?3) ORDER BY time_us ",
             $order,
             ", entry ",
             $order,
-            " LIMIT ?4) JOIN users ON users.id = m.sender LEFT JOIN details ON details.id = m.id \
-             WHERE members.user = ?1 ORDER BY m.time_us ",
+            " LIMIT ?4) AS page CROSS JOIN messages AS m USING (chat, time_us, entry) \
+             CROSS JOIN users ON users.id = m.sender LEFT JOIN details ON details.id = m.id ORDER BY page.time_us ",
             $order,
-            ", m.entry ",
-            $order,
-            " LIMIT ?4"
+            ", page.entry ",
+            $order
         )
     };
 }

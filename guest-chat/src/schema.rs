@@ -1,8 +1,8 @@
 //! The tables of the chat, and the reasons for their keys. Ids are the 16 bytes of a UUID.
 //!
-//! No table has a rowid, so each row is one entry of one B-tree, and SQLite generates no keys.
+//! Only `messages` has a rowid. In the other tables, each row is one entry of one B-tree.
 
-use telegraft_guest::{Command, Failure, Migration};
+use telegraft_guest::{Command, Failure, Migration, params};
 
 use crate::{alarms, mode};
 
@@ -60,14 +60,36 @@ pub const MIGRATIONS: &[Migration] = &[
         "DROP TABLE rates",
         "DROP TABLE reminders",
     ]),
+    // The statements of all versions work with both layouts of `messages`, so there is nothing to revert.
+    Migration::new(&[]).then(store_messages_in_log_order).down(&[]),
 ];
 
-/// Migrates the data back. Users, chats, members and messages stay, also the messages that were to expire. Roles, bans,
-/// read markers, rules and reminders are lost.
+/// Gives `messages` a rowid, so that new rows go to the table's end, and only their keys are sorted by chat. A commit then
+/// writes about one page for each active chat, instead of several.
+///
+/// A table that has messages keeps its layout: copying all of them could exceed the limits of one call.
+fn store_messages_in_log_order(cx: &Command<'_>) -> Result<(), Failure> {
+    if cx.query_optional::<(u64,)>("SELECT entry FROM messages LIMIT 1", params![])?.is_some() {
+        return Ok(());
+    }
+    cx.execute("DROP TABLE messages", params![])?;
+    cx.execute(
+        "CREATE TABLE messages (chat BLOB NOT NULL, time_us INTEGER NOT NULL, entry INTEGER NOT NULL, id BLOB NOT NULL, \
+         sender BLOB NOT NULL, content TEXT NOT NULL)",
+        params![],
+    )?;
+    cx.execute("CREATE UNIQUE INDEX messages_by_chat ON messages (chat, time_us, entry)", params![])?;
+    Ok(())
+}
+
+/// Migrates the data back. Schema 3 keeps everything. Before it, users, chats, members and messages stay, also the
+/// messages that were to expire; roles, bans, read markers, rules and reminders are lost.
 pub fn downgrade(cx: &Command<'_>, to_schema: u32) -> Result<(), Failure> {
     if to_schema < 2 {
         mode::require_off(cx)?;
     }
-    alarms::cancel_all(cx)?;
+    if to_schema < 3 {
+        alarms::cancel_all(cx)?;
+    }
     telegraft_guest::downgrade(cx, to_schema, MIGRATIONS)
 }

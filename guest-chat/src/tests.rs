@@ -136,7 +136,7 @@ fn some_id() -> String {
 #[test]
 fn describes_itself_with_its_service() {
     let files = telegraft_proto::chat::FILE_DESCRIPTOR_SET;
-    assert_eq!((Chat::NAME, Chat::VERSION, Chat::SCHEMA), ("chat", env!("CARGO_PKG_VERSION"), 3));
+    assert_eq!((Chat::NAME, Chat::VERSION, Chat::SCHEMA), ("chat", env!("CARGO_PKG_VERSION"), 4));
     assert_eq!(Chat::SERVICE, files);
     assert!(files.windows(11).any(|name| name == b"SendMessage"));
 }
@@ -144,7 +144,7 @@ fn describes_itself_with_its_service() {
 #[test]
 fn init_refuses_schema_versions_that_it_cannot_migrate() {
     let machine = Machine::new();
-    for from in [0, 3, 4, u32::MAX] {
+    for from in [0, 4, 5, u32::MAX] {
         let again = machine.store.entry(|store| Chat::init(store, &machine.context(), Some(from)));
         refused(again, FailureCode::FailedPrecondition, &format!("schema {from}"));
     }

@@ -434,17 +434,22 @@ fn while_users_act_only_as_themselves_no_method_serves_another_caller() {
     }
 }
 
-/// The tables of the chat before there were roles.
-struct Older;
+/// The tables of an earlier version of the chat. Schema 2 has no roles.
+pub struct Older<const SCHEMA: u32>;
 
-impl Module for Older {
+impl<const SCHEMA: u32> Module for Older<SCHEMA> {
     const NAME: &'static str = "chat";
     const VERSION: &'static str = "older";
-    const SCHEMA: u32 = 2;
+    const SCHEMA: u32 = SCHEMA;
     const SERVICE: &'static [u8] = &[];
 
     fn init(store: &dyn Store, context: &Context, from: Option<u32>) -> Result<(), Failure> {
-        telegraft_guest::migrate("chat", &telegraft_guest::Command::new(store, context), from, &MIGRATIONS[..2])
+        telegraft_guest::migrate(
+            "chat",
+            &telegraft_guest::Command::new(store, context),
+            from,
+            &MIGRATIONS[..SCHEMA as usize],
+        )
     }
 
     fn apply(_: &dyn Store, _: &Context, method: &str, _: &[u8]) -> Result<Vec<u8>, Failure> {
@@ -462,7 +467,7 @@ fn messages_survive_a_downgrade_which_leaves_no_alarm_and_an_admin_gives_an_old_
     world.set_rules("ada", Rules { expire_after_us: SECOND_US, ..Default::default() }).unwrap();
     let message = world.send("ada", "kept").unwrap();
     world.remind("ada", "x", SECOND_US, 0).unwrap();
-    let older = world.machine.downgrade::<Older>().unwrap();
+    let older = world.machine.downgrade::<Older<2>>().unwrap();
     assert!(older.alarms().is_empty());
     world.machine = older.upgrade().unwrap();
     assert!(world.edit("ada", &message, "edited").unwrap());
@@ -470,4 +475,14 @@ fn messages_survive_a_downgrade_which_leaves_no_alarm_and_an_admin_gives_an_old_
     world.machine.call_as(Caller::token("root").with_role("admin"));
     assert!(world.set_role("", "bob", Role::Owner).unwrap());
     assert_eq!(world.roles(), [Role::Member, Role::Owner, Role::Member]);
+}
+
+#[test]
+fn a_downgrade_to_schema_3_keeps_messages_roles_and_alarms() {
+    let mut world = World::new();
+    world.send("ada", "kept").unwrap();
+    world.remind("ada", "x", SECOND_US, 0).unwrap();
+    let roles = world.roles();
+    world.machine = world.machine.downgrade::<Older<3>>().unwrap().upgrade().unwrap();
+    assert_eq!((world.contents(), world.roles(), world.machine.alarms().len()), (vec!["kept".into()], roles, 1));
 }

@@ -1,11 +1,11 @@
 //! The repository's own modules: chat and key-value, swapped and back.
 
 use prost::Message;
-use telegraft_modules::{CHAT, KV};
+use telegraft_modules::{CHAT, CHAT_0_1, KV};
 use telegraft_ports::{Code, Queries};
-use telegraft_proto::{chat, kv};
+use telegraft_proto::{chat, internal::Limits, kv};
 
-use crate::probe::{Rig, call, code, compiler};
+use crate::probe::{Rig, call, code, compiler, set};
 
 impl Rig {
     fn write<R: Message + Default>(&mut self, method: &str, request: &impl Message) -> R {
@@ -68,4 +68,29 @@ fn chat_is_swapped_for_kv_and_back_with_its_data() {
     let rig = rig.reopen();
     let after: chat::GetMessagesReply = rig.read("chat.v1.Chat/GetMessages", &request);
     assert_eq!(after, all);
+}
+
+/// No query plan shows that SQLite leaves a chat early, so this test limits the steps.
+#[test]
+fn a_page_of_messages_does_not_read_the_whole_chat_in_either_layout() {
+    const MESSAGES: usize = 3_000;
+    for (first, has_rowid) in [(CHAT, true), (CHAT_0_1, false)] {
+        let mut rig = Rig::empty();
+        rig.install(first, true);
+        let chat::CreateUserReply { user_id } =
+            rig.write("chat.v1.Chat/CreateUser", &chat::CreateUserRequest { name: "ada".into() });
+        let create = chat::CreateChatRequest { creator_id: user_id.clone(), title: "tea".into() };
+        let chats = [(); 3].map(|()| rig.write::<chat::CreateChatReply>("chat.v1.Chat/CreateChat", &create).chat_id);
+        for (number, chat_id) in chats.into_iter().cycle().take(MESSAGES).enumerate() {
+            let send = chat::SendMessageRequest { user_id: user_id.clone(), chat_id, content: number.to_string() };
+            rig.write::<chat::SendMessageReply>("chat.v1.Chat/SendMessage", &send);
+        }
+        rig.install(CHAT, false);
+        rig.one(set(Limits { sql_steps: MESSAGES as u64, ..Default::default() })).unwrap();
+
+        let request = chat::GetMessagesRequest { user_id, limit: 4, ..Default::default() };
+        let page: chat::GetMessagesReply = rig.read("chat.v1.Chat/GetMessages", &request);
+        let contents: Vec<_> = page.messages.iter().map(|message| message.content.as_str()).collect();
+        assert_eq!(contents, ["0", "1", "2", "3"], "with a rowid: {has_rowid}");
+    }
 }
