@@ -54,7 +54,7 @@ pub struct Created {
 }
 
 impl Created {
-    /// Drops those that exist. It tries every name, because a listing would lack a machine that is still being created.
+    /// Drops those that exist. A creation that was interrupted may still complete afterwards; the next run then says so.
     pub async fn drop_all(self) -> Result<(), Failure> {
         let Self { connection, count } = self;
         stderr_line("dropping the benchmark's machines");
@@ -65,7 +65,7 @@ impl Created {
             bar.inc(1);
             match dropped {
                 Err(status) if status.code() != Code::NotFound => {
-                    Err(Failure::of_status("dropping the benchmark's machines", &status))
+                    Err(left_behind(&format!("cannot drop the benchmark's machines: {}", status.message())))
                 }
                 _ => Ok(()),
             }

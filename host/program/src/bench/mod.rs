@@ -78,7 +78,13 @@ pub fn run(args: &BenchArgs, hosts: &[String], timeout: Timeout, output: Output)
         };
         let Some(created) = created.take() else { return result };
         tokio::select! {
-            dropped = created.drop_all() => result.and(dropped),
+            dropped = created.drop_all() => {
+                // Only one failure is returned, and neither may be lost.
+                if let (Err(_), Err(failure)) = (&result, &dropped) {
+                    stderr_line(format_args!("error: {}", failure.message));
+                }
+                result.and(dropped)
+            }
             () = stop.wait() => Err(many::left_behind("stopped by a signal while dropping machines")),
         }
     });
