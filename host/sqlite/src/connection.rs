@@ -281,8 +281,9 @@ impl Database {
     /// If that failed earlier. The database must not be used any more.
     pub fn shorten_wal(&mut self) -> Result<(), MachineFault> {
         // If the file cannot be opened again, for example for lack of descriptors, the writer copies all pages.
-        let copy_file =
-            |path: &Path| Database::open_wal(path, OpenFlags::empty()).map_or(Ok(()), |other| wal::copy(&other.conn));
+        let copy_file = |path: &Path| {
+            Database::open_wal(path, OpenFlags::empty()).ok().map(|other| wal::copy(&other.conn)).transpose()
+        };
         self.wal.get_or_insert_with(|| Wal::watch(&self.conn)).shorten(&self.conn, copy_file)
     }
 
@@ -507,6 +508,35 @@ mod tests {
         }
         drop(reader);
         write(&mut database, 2);
+        let (_, pages, _) = checkpoint(&database.conn, "PASSIVE").unwrap();
+        assert!(pages < 200, "{pages}");
+    }
+
+    #[test]
+    fn the_writer_leaves_the_pages_behind_a_long_read_to_a_thread() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("machine.db");
+        let size = |path: &Path| std::fs::metadata(path).unwrap().len();
+        let is_copying = |database: &Database| database.wal.as_ref().unwrap().is_copying();
+        let mut database = Database::open_writer(&path).unwrap();
+        write(&mut database, 1);
+        let reader = Database::open_reader(&path).unwrap();
+        reader.host().execute_batch("BEGIN; SELECT count(*) FROM _telegraft_t").unwrap();
+        // The read is in the way of two threads.
+        for copying in [true, false, true, false] {
+            while is_copying(&database) != copying {
+                write(&mut database, 1);
+            }
+        }
+        drop(reader);
+        let before = size(&path);
+        write(&mut database, 1);
+        assert_eq!(size(&path), before, "the writer has copied pages");
+
+        while !database.wal.as_ref().unwrap().is_retrying() {
+            write(&mut database, 1);
+        }
+        write(&mut database, 1);
         let (_, pages, _) = checkpoint(&database.conn, "PASSIVE").unwrap();
         assert!(pages < 200, "{pages}");
     }

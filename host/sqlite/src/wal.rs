@@ -34,6 +34,7 @@ const PAGES: i32 = 8_000;
 const PAGES_MAX: i32 = 16_000;
 
 /// Number of commits after which the writer copies its pages again if reads have kept the WAL from beginning at its start.
+/// It stops earlier once there are enough new pages for a thread.
 const RETRIES: u32 = 32;
 
 /// Maximum number of threads of this process that copy pages. Each has three open files.
@@ -57,19 +58,21 @@ impl Drop for Counted {
     }
 }
 
-/// Opens another connection to a database file, and calls [`copy`] with it.
-pub(crate) type CopyFile = fn(&Path) -> Result<(), MachineFault>;
+/// Opens another connection to a database file, and calls [`copy`] with it. Returns `None` if it cannot be opened.
+pub(crate) type CopyFile = fn(&Path) -> Result<Option<i64>, MachineFault>;
 
 /// Watches the WAL of a writing connection.
 pub(crate) struct Wal {
     /// Number of pages in the WAL after the last commit. SQLite writes it through a pointer.
     pages: Arc<AtomicI32>,
-    /// Number of pages at the last attempt to copy all of them. They stay while a reader needs an older state.
+    /// Number of pages when the last thread had ended. They stay while a reader needs an older state.
     tried: i32,
+    /// Number of pages that were in the database file after the writer's last attempt.
+    copied: Option<i64>,
     /// Number of further commits after which the writer tries again.
     retries: u32,
     /// The thread that copies pages.
-    copying: Option<JoinHandle<Result<(), MachineFault>>>,
+    copying: Option<JoinHandle<Result<Option<i64>, MachineFault>>>,
 }
 
 impl Wal {
@@ -83,7 +86,7 @@ impl Wal {
         unsafe {
             ffi::sqlite3_wal_hook(conn.handle(), Some(count), context);
         }
-        Wal { pages, tried: 0, retries: 0, copying: None }
+        Wal { pages, tried: 0, copied: None, retries: 0, copying: None }
     }
 
     /// Called after a commit. Starts to copy the pages if there are many, and copies the last ones itself. Waits for the
@@ -96,17 +99,24 @@ impl Wal {
         let pages = self.pages.load(Relaxed);
         if pages <= self.tried {
             // The WAL has begun from its start.
-            (self.tried, self.retries) = (0, 0);
-        }
-        if self.is_retrying() {
-            (self.tried, self.retries) = (pages, self.retries - 1);
-            return checkpoint(conn, "PASSIVE").map(drop);
+            (self.tried, self.copied, self.retries) = (0, None, 0);
         }
         let new = pages - self.tried;
+        if self.is_retrying() && new < PAGES {
+            self.retries -= 1;
+            return self.copy_rest(conn);
+        }
+        self.retries = 0;
         if new >= PAGES_MAX || self.copying.as_ref().is_some_and(JoinHandle::is_finished) {
-            self.wait()?;
-            (self.tried, self.retries) = (pages, RETRIES);
-            return checkpoint(conn, "PASSIVE").map(drop);
+            self.tried = pages;
+            let copied = self.join()?;
+            // The same read is still in the way, such as a snapshot's. If it ended now, the writer would have to copy all
+            // pages since it began, so they are left to the next thread.
+            if copied.is_some() && copied == self.copied {
+                return Ok(());
+            }
+            self.retries = RETRIES;
+            return self.copy_rest(conn);
         }
         if new >= PAGES
             && self.copying.is_none()
@@ -124,6 +134,11 @@ impl Wal {
         Ok(())
     }
 
+    fn copy_rest(&mut self, conn: &Connection) -> Result<(), MachineFault> {
+        self.copied = Some(checkpoint(conn, "PASSIVE")?.2);
+        Ok(())
+    }
+
     /// Whether the writer copies its pages after the next commit, unless the WAL begins from its start.
     pub(crate) fn is_retrying(&self) -> bool {
         self.retries > 0
@@ -136,7 +151,12 @@ impl Wal {
 
     /// Waits until no pages are being copied. SQLite runs only one WAL checkpoint at a time.
     pub(crate) fn wait(&mut self) -> Result<(), MachineFault> {
-        let Some(thread) = self.copying.take() else { return Ok(()) };
+        self.join().map(drop)
+    }
+
+    /// Waits for the thread, and returns its result, if there is one.
+    fn join(&mut self) -> Result<Option<i64>, MachineFault> {
+        let Some(thread) = self.copying.take() else { return Ok(None) };
         thread
             .join()
             .unwrap_or_else(|_| Err(MachineFault::new("the thread that shortens the write-ahead log panicked")))
@@ -159,16 +179,17 @@ unsafe extern "C" fn count(context: *mut c_void, _: *mut ffi::sqlite3, _: *const
 }
 
 /// Copies the pages that the WAL has now, and syncs them. SQLite leaves the sync to the next WAL checkpoint, the writer's,
-/// if there was a commit meanwhile.
-pub(crate) fn copy(conn: &Connection) -> Result<(), MachineFault> {
+/// if there was a commit meanwhile. Returns how many of the WAL's pages are in the database file.
+pub(crate) fn copy(conn: &Connection) -> Result<i64, MachineFault> {
     // Closing this descriptor releases no locks: SQLite has none on the WAL.
     if let Some(wal) = conn.path().map(|path| with_suffix(Path::new(path), "-wal"))
         && let Ok(file) = File::open(&wal)
     {
         write_back(&file).map_err(|e| file_fault("write", &wal, e))?;
     }
-    checkpoint(conn, "PASSIVE")?;
-    sync(conn).map_err(|e| fault("cannot sync the database file", e))
+    let (_, _, copied) = checkpoint(conn, "PASSIVE")?;
+    sync(conn).map_err(|e| fault("cannot sync the database file", e))?;
+    Ok(copied)
 }
 
 /// Writes a file's changed pages to the disk in small steps. Its sync would queue all of them at once, and the syncs of the
