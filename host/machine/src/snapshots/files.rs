@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `machine.db` | the database, without a WAL |
 //! | `kept-N.db` | a state that is kept for a rollback, shared with the machine by a hard link |
-//! | `info` | a [`SnapshotInfo`]: written last, so a snapshot without it is incomplete |
+//! | `info` | a [`SnapshotInfo`]: written last and removed first, so a snapshot without it is incomplete |
 //!
 //! Another host fetches these files into the folder `incoming` of its own replica. When all have arrived, they are moved to
 //! `arrived`, where the machine finds them. Raft messages do not carry them: their snapshot has only the [`SnapshotInfo`]
@@ -127,8 +127,8 @@ impl SnapshotFolder {
         remove_folder(&new)?;
         fs::create_dir_all(&new).map_err(|e| file_fault("make the folder", &new, e))?;
         let Some((index, files)) = copy_state(live, &new, left, kept, &|| false)? else { return Ok(None) };
+        self.remove(index)?;
         let folder = self.folder().join(index.to_string());
-        remove_folder(&folder)?;
         fs::rename(&new, &folder).map_err(|e| file_fault("rename", &new, e))?;
         Ok(Some(SnapshotInfo { index, files, ..SnapshotInfo::default() }))
     }
@@ -190,7 +190,15 @@ impl SnapshotFolder {
     ///
     /// If its files cannot be removed.
     pub fn remove(&self, index: Index) -> Result<(), MachineFault> {
-        remove_folder(&self.folder().join(index.to_string()))
+        let folder = self.folder().join(index.to_string());
+        // After a crash in the middle, the rest must not look like a complete snapshot that is damaged.
+        let info = folder.join(INFO_FILE);
+        match fs::remove_file(&info) {
+            Ok(()) => sync_dir(&folder)?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(file_fault("remove", &info, error)),
+        }
+        remove_folder(&folder)
     }
 
     /// Removes all snapshots but these, also incomplete ones.
@@ -200,12 +208,9 @@ impl SnapshotFolder {
     /// If a file cannot be removed.
     pub fn keep_only(&self, kept: &[Index]) -> Result<(), MachineFault> {
         let folder = self.folder();
-        for entry in fs::read_dir(&folder).map_err(|e| file_fault("list", &folder, e))?.flatten() {
-            if entry.file_name().to_str().and_then(|name| name.parse().ok()).is_some_and(|at| !kept.contains(&at)) {
-                remove_folder(&entry.path())?;
-            }
-        }
-        Ok(())
+        let entries = fs::read_dir(&folder).map_err(|e| file_fault("list", &folder, e))?.flatten();
+        let indexes = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        indexes.filter(|index| !kept.contains(index)).try_for_each(|index| self.remove(index))
     }
 
     /// The path of a snapshot's file; `None` if no snapshot can have a file of this name.
@@ -529,5 +534,33 @@ fn remove_folder(path: &Path) -> Result<(), MachineFault> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file_fault("remove", path, error)),
         _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_is_no_longer_listed_once_one_of_its_files_is_removed() {
+        let machine = tempfile::tempdir().unwrap();
+        let snapshots = SnapshotFolder::of(machine.path());
+        // The order in which a folder's files are removed depends on the file system, and on their names.
+        for index in 1..=5 {
+            let folder = snapshots.folder().join(index.to_string());
+            fs::create_dir_all(&folder).unwrap();
+            let create = |at| fs::write(kept::path(&folder, index * 10_000 + at), "").unwrap();
+            (0..1_000).for_each(create);
+            snapshots.complete(&SnapshotInfo { index, ..SnapshotInfo::default() }).unwrap();
+            (1_000..2_000).for_each(create);
+            std::thread::scope(|scope| {
+                let removal = scope.spawn(|| snapshots.keep_only(&[]).unwrap());
+                while !removal.is_finished() {
+                    let files = fs::read_dir(&folder).map_or(0, Iterator::count);
+                    assert!(files == 2_001 || snapshots.list().unwrap().is_empty(), "listed with {files} files");
+                }
+            });
+            assert!(!folder.exists());
+        }
     }
 }
