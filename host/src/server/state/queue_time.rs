@@ -28,6 +28,9 @@ const EXTRAPOLATION_MAX: u64 = 20;
 const WAITED_MIN: Duration = Duration::from_millis(10);
 /// Minimum time for which an estimate holds. Otherwise it holds twice as long as the call took that it comes from.
 const ESTIMATE_LASTS_MIN: Duration = Duration::from_secs(1);
+/// Time after which an estimate counts if it has more than doubled. After a pause of the machine, the first answers are those of
+/// the calls with the fewest ahead, which overstate the time for each call. The answers that follow correct that.
+const SETTLING: Duration = Duration::from_millis(100);
 
 /// The writes or the reads of one machine that this host has admitted and not answered.
 pub struct QueueTime {
@@ -41,6 +44,10 @@ pub struct QueueTime {
     calls_max: AtomicU64,
     /// When that estimate is outdated, in nanoseconds after `created`.
     outdated_ns: AtomicU64,
+    /// When that estimate has settled, in nanoseconds after `created`.
+    settled_ns: AtomicU64,
+    /// The estimate from before it rose. It is the limit until then.
+    earlier_ns: AtomicU64,
     created: Instant,
 }
 
@@ -52,8 +59,9 @@ impl QueueTime {
 
     /// Creates the queue of a machine's reads.
     pub fn of_reads() -> Self {
-        let (waiting, each_ns, calls_max, outdated_ns) = Default::default();
-        Self { runs_late_calls: false, waiting, each_ns, calls_max, outdated_ns, created: Instant::now() }
+        let (waiting, each_ns, calls_max, outdated_ns, settled_ns, earlier_ns) = Default::default();
+        let created = Instant::now();
+        Self { runs_late_calls: false, waiting, each_ns, calls_max, outdated_ns, settled_ns, earlier_ns, created }
     }
 
     /// Admits a call, unless it would wait for more than half of its time, or comes from a heavy connection and would wait
@@ -63,7 +71,17 @@ impl QueueTime {
     ///
     /// Returns the refusal to send to the client.
     pub fn admit(&self, bounds: &Bounds, weight: Weight, deadline: Instant) -> Result<Admitted<'_>, Refusal> {
-        let (ahead, now) = (self.waiting.fetch_add(1, Relaxed), Instant::now());
+        self.admit_at(Instant::now(), bounds, weight, deadline)
+    }
+
+    fn admit_at(
+        &self,
+        now: Instant,
+        bounds: &Bounds,
+        weight: Weight,
+        deadline: Instant,
+    ) -> Result<Admitted<'_>, Refusal> {
+        let ahead = self.waiting.fetch_add(1, Relaxed);
         let admitted = Admitted { queue: self, ahead, since: now };
         let Some(wait) = self.too_long(ahead, (bounds, weight), now, deadline) else { return Ok(admitted) };
         let refusal = wait.refusal();
@@ -90,7 +108,9 @@ impl QueueTime {
         if ahead < SHORT_QUEUE {
             return None;
         }
-        let expected = Duration::from_nanos(self.each_ns(now).saturating_mul(ahead.min(self.calls_max.load(Relaxed))));
+        let most_ns = if self.is_settled(now) { u64::MAX } else { self.earlier_ns.load(Relaxed) };
+        let each_ns = self.each_ns(now).min(most_ns);
+        let expected = Duration::from_nanos(each_ns.saturating_mul(ahead.min(self.calls_max.load(Relaxed))));
         let limit = if expected > deadline.saturating_duration_since(now) / 2 {
             "half of its time limit"
         } else if weight == Weight::Heavy && ahead >= LONG_QUEUE && expected > bounds.settings.queue_time_max {
@@ -103,6 +123,10 @@ impl QueueTime {
 
     fn each_ns(&self, now: Instant) -> u64 {
         if nanoseconds(now - self.created) < self.outdated_ns.load(Relaxed) { self.each_ns.load(Relaxed) } else { 0 }
+    }
+
+    fn is_settled(&self, now: Instant) -> bool {
+        nanoseconds(now - self.created) >= self.settled_ns.load(Relaxed)
     }
 }
 
@@ -151,6 +175,10 @@ impl Admitted<'_> {
         let before = queue.each_ns(now);
         // A late call would have taken longer. One with few others ahead has mostly waited for disks and the network.
         let counts = if each_ns > before { self.ahead >= AHEAD_MIN } else { each_ns < before && !is_late };
+        if counts && each_ns > before.saturating_mul(2) && queue.is_settled(now) {
+            queue.earlier_ns.store(before, Relaxed);
+            queue.settled_ns.store(nanoseconds(now - queue.created + SETTLING), Relaxed);
+        }
         if counts {
             queue.each_ns.store(each_ns, Relaxed);
             queue.calls_max.store((self.ahead + 1).saturating_mul(EXTRAPOLATION_MAX), Relaxed);
@@ -175,13 +203,32 @@ mod tests {
     /// The number of calls with this time limit that are admitted after these samples: calls ahead, time, whether it was late.
     fn admitted(samples: &[(u64, u64, bool)], weight: Weight, seconds: u64) -> usize {
         let (queue, bounds) = (QueueTime::of_writes(), Bounds::new(OverloadSettings::default()));
-        let admit = || queue.admit(&bounds, weight, Instant::now() + Duration::from_secs(seconds)).ok();
+        let admit = |now| queue.admit_at(now, &bounds, weight, now + Duration::from_secs(seconds)).ok();
+        let mut now = Instant::now();
         for (ahead, seconds, is_late) in samples {
-            let mut call = admit().unwrap();
+            let mut call = admit(now).unwrap();
             call.ahead = *ahead;
             call.learn(Duration::from_secs(*seconds), *is_late);
+            now += Duration::from_secs(*seconds) + SETTLING;
         }
-        std::iter::from_fn(admit).take(5_000).collect::<Vec<_>>().len()
+        std::iter::from_fn(|| admit(now)).take(5_000).collect::<Vec<_>>().len()
+    }
+
+    #[test]
+    fn a_pause_of_the_machine_refuses_no_call_but_a_slow_machine_does() {
+        for (answers, is_refused) in [(80, false), (5, true)] {
+            let (queue, bounds) = (QueueTime::of_writes(), Bounds::new(OverloadSettings::default()));
+            let admit = |now| queue.admit_at(now, &bounds, Weight::Light, now + Duration::from_secs(5));
+            let (begun, pause) = (Instant::now(), Duration::from_millis(500));
+            let mut calls: Vec<_> = (0..80).map(|_| admit(begun).unwrap()).collect();
+            // Each client calls again when it has its answer.
+            for (call, ms) in calls.iter_mut().take(answers).zip(0..) {
+                let time = pause + Duration::from_millis(ms);
+                call.learn(time, false);
+                *call = admit(begun + time).unwrap();
+            }
+            assert_eq!(admit(begun + pause + SETTLING * 2).is_err(), is_refused);
+        }
     }
 
     #[test]
