@@ -88,9 +88,16 @@ fn a_page_of_messages_does_not_read_the_whole_chat_in_either_layout() {
         rig.install(CHAT, false);
         rig.one(set(Limits { sql_steps: MESSAGES as u64, ..Default::default() })).unwrap();
 
-        let request = chat::GetMessagesRequest { user_id, limit: 4, ..Default::default() };
+        let request = chat::GetMessagesRequest { user_id: user_id.clone(), limit: 4, ..Default::default() };
         let page: chat::GetMessagesReply = rig.read("chat.v1.Chat/GetMessages", &request);
         let contents: Vec<_> = page.messages.iter().map(|message| message.content.as_str()).collect();
         assert_eq!(contents, ["0", "1", "2", "3"], "with a rowid: {has_rowid}");
+
+        // A search begins with the newest messages, and reads 200 at a time.
+        rig.one(set(Limits { sql_steps: 7 * MESSAGES as u64, ..Default::default() })).unwrap();
+        let request = chat::SearchMessagesRequest { user_id, words: "99".into(), limit: 2, ..Default::default() };
+        let page: chat::SearchMessagesReply = rig.read("chat.v1.Chat/SearchMessages", &request);
+        let contents: Vec<_> = page.messages.iter().map(|message| message.content.as_str()).collect();
+        assert_eq!(contents, ["2999", "2998"], "with a rowid: {has_rowid}");
     }
 }
