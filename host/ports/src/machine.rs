@@ -112,6 +112,12 @@ pub trait Machine: Send {
     /// Only for faults of this host.
     fn make_durable(&mut self) -> Result<Index, MachineFault>;
 
+    /// Index up to which the state is known to survive a power loss, or 0. A busy machine advances it by itself, so the log
+    /// can be compacted without a pause for [`Machine::make_durable`].
+    fn durable_index(&self) -> Index {
+        0
+    }
+
     /// Replaces the state with a snapshot's, durably before it returns; a crash meanwhile leaves
     /// the old state or the new one. The applied index is then the snapshot's. A snapshot at or
     /// below the applied index changes nothing.

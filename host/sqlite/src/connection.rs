@@ -274,12 +274,12 @@ impl Database {
     }
 
     /// Call this after a commit to keep the WAL short: a thread copies its pages into the database file, so that later
-    /// commits do not have to.
+    /// commits do not have to. Returns whether all commits now survive a power loss, as after [`Self::make_durable`].
     ///
     /// # Errors
     ///
     /// If that failed earlier. The database must not be used any more.
-    pub fn shorten_wal(&mut self) -> Result<(), MachineFault> {
+    pub fn shorten_wal(&mut self) -> Result<bool, MachineFault> {
         // If the file cannot be opened again, for example for lack of descriptors, the writer copies all pages.
         let copy_file = |path: &Path| {
             Database::open_wal(path, OpenFlags::empty()).ok().map(|other| wal::copy(&other.conn)).transpose()

@@ -90,12 +90,12 @@ impl Wal {
     }
 
     /// Called after a commit. Starts to copy the pages if there are many, and copies the last ones itself. Waits for the
-    /// thread if there are far too many.
+    /// thread if there are far too many. Returns whether it has copied all pages, which makes all commits durable.
     ///
     /// # Errors
     ///
     /// If an earlier attempt failed: what it should have synced may be lost.
-    pub(crate) fn shorten(&mut self, conn: &Connection, copy_file: CopyFile) -> Result<(), MachineFault> {
+    pub(crate) fn shorten(&mut self, conn: &Connection, copy_file: CopyFile) -> Result<bool, MachineFault> {
         let pages = self.pages.load(Relaxed);
         if pages <= self.tried {
             // The WAL has begun from its start.
@@ -113,7 +113,7 @@ impl Wal {
             // The same read is still in the way, such as a snapshot's. If it ended now, the writer would have to copy all
             // pages since it began, so they are left to the next thread.
             if copied.is_some() && copied == self.copied {
-                return Ok(());
+                return Ok(false);
             }
             self.retries = RETRIES;
             return self.copy_rest(conn);
@@ -131,12 +131,13 @@ impl Wal {
             // Without a thread, the writer copies the pages at the limit.
             self.copying = thread.spawn(copying).ok();
         }
-        Ok(())
+        Ok(false)
     }
 
-    fn copy_rest(&mut self, conn: &Connection) -> Result<(), MachineFault> {
-        self.copied = Some(checkpoint(conn, "PASSIVE")?.2);
-        Ok(())
+    fn copy_rest(&mut self, conn: &Connection) -> Result<bool, MachineFault> {
+        let (busy, frames, copied) = checkpoint(conn, "PASSIVE")?;
+        self.copied = Some(copied);
+        Ok(!busy && frames == copied)
     }
 
     /// Whether the writer copies its pages after the next commit, unless the WAL begins from its start.

@@ -73,9 +73,12 @@ impl Machine for SqliteMachine {
     fn make_durable(&mut self) -> Result<Index, MachineFault> {
         self.make_visible()?;
         // A failed sync is never retried: the pages that it should have written may be lost.
-        let made = self.core.reopen().and_then(|()| self.core.database_mut()?.make_durable());
-        made.inspect_err(|fault| self.core.poison(fault))?;
+        self.core.make_durable().inspect_err(|fault| self.core.poison(fault))?;
         Ok(self.applied_index())
+    }
+
+    fn durable_index(&self) -> Index {
+        self.core.durable_index()
     }
 
     fn restore(&mut self, snapshot: &Snapshot) -> Result<(), MachineFault> {

@@ -83,11 +83,13 @@ struct Open {
     database: Option<Box<Database>>,
     /// Between transactions, the kept instance of a module whose activation allows reuse.
     instance: Option<Guest>,
+    /// Index up to which this file is known to survive a power loss.
+    durable: Index,
 }
 
 impl Open {
     fn new(database: Database) -> Open {
-        Open { database: Some(Box::new(database)), instance: None }
+        Open { database: Some(Box::new(database)), ..Open::default() }
     }
 }
 
@@ -350,6 +352,19 @@ impl Core {
         self.begin()
     }
 
+    /// Makes all commits survive a power loss.
+    pub(crate) fn make_durable(&mut self) -> Result<(), MachineFault> {
+        self.reopen()?;
+        self.database_mut()?.make_durable()?;
+        self.open.durable = self.committed().meta.applied;
+        Ok(())
+    }
+
+    /// Index up to which the state is known to survive a power loss.
+    pub(crate) fn durable_index(&self) -> Index {
+        self.open.durable
+    }
+
     /// Commits the transaction, and publishes its state to readers.
     pub(crate) fn commit(&mut self, batch: Batch) -> Result<Committed, MachineFault> {
         let Batch { now, instance, completed, removed, asked, alarmed, verified, unsettled, halting, states_left } =
@@ -366,8 +381,8 @@ impl Core {
             now.live.write(self.conn()?)?;
         }
         self.database_mut()?.commit()?;
-        if self.options.shortens_wal_aside {
-            self.database_mut()?.shorten_wal()?;
+        if self.options.shortens_wal_aside && self.database_mut()?.shorten_wal()? {
+            self.open.durable = now.meta.applied;
         }
         let states_left = states_left || now.meta.activated != self.loaded.committed.meta.activated;
         self.loaded.committed = now;

@@ -10,7 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use telegraft_machine::open;
+use telegraft_machine::{MachineOptions, open};
 use telegraft_ports::{Code, Machine, Outcome, Queries, chain};
 use telegraft_raft::Snapshot;
 
@@ -350,6 +350,7 @@ fn what_is_made_durable_does_not_need_the_wal() {
     assert_eq!(durable, rig.machine.applied_index());
     let digest = rig.digest();
     rig.insert(5);
+    assert_eq!(rig.machine.durable_index(), durable);
     let folder = tempfile::tempdir().unwrap();
     without_wal(&rig, folder.path());
     let mut copy = Rig::at(folder.path());
@@ -359,6 +360,28 @@ fn what_is_made_durable_does_not_need_the_wal() {
     // Without new entries there is nothing to do.
     assert_eq!(rig.machine.make_durable().unwrap(), durable + 5);
     assert_eq!(rig.machine.make_durable().unwrap(), durable + 5);
+}
+
+#[test]
+fn a_busy_machine_becomes_durable_without_being_asked_unless_a_reader_is_in_the_way() {
+    let mut rig = Rig::probe().reopen_with(MachineOptions { shortens_wal_aside: true, ..Default::default() });
+    rig.one(call("exec", "CREATE TABLE large(v)")).unwrap();
+    let write = |rig: &mut Rig| rig.one(call("exec", "INSERT INTO large VALUES (zeroblob(400000))")).unwrap();
+    let reader = rusqlite::Connection::open(rig.dir.join("machine.db")).unwrap();
+    reader.execute_batch("BEGIN; SELECT count(*) FROM t").unwrap();
+    // Enough for two WAL checkpoints.
+    (0..200).for_each(|_| drop(write(&mut rig)));
+    assert_eq!(rig.machine.durable_index(), 0);
+    reader.execute_batch("COMMIT").unwrap();
+    for _ in 0..400 {
+        if rig.machine.durable_index() == 0 {
+            write(&mut rig);
+        }
+    }
+    assert_eq!(rig.machine.durable_index(), rig.machine.applied_index());
+    let folder = tempfile::tempdir().unwrap();
+    without_wal(&rig, folder.path());
+    assert_eq!(Rig::at(folder.path()).machine.applied_index(), rig.machine.durable_index());
 }
 
 /// A reader of an older state keeps frames in the WAL. Then the durable state is the database with its WAL.

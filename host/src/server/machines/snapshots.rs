@@ -241,7 +241,8 @@ async fn compact(machines: &Machines, machine: &Machine, kept: usize) -> Result<
     let (group, folder) = (machine.group.clone(), machine.snapshots.clone());
     let Some(through) = blocking(move || keep_newest(&folder, &group, kept)).await? else { return Ok(()) };
     let group = &machine.group;
-    // After a power loss, the machine may need the entries that it has applied since it was last made durable.
+    // After a power loss, the machine may need the entries that it has applied since it was last made durable. A
+    // busy one is far enough already, and its writes do not have to wait for a sync.
     let begun = Instant::now();
     while group.positions.durable.load(Relaxed) < through {
         if begun.elapsed() > SAVE_PATIENCE {

@@ -74,7 +74,7 @@ pub struct Positions {
     pub entries_applied: AtomicU64,
     /// Size of the entries applied since the start, in bytes.
     pub applied_bytes: AtomicU64,
-    /// Index up to which the machine's state survives a power loss, as far as this was needed since the start.
+    /// Index up to which the machine's state is known to survive a power loss.
     pub durable: AtomicU64,
     /// Number of batches in which the machine applied them.
     pub apply_batches: AtomicU64,
