@@ -28,8 +28,8 @@ const EXTRAPOLATION_MAX: u64 = 20;
 const WAITED_MIN: Duration = Duration::from_millis(10);
 /// Minimum time for which an estimate holds. Otherwise it holds twice as long as the call took that it comes from.
 const ESTIMATE_LASTS_MIN: Duration = Duration::from_secs(1);
-/// Time after which an estimate counts if a pause has more than doubled it. After a pause of the machine, the first answers are those of
-/// the calls with the fewest ahead, which overstate the time for each call. The answers that follow correct that.
+/// Time for which an estimate is not extrapolated after it has more than doubled. After a pause of the machine, the first answers
+/// are those of the calls with the fewest ahead, which overstate the time for each call. The answers that follow correct that.
 const SETTLING: Duration = Duration::from_millis(100);
 
 /// The writes or the reads of one machine that this host has admitted and not answered.
@@ -40,14 +40,12 @@ pub struct QueueTime {
     waiting: AtomicU64,
     /// The time that each waiting call adds, in nanoseconds. 0 while calls do not wait.
     each_ns: AtomicU64,
-    /// Number of calls up to which that estimate holds.
-    calls_max: AtomicU64,
+    /// Number of calls that this estimate comes from.
+    calls: AtomicU64,
     /// When that estimate is outdated, in nanoseconds after `created`.
     outdated_ns: AtomicU64,
     /// When that estimate has settled, in nanoseconds after `created`.
     settled_ns: AtomicU64,
-    /// The estimate from before it rose. It is the limit until then.
-    earlier_ns: AtomicU64,
     created: Instant,
 }
 
@@ -59,9 +57,9 @@ impl QueueTime {
 
     /// Creates the queue of a machine's reads.
     pub fn of_reads() -> Self {
-        let (waiting, each_ns, calls_max, outdated_ns, settled_ns, earlier_ns) = Default::default();
+        let (waiting, each_ns, calls, outdated_ns, settled_ns) = Default::default();
         let created = Instant::now();
-        Self { runs_late_calls: false, waiting, each_ns, calls_max, outdated_ns, settled_ns, earlier_ns, created }
+        Self { runs_late_calls: false, waiting, each_ns, calls, outdated_ns, settled_ns, created }
     }
 
     /// Admits a call, unless it would wait for more than half of its time, or comes from a heavy connection and would wait
@@ -108,9 +106,9 @@ impl QueueTime {
         if ahead < SHORT_QUEUE {
             return None;
         }
-        let most_ns = if self.is_settled(now) { u64::MAX } else { self.earlier_ns.load(Relaxed) };
-        let each_ns = self.each_ns(now).min(most_ns);
-        let expected = Duration::from_nanos(each_ns.saturating_mul(ahead.min(self.calls_max.load(Relaxed))));
+        let extrapolation = if self.is_settled(now) { EXTRAPOLATION_MAX } else { 1 };
+        let calls = ahead.min(self.calls.load(Relaxed).saturating_mul(extrapolation));
+        let expected = Duration::from_nanos(self.each_ns(now).saturating_mul(calls));
         let limit = if expected > deadline.saturating_duration_since(now) / 2 {
             "half of its time limit"
         } else if weight == Weight::Heavy && ahead >= LONG_QUEUE && expected > bounds.settings.queue_time_max {
@@ -175,15 +173,12 @@ impl Admitted<'_> {
         let before = queue.each_ns(now);
         // A late call would have taken longer. One with few others ahead has mostly waited for disks and the network.
         let counts = if each_ns > before { self.ahead >= AHEAD_MIN } else { each_ns < before && !is_late };
-        // Only once for the calls that waited together. Otherwise fast answers among slow ones would keep it from settling.
-        let follows_pause = time >= SETTLING && queue.is_settled(self.since);
-        if counts && follows_pause && each_ns > before.saturating_mul(2) {
-            queue.earlier_ns.store(before, Relaxed);
+        if counts && each_ns > before.saturating_mul(2) && queue.is_settled(now) {
             queue.settled_ns.store(nanoseconds(now - queue.created + SETTLING), Relaxed);
         }
         if counts {
             queue.each_ns.store(each_ns, Relaxed);
-            queue.calls_max.store((self.ahead + 1).saturating_mul(EXTRAPOLATION_MAX), Relaxed);
+            queue.calls.store(self.ahead + 1, Relaxed);
         }
         if counts || (is_late && each_ns > before / 2 && before > 0) {
             queue.outdated_ns.store(nanoseconds(now - queue.created + ESTIMATE_LASTS_MIN.max(time * 2)), Relaxed);
