@@ -14,10 +14,7 @@ use telegraft_tests::{
     command::at,
     polling::{PATIENCE, until},
 };
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpListener,
-};
+use tokio::{net::TcpListener, time::timeout};
 use tokio_rustls::{
     TlsAcceptor,
     rustls::{
@@ -101,12 +98,7 @@ async fn only_the_certificate_of_a_member_speaks_as_that_member() -> Result<()> 
     }
 
     site.cluster.kill(3)?;
-    ensure!(bytes_sent_to(&site, 3, 2).await? == PREFACE_BYTES, "a host has called host 2 at the address of host 3");
-    until("a call", PATIENCE, async || {
-        ensure!(bytes_sent_to(&site, 3, 3).await? > PREFACE_BYTES, "the true certificate gets no call either");
-        Ok(())
-    })
-    .await?;
+    only_host_3_is_called_as_host_3(&site).await?;
 
     site.configure(3, 4, "")?;
     site.cluster.host_mut(3)?.start()?;
@@ -114,28 +106,46 @@ async fn only_the_certificate_of_a_member_speaks_as_that_member() -> Result<()> 
     site.cluster.passed()
 }
 
-/// Length of the bytes with which a client begins HTTP/2.
-const PREFACE_BYTES: usize = 24;
+/// The call with which a host that misses a member reports its own addresses. Any host may answer it.
+const INTRODUCTION: &str = "/telegraft.internal.v1.Peer/Condition";
+const RAFT: &str = "/telegraft.internal.v1.Peer/Raft";
 
-/// Answers one connection at the peer address of a host that is down, with the certificate of `host-{of}`. Returns how much
-/// the caller sends, up to a little more than the preface.
-async fn bytes_sent_to(site: &Site, id: u64, of: u64) -> Result<usize> {
-    const EMPTY_SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+/// Answers connections at the peer address of host 3, which is down, with the certificate of `host-{of}`, until `enough`
+/// holds. Returns the path of the first call on each connection, or `None` where the caller closed it without a call.
+async fn calls_to_host_3(
+    site: &Site,
+    of: u64,
+    enough: impl Fn(&[Option<String>]) -> bool,
+) -> Result<Vec<Option<String>>> {
     let cert = CertificateDer::from_pem_file(site.of_host(of).join("peer.pem"))?;
     let key = PrivateKeyDer::from_pem_file(site.of_host(of).join("peer.key"))?;
     let config = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
     let acceptor = TlsAcceptor::from(Arc::new(config.with_no_client_auth().with_single_cert(vec![cert], key)?));
-    let listener = TcpListener::bind(site.cluster.host(id)?.addresses().peer).await?;
-    until("a caller", PATIENCE, async || {
-        let mut stream = acceptor.accept(tokio::time::timeout(PATIENCE, listener.accept()).await??.0).await?;
-        let mut sent = vec![0; PREFACE_BYTES];
-        stream.read_exact(&mut sent).await?;
-        stream.write_all(&EMPTY_SETTINGS).await?;
-        // The caller may close without ending TLS.
-        let _ = tokio::time::timeout(PATIENCE, stream.take(1).read_to_end(&mut sent)).await?;
-        Ok(sent.len())
+    let listener = TcpListener::bind(site.cluster.host(3)?.addresses().peer).await?;
+    let mut calls = Vec::new();
+    until("the callers", PATIENCE, async || {
+        let stream = acceptor.accept(timeout(PATIENCE, listener.accept()).await??.0).await?;
+        let mut connection = h2::server::handshake(stream).await?;
+        // The caller may close without ending TLS, which is an error here.
+        let call = timeout(PATIENCE, connection.accept()).await?.and_then(Result::ok);
+        calls.push(call.map(|(request, _)| request.uri().path().to_owned()));
+        ensure!(enough(&calls), "so far: {calls:?}");
+        Ok(())
     })
-    .await
+    .await?;
+    Ok(calls)
+}
+
+/// Checks that the certificate of host 2 gets nothing but introductions at the address of host 3, which is down.
+async fn only_host_3_is_called_as_host_3(site: &Site) -> Result<()> {
+    let has = |calls: &[Option<String>], path| calls.iter().flatten().any(|call| call == path);
+    let calls = calls_to_host_3(site, 2, |calls| calls.len() >= 10 && has(calls, INTRODUCTION)).await?;
+    ensure!(
+        calls.contains(&None) && calls.iter().flatten().all(|call| call == INTRODUCTION),
+        "a host has called host 2 at the address of host 3: {calls:?}"
+    );
+    calls_to_host_3(site, 3, |calls| has(calls, RAFT)).await.context("the true certificate gets no call either")?;
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
