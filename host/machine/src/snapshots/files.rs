@@ -219,6 +219,18 @@ impl SnapshotFolder {
         is_a_state(name).then(|| self.folder().join(index.to_string()).join(name))
     }
 
+    /// Moves the machine's database and the snapshots after the index `trusted` out of the way, so that it is rebuilt without
+    /// them.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be moved or removed.
+    pub fn set_data_aside(&self, trusted: Index) -> Result<(), MachineFault> {
+        // The database comes last: a host that starts without it would rebuild it from any snapshot, and no longer be halted.
+        self.list()?.iter().filter(|info| info.index > trusted).try_for_each(|info| self.set_aside(info.index))?;
+        self.set_database_aside()
+    }
+
     /// Moves the machine's database out of the way, so that it can be rebuilt. The first one is kept until the machine's next
     /// snapshot; others are removed.
     ///
@@ -285,11 +297,12 @@ impl SnapshotFolder {
     /// # Errors
     ///
     /// If its folder cannot be moved.
-    pub fn set_aside(&self, index: Index) -> Result<(), MachineFault> {
+    pub(crate) fn set_aside(&self, index: Index) -> Result<(), MachineFault> {
         let (from, damaged) = (self.folder().join(index.to_string()), self.machine.join(DAMAGED_FOLDER));
         let to = damaged.join(index.to_string());
         remove_folder(&to)?;
-        fs::create_dir_all(&damaged).and_then(|()| fs::rename(&from, &to)).map_err(|e| file_fault("move", &from, e))
+        fs::create_dir_all(&damaged).and_then(|()| fs::rename(&from, &to)).map_err(|e| file_fault("move", &from, e))?;
+        sync_dir(&self.folder())
     }
 
     /// Whether all files of a snapshot can be read and are unchanged.
@@ -562,5 +575,26 @@ mod tests {
             });
             assert!(!folder.exists());
         }
+    }
+
+    #[test]
+    fn the_database_stays_until_all_untrusted_snapshots_are_set_aside() {
+        let machine = tempfile::tempdir().unwrap();
+        let snapshots = SnapshotFolder::of(machine.path());
+        fs::write(machine.path().join(DATABASE_FILE), "halted").unwrap();
+        for index in [10, 20, 30] {
+            fs::create_dir_all(snapshots.folder().join(index.to_string())).unwrap();
+            snapshots.complete(&SnapshotInfo { index, ..SnapshotInfo::default() }).unwrap();
+        }
+        // A file in the place of the last snapshot's folder interrupts the work.
+        let obstacle = machine.path().join(DAMAGED_FOLDER).join("30");
+        fs::create_dir(machine.path().join(DAMAGED_FOLDER)).and_then(|()| fs::write(&obstacle, "")).unwrap();
+        snapshots.set_data_aside(10).unwrap_err();
+        assert!(snapshots.has_database(), "the next start would rebuild it from an untrusted snapshot");
+
+        fs::remove_file(&obstacle).unwrap();
+        snapshots.set_data_aside(10).unwrap();
+        let left: Vec<Index> = snapshots.list().unwrap().iter().map(|info| info.index).collect();
+        assert_eq!((snapshots.has_database(), left), (false, vec![10]));
     }
 }

@@ -75,12 +75,8 @@ impl Machines {
     /// the same problem.
     fn replace_data(&self, record: &MachineRecord, trusted: Index) -> anyhow::Result<()> {
         let snapshots = SnapshotFolder::of(&self.machine_folder(record.group));
-        snapshots.set_database_aside()?;
         // A single replica has no better source.
-        if record.voters.len() > 1 {
-            let all = snapshots.list()?;
-            all.iter().filter(|info| info.index > trusted).try_for_each(|info| snapshots.set_aside(info.index))?;
-        }
+        snapshots.set_data_aside(if record.voters.len() > 1 { trusted } else { Index::MAX })?;
         snapshots.rebuild(self.first_index(record.group)?)?;
         Ok(())
     }
