@@ -28,8 +28,8 @@ const EXTRAPOLATION_MAX: u64 = 20;
 const WAITED_MIN: Duration = Duration::from_millis(10);
 /// Minimum time for which an estimate holds. Otherwise it holds twice as long as the call took that it comes from.
 const ESTIMATE_LASTS_MIN: Duration = Duration::from_secs(1);
-/// Time for which an estimate is not extrapolated after it has more than doubled. After a pause of the machine, the first answers
-/// are those of the calls with the fewest ahead, which overstate the time for each call. The answers that follow correct that.
+/// Time for which an estimate is not extrapolated after a pause of the machine has more than doubled it. The first answers
+/// then are those of the calls with the fewest ahead, which overstate the time for each call. The answers that follow correct that.
 const SETTLING: Duration = Duration::from_millis(100);
 
 /// The writes or the reads of one machine that this host has admitted and not answered.
@@ -173,7 +173,9 @@ impl Admitted<'_> {
         let before = queue.each_ns(now);
         // A late call would have taken longer. One with few others ahead has mostly waited for disks and the network.
         let counts = if each_ns > before { self.ahead >= AHEAD_MIN } else { each_ns < before && !is_late };
-        if counts && each_ns > before.saturating_mul(2) && queue.is_settled(now) {
+        // Only once for the calls that waited together. Otherwise fast answers among slow ones would keep it from settling.
+        let follows_pause = time >= SETTLING && queue.is_settled(self.since);
+        if counts && follows_pause && each_ns > before.saturating_mul(2) {
             queue.settled_ns.store(nanoseconds(now - queue.created + SETTLING), Relaxed);
         }
         if counts {
@@ -230,18 +232,22 @@ mod tests {
 
     #[test]
     fn a_few_fast_answers_among_slow_ones_do_not_end_the_refusals() {
-        let (queue, bounds) = (QueueTime::of_reads(), Bounds::new(OverloadSettings::default()));
-        queue.waiting.store(100, Relaxed);
-        let begun = Instant::now() + Duration::from_secs(3);
-        let is_refused = |ms: &u64| {
-            let now = begun + Duration::from_millis(*ms);
-            let time = if ms.is_multiple_of(20) { Duration::ZERO } else { Duration::from_secs(3) };
-            queue.waiting.fetch_add(1, Relaxed);
-            Admitted { queue: &queue, ahead: 100, since: now.checked_sub(time).unwrap() }.learn(time, false);
-            queue.admit_at(now, &bounds, Weight::Light, now + Duration::from_secs(5)).is_err()
-        };
-        let refused = (0..10_000).filter(is_refused).count();
-        assert!(refused > 9_000, "{refused}");
+        // The second wait is too long only when it is extrapolated, and that pauses for 100 ms about once a second.
+        for (seconds, waiting, refused_min) in [(3, 100, 9_000), (1, 1_000, 8_000)] {
+            let (queue, bounds) = (QueueTime::of_reads(), Bounds::new(OverloadSettings::default()));
+            queue.waiting.store(waiting, Relaxed);
+            let slow = Duration::from_secs(seconds);
+            let begun = Instant::now() + slow;
+            let is_refused = |ms: &u64| {
+                let now = begun + Duration::from_millis(*ms);
+                let time = if ms.is_multiple_of(20) { Duration::ZERO } else { slow };
+                queue.waiting.fetch_add(1, Relaxed);
+                Admitted { queue: &queue, ahead: 100, since: now.checked_sub(time).unwrap() }.learn(time, false);
+                queue.admit_at(now, &bounds, Weight::Light, now + Duration::from_secs(5)).is_err()
+            };
+            let refused = (0..10_000).filter(is_refused).count();
+            assert!(refused > refused_min, "{refused} with {waiting} waiting");
+        }
     }
 
     #[test]
