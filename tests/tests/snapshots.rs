@@ -10,6 +10,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use prost::Message as _;
+use telegraft_disk::Loss;
 use telegraft_proto::{
     chat::CreateUserRequest,
     kv::{GetRequest, PutRequest, kv_client::KvClient},
@@ -120,6 +121,42 @@ async fn a_host_whose_entries_are_compacted_catches_up_with_a_snapshot() -> Resu
     }
     cluster.start_host(2).await?;
     cluster.wait_for_agreement().await?;
+    cluster.passed()
+}
+
+/// Only a WAL checkpoint between the two snapshots makes the machine durable before its log is compacted up to the first.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_busy_machine_survives_a_power_loss_just_after_its_log_is_compacted() -> Result<()> {
+    // More than the 16,000 pages at which the writer waits for a WAL checkpoint.
+    const KEYS: u32 = 1_100;
+    let mut cluster = Cluster::prepare(Plan { hosts: 1, ..Plan::default() }).await?;
+    cluster.host_mut(1)?.simulate_disk()?;
+    cluster.start_all().await?;
+    cluster.install(telegraft_modules::KV).await?;
+    let seen = cluster.wait_until_applied().await?;
+    for keys in [0..10, 10..KEYS] {
+        for key in keys {
+            let payload = PutRequest { key: key.to_string(), value: vec![7; 1 << 16].into() }.encode_to_vec().into();
+            let put = WriteCall { method: "kv.v1.Kv/Put".to_owned(), payload, ..WriteCall::default() };
+            until("a write", PATIENCE, async || Ok(cluster.client(1)?.request(put.clone(), PATIENCE).await?)).await?;
+        }
+        let taken = at(cluster.client(1)?, &["machine", "snapshot"]).await?;
+        ensure!(taken.code == 0, "{taken:?}");
+    }
+    has_snapshot(&cluster, 1, seen + 10).await?;
+
+    cluster.kill(1)?;
+    cluster.host(1)?.disk()?.lose_power(Loss::All, &mut fastrand::Rng::with_seed(0))?;
+    cluster.start_host(1).await?;
+    until("all keys", PATIENCE, async || {
+        let sql = at(cluster.client(1)?, &["sql", "SELECT count(*) FROM pairs"]).await?;
+        ensure!(sql.stdout.split_whitespace().any(|word| word == KEYS.to_string()), "not {KEYS}: {sql:?}");
+        Ok(())
+    })
+    .await?;
+    // A snapshot would hide the loss.
+    let output = cluster.host(1)?.output()?;
+    ensure!(!output.contains("rebuilt"), "{output}");
     cluster.passed()
 }
 
