@@ -72,6 +72,16 @@ async fn send_until_compacted(cluster: &mut Cluster, alice: &Member, index: u64)
     }
 }
 
+/// Puts a value of 64 KiB under each key, through host 1.
+async fn put_large(cluster: &Cluster, keys: Range<u32>) -> Result<()> {
+    for key in keys {
+        let payload = PutRequest { key: key.to_string(), value: vec![7; 1 << 16].into() }.encode_to_vec().into();
+        let put = WriteCall { method: "kv.v1.Kv/Put".to_owned(), payload, ..WriteCall::default() };
+        until("a write", PATIENCE, async || Ok(cluster.client(1)?.request(put.clone(), PATIENCE).await?)).await?;
+    }
+    Ok(())
+}
+
 /// Waits until a host has no entries up to `index`, so that it got a snapshot.
 async fn has_snapshot(cluster: &Cluster, id: u64, index: u64) -> Result<()> {
     until("the snapshot", PATIENCE, async || {
@@ -135,11 +145,7 @@ async fn a_busy_machine_survives_a_power_loss_just_after_its_log_is_compacted() 
     cluster.install(telegraft_modules::KV).await?;
     let seen = cluster.wait_until_applied().await?;
     for keys in [0..10, 10..KEYS] {
-        for key in keys {
-            let payload = PutRequest { key: key.to_string(), value: vec![7; 1 << 16].into() }.encode_to_vec().into();
-            let put = WriteCall { method: "kv.v1.Kv/Put".to_owned(), payload, ..WriteCall::default() };
-            until("a write", PATIENCE, async || Ok(cluster.client(1)?.request(put.clone(), PATIENCE).await?)).await?;
-        }
+        put_large(&cluster, keys).await?;
         let taken = at(cluster.client(1)?, &["machine", "snapshot"]).await?;
         ensure!(taken.code == 0, "{taken:?}");
     }
@@ -412,11 +418,7 @@ async fn a_slow_transfer_is_resumed_and_the_restored_host_sends_its_state_as_a_l
     cluster.install(telegraft_modules::KV).await?;
     let seen = cluster.wait_until_applied().await?;
     cluster.kill(3)?;
-    for key in 0..32 {
-        let payload = PutRequest { key: key.to_string(), value: vec![7; 1 << 16].into() }.encode_to_vec().into();
-        let put = WriteCall { method: "kv.v1.Kv/Put".to_owned(), payload, ..WriteCall::default() };
-        until("a write", PATIENCE, async || Ok(cluster.client(1)?.request(put.clone(), PATIENCE).await?)).await?;
-    }
+    put_large(&cluster, 0..32).await?;
     for id in [1, 2] {
         compact_beyond(&cluster, id, seen + 32).await?;
     }
