@@ -135,8 +135,8 @@ keys! {
     "machine.move_rate_max", machine.move_rate_max, size, "SIZE", "Bytes per second that a host sends for replicas that move to other hosts";
     "machine.query_threads", machine.query_threads, small, "N", "Threads that run reads";
     "machine.query_time_max", machine.query_time_max, duration, "TIME", "How long a read may run, even with a longer deadline; 0s: until the deadline";
-    "snapshots.entries", snapshots.entries, count, "N", "Entries after which a machine's next snapshot is taken, and its log compacted";
-    "snapshots.log_bytes", snapshots.log_bytes, size, "SIZE", "Bytes of entries after which this happens";
+    "snapshots.entries", snapshots.entries, count, "N", "Entries after which a machine's next snapshot is taken, and its log compacted; for each 32 MiB of data";
+    "snapshots.log_bytes", snapshots.log_bytes, size, "SIZE", "Bytes of entries after which this happens; for each 256 MiB of data";
     "snapshots.send_rate_max", snapshots.send_rate_max, size, "SIZE", "Bytes per second with which a snapshot is sent to another host";
     "backups.folder", backups.folder, path, "DIR", "Folder, or s3://BUCKET/PREFIX, for backups of all machines, written at intervals; empty: none";
     "backups.interval", backups.interval, duration, "TIME", "Time after which a changed machine gets its next backup";

@@ -339,9 +339,9 @@ impl MachineSettings {
 /// When a machine is due for a snapshot, after which its log is compacted, and how fast snapshots are sent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct SnapshotSettings {
-    /// Number of entries since the newest snapshot.
+    /// Number of entries since the newest snapshot. It grows in proportion to data of more than 32 MiB.
     pub entries: u64,
-    /// Size of the entries since the newest snapshot, in bytes.
+    /// Size of the entries since the newest snapshot, in bytes. It grows in proportion to data of more than 256 MiB.
     #[serde(serialize_with = "units::serialize_size")]
     pub log_bytes: u64,
     /// Maximum bytes per second that are sent of one snapshot.

@@ -9,18 +9,21 @@ use std::{
 };
 
 use telegraft_directory::SNAPSHOTS_LEVEL;
-use telegraft_machine::{SnapshotFolder, in_files};
+use telegraft_machine::{SnapshotFolder, files_of, in_files};
 use telegraft_ports::{FaultKind, MachineFault, WaitsFor, chain, conf_state};
 use telegraft_proto::internal::SnapshotInfo;
 use telegraft_raft::{Index, Snapshot, SnapshotMeta};
 use tokio::task::spawn_blocking;
 
 use super::{Machine, Machines};
-use crate::server::state::{
-    beat,
-    group::GroupState,
-    refusal::{Cause, Refusal},
-    space::Level,
+use crate::{
+    server::state::{
+        beat,
+        group::GroupState,
+        refusal::{Cause, Refusal},
+        space::Level,
+    },
+    settings::SnapshotSettings,
 };
 
 /// Interval at which the machines are checked.
@@ -33,10 +36,13 @@ const SAVE_PATIENCE: Duration = Duration::from_secs(5);
 const SAVE_INTERVAL: Duration = Duration::from_millis(20);
 /// Number of attempts to take a snapshot that a client has asked for.
 const ATTEMPTS_MAX: usize = 3;
-/// Bytes of a database for each of which `snapshots.entries` entries are applied between two snapshots.
-const SMALL_DATABASE_BYTES: u64 = 32 << 20;
-/// Maximum factor by which a large database stretches `snapshots.entries`. The log grows by this factor too.
-const STRETCH_MAX: u64 = 10;
+/// Size of a database above which `snapshots.entries` grows in proportion to it, in bytes.
+const ENTRIES_DATA_BYTES: u64 = 32 << 20;
+/// The same for `snapshots.log_bytes`. This is that setting's default, so the log grows to at most the database's size.
+const LOG_DATA_BYTES: u64 = 256 << 20;
+/// A database counts with at most so many times the size of its newest snapshot. Otherwise, one that grows faster than these
+/// limits would never get another snapshot.
+const GROWTH_MAX: u64 = 4;
 /// Number of snapshots that are kept of each machine, if there is disk space.
 const KEPT: usize = 2;
 
@@ -173,15 +179,35 @@ fn is_due(machines: &Machines, machine: &Machine) -> bool {
     // A host that got its state from another one has a log without the beginning.
     let first = group.positions.first.load(Relaxed);
     let is_missing = first > 1 && snapshots.index() + 1 < first;
-    let has_many =
-        entries >= settings.entries && entries >= entries_due(settings.entries, machines.database_bytes(group.id));
-    snapshots.is_wanted() || is_missing || has_many || (entries > 0 && bytes >= settings.log_bytes)
+    let is_long = |data_bytes| is_log_long(settings, data_bytes, entries, bytes);
+    let data_bytes = || counted_bytes(machines.database_bytes(group.id), newest_bytes(group));
+    // The first check spares most machines a look at their files.
+    snapshots.is_wanted() || is_missing || (is_long(0) && is_long(data_bytes()))
 }
 
-/// Number of entries after which a snapshot of a database of this size is due. A snapshot copies all data, so with a fixed
-/// number each write would cost more as the data grows.
-fn entries_due(configured: u64, database_bytes: u64) -> u64 {
-    configured.saturating_mul((database_bytes / SMALL_DATABASE_BYTES).clamp(1, STRETCH_MAX))
+/// Whether a snapshot of `data_bytes` is due after so many `entries` and `bytes` of them. A snapshot copies all data, so with
+/// fixed limits each write would cost more as the data grows.
+fn is_log_long(settings: &SnapshotSettings, data_bytes: u64, entries: u64, bytes: u64) -> bool {
+    let reaches = |value: u64, limit: u64, up_to: u64| {
+        u128::from(value) * u128::from(up_to) >= u128::from(limit) * u128::from(data_bytes.max(up_to))
+    };
+    reaches(entries, settings.entries, ENTRIES_DATA_BYTES)
+        || (entries > 0 && reaches(bytes, settings.log_bytes, LOG_DATA_BYTES))
+}
+
+/// The size of a database, as far as it postpones the next snapshot.
+fn counted_bytes(database_bytes: u64, snapshot_bytes: u64) -> u64 {
+    database_bytes.min(snapshot_bytes.saturating_mul(GROWTH_MAX))
+}
+
+/// The size of a machine's newest snapshot, or 0.
+fn newest_bytes(group: &GroupState) -> u64 {
+    let newest = group.snapshots.offered(group.snapshots.index());
+    newest.and_then(|snapshot| files_of(&snapshot.data)).as_ref().map_or(0, bytes_of)
+}
+
+fn bytes_of(info: &SnapshotInfo) -> u64 {
+    info.files.iter().map(|file| file.bytes).sum()
 }
 
 /// Whether the machine's state is sound, and all hosts can fetch snapshots.
@@ -198,7 +224,7 @@ async fn take(machine: &Machine) -> Result<Option<SnapshotInfo>, MachineFault> {
     let taken = blocking(move || {
         // Another host may have needed one until now, and the disk may have no space for another. The new one is about as
         // large as the newest.
-        let newest: u64 = folder.list()?.pop().map_or(0, |info| info.files.iter().map(|file| file.bytes).sum());
+        let newest = folder.list()?.last().map_or(0, bytes_of);
         let kept = if folder.check_space(newest, left).is_ok() { KEPT } else { 1 };
         keep_newest(&folder, &group, kept)?;
         folder.take(&reader, left)
@@ -229,8 +255,7 @@ async fn take(machine: &Machine) -> Result<Option<SnapshotInfo>, MachineFault> {
     };
     let (folder, completed) = (machine.snapshots.clone(), info.clone());
     blocking(move || folder.complete(&completed)).await?;
-    let bytes: u64 = info.files.iter().map(|file| file.bytes).sum();
-    let milliseconds = begun.elapsed().as_millis();
+    let (bytes, milliseconds) = (bytes_of(&info), begun.elapsed().as_millis());
     tracing::info!(group = machine.group.id, index = info.index, bytes, milliseconds, "a snapshot was taken");
     machine.group.snapshots.publish(snapshot_of(&info), applied_bytes);
     Ok(Some(info))
@@ -299,8 +324,46 @@ async fn blocking<T: Send + 'static>(
 mod tests {
     use super::*;
 
+    /// Applies writes whose entries have `entry_bytes` and add `row_bytes` to the data, until that has 64 GiB. Returns the
+    /// size of each snapshot, and the number of entries since the one before.
+    fn grow(entry_bytes: u64, row_bytes: u64) -> Vec<(u64, u64)> {
+        let settings = crate::settings::Settings::default().snapshots;
+        let (mut data, mut entries, mut taken) = (0, 0, Vec::new());
+        while data < 64 << 30 {
+            (entries, data) = (entries + 1_000, data + 1_000 * row_bytes);
+            let counted = counted_bytes(data, taken.last().map_or(0, |(bytes, _)| *bytes));
+            if is_log_long(&settings, counted, entries, entries * entry_bytes) {
+                taken.push((data, std::mem::take(&mut entries)));
+            }
+        }
+        taken
+    }
+
     #[test]
-    fn snapshots_of_larger_databases_are_rarer_up_to_a_limit() {
-        assert_eq!([0, 63, 64, 100_000].map(|mebibytes| entries_due(50, mebibytes << 20)), [50, 50, 100, 500]);
+    fn what_snapshots_add_to_a_write_does_not_grow_with_the_data() {
+        for (entry_bytes, row_bytes, share_max) in [(260, 400, 500), (260, 20, 340), (10_000, 10_000, 12_500)] {
+            let taken = grow(entry_bytes, row_bytes);
+            assert!(taken.iter().all(|(bytes, entries)| bytes / entries <= share_max), "{row_bytes}: {taken:?}");
+        }
+    }
+
+    #[test]
+    fn data_that_grows_faster_than_its_log_still_gets_snapshots() {
+        let taken = grow(260, 400);
+        assert!(taken.last().is_some_and(|(bytes, _)| *bytes > 10 << 30), "{taken:?}");
+    }
+
+    #[test]
+    fn the_log_between_two_snapshots_is_no_larger_than_much_data() {
+        let taken = grow(10_000, 400);
+        let fits = |(bytes, entries): &(u64, u64)| (entries - 1_000) * 10_000 <= LOG_DATA_BYTES.max(*bytes);
+        assert!(taken.len() > 1 && taken.iter().all(fits), "{taken:?}");
+    }
+
+    #[test]
+    fn the_limits_apply_unchanged_to_small_databases() {
+        let settings = SnapshotSettings { entries: 50, log_bytes: 1_000, send_rate_max: 1 };
+        let is_long = |(entries, bytes)| is_log_long(&settings, 32 << 20, entries, bytes);
+        assert_eq!([(49, 999), (50, 0), (1, 1_000), (0, 1_000)].map(is_long), [false, true, true, false]);
     }
 }
