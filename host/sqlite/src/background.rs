@@ -11,7 +11,7 @@ use std::{
 };
 
 /// The longest pause. A step that took longer has waited for others anyway.
-const PAUSE_MAX: Duration = Duration::from_millis(20);
+pub(crate) const PAUSE_MAX: Duration = Duration::from_millis(20);
 
 /// As long as this exists, its thread has idle I/O priority.
 pub struct Background {

@@ -281,10 +281,17 @@ impl Database {
     /// If that failed earlier. The database must not be used any more.
     pub fn shorten_wal(&mut self) -> Result<bool, MachineFault> {
         // If the file cannot be opened again, for example for lack of descriptors, the writer copies all pages.
-        let copy_file = |path: &Path| {
-            Database::open_wal(path, OpenFlags::empty()).ok().map(|other| wal::copy(&other.conn)).transpose()
+        let copy_file = |path: &Path, writer: &wal::Writer| {
+            Database::open_wal(path, OpenFlags::empty()).ok().map(|other| wal::copy(&other.conn, writer)).transpose()
         };
         self.wal.get_or_insert_with(|| Wal::watch(&self.conn)).shorten(&self.conn, copy_file)
+    }
+
+    /// Whether the thread of [`Self::shorten_wal`] has copied all commits that it could. The open transaction should end soon
+    /// then, because the writer waits for the disk while it copies that transaction's pages.
+    #[must_use]
+    pub fn wal_awaits_commit(&self) -> bool {
+        self.wal.as_ref().is_some_and(Wal::awaits_commit)
     }
 
     /// Closes the connection. If it is the last one, SQLite removes the WAL.

@@ -24,7 +24,8 @@
 //! | `value`, `limits`, `bounds`, `names` | values and errors, the limits of a call, constant bounds, names in SQL |
 //! | `stack`, `heap` | the stack that a guest's SQL needs; the memory that SQLite has freed |
 //! | [`files`], `answer`, `tables` | database files on disk; the results of SQL functions; the kind of a table |
-//! | [`checksums`], `background` | a checksum in each page of a file; work that leaves the disk to others |
+//! | `background`, `pace` | work that leaves the disk to others: long copies; WAL checkpoints |
+//! | [`checksums`] | a checksum in each page of a file |
 //! | `cost` | the cost of a statement: its compilation, steps by the length of values, temporary files, keys |
 //! | `errors` | SQLite's errors: whether the statement or the host caused them |
 //! | `stamp`, `call` | the entry's time and randomness; the state that one call shares with SQL functions |
@@ -59,6 +60,7 @@ mod heap;
 mod limits;
 mod names;
 mod outputs;
+mod pace;
 mod policy;
 mod stack;
 mod stamp;

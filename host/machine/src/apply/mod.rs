@@ -151,14 +151,15 @@ impl SqliteMachine {
     }
 
     /// Applies entries in one transaction. It is left open for more if there is no reason to commit: an entry that must
-    /// begin a transaction, one that aborted it, a halt, a module that is missing, or the size of the transaction.
+    /// begin a transaction, one that aborted it, a halt, a module that is missing, the size of the transaction, or the end of a
+    /// WAL checkpoint.
     /// Returns the entry that needs a missing module, and that module.
     fn apply_transaction(&mut self, run: &mut Run, slice: &mut Slice) -> Result<Option<(Index, Digest)>, MachineFault> {
         let (mut halting, mut missing) = (None, None);
         let ends = loop {
             let Some(entry) = run.next_entry(slice) else {
                 // The end of reuse is proposed at the commit.
-                break run.is_complete() || self.reuse.must_end();
+                break run.is_complete() || self.reuse.must_end() || self.core.wal_awaits_commit();
             };
             let now = run.batch.as_ref().map_or(self.core.committed(), Batch::now);
             let expected = now.meta.applied + 1;

@@ -449,6 +449,11 @@ impl Core {
         self.open.database.as_deref_mut().ok_or_else(database_lost)
     }
 
+    /// See [`Database::wal_awaits_commit`].
+    pub(crate) fn wal_awaits_commit(&self) -> bool {
+        self.open.database.as_deref().is_some_and(Database::wal_awaits_commit)
+    }
+
     /// Lends the database for a guest's call. [`Core::end_loan`] takes it back.
     pub(crate) fn lend_database(&mut self) -> Result<Box<Database>, MachineFault> {
         self.open.database.take().ok_or_else(database_lost)

@@ -384,6 +384,23 @@ fn a_busy_machine_becomes_durable_without_being_asked_unless_a_reader_is_in_the_
     assert_eq!(Rig::at(folder.path()).machine.applied_index(), rig.machine.durable_index());
 }
 
+#[test]
+fn the_open_transaction_ends_when_the_wal_has_been_copied() {
+    let mut rig = Rig::probe().reopen_with(MachineOptions { shortens_wal_aside: true, ..Default::default() });
+    rig.one(call("exec", "CREATE TABLE large(v)")).unwrap();
+    // More pages than a thread begins with, in one transaction.
+    rig.batch((0..90).map(|_| call("exec", "INSERT INTO large VALUES (zeroblob(400000))")));
+    let visible = rig.machine.visible_index();
+    // Too few to fill a transaction.
+    for _ in 0..3_000 {
+        if rig.machine.visible_index() == visible {
+            rig.ahead([call("exec", "INSERT INTO large VALUES (1)")]);
+            std::thread::sleep(std::time::Duration::from_millis(10));
+        }
+    }
+    assert_eq!(rig.machine.durable_index(), rig.machine.applied_index());
+}
+
 /// A reader of an older state keeps frames in the WAL. Then the durable state is the database with its WAL.
 #[test]
 fn a_reader_in_the_way_does_not_make_durability_a_lie() {

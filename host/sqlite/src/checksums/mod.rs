@@ -33,6 +33,7 @@ use rusqlite::{
 
 pub(crate) use self::layer::take_damaged;
 use self::layer::{Damaged, PAGE_BYTES, SYSTEM, System};
+use crate::pace;
 
 const SUM_BYTES: usize = 4;
 
@@ -227,26 +228,28 @@ unsafe extern "C" fn read(file: *mut sqlite3_file, to: *mut c_void, amount: c_in
     }
 }
 
-/// Writes as the system does; a page with its checksum.
+/// Writes as the system does; a page with its checksum. A thread with a [`pace`] syncs the file in steps.
 unsafe extern "C" fn write(
     file: *mut sqlite3_file,
     from: *const c_void,
     amount: c_int,
     offset: sqlite3_int64,
 ) -> c_int {
-    let Some((methods, writes)) = METHODS.get().and_then(|methods| Some((methods, methods.system.xWrite?))) else {
+    let system = METHODS.get().and_then(|methods| Some((methods, methods.system.xWrite?, methods.system.xSync?)));
+    let Some((methods, writes, syncs)) = system else {
         return ffi::SQLITE_IOERR_WRITE;
     };
     // SAFETY: SQLite passes an open file and a buffer of this length. The copy has the same length.
     unsafe {
         let bytes = slice::from_raw_parts(from.cast::<u8>(), usize::try_from(amount).unwrap_or(0));
-        let Some((number, mut page)) =
-            page_of(file, methods, bytes, offset).zip(<[u8; PAGE_BYTES]>::try_from(bytes).ok())
-        else {
-            return writes(file, from, amount, offset);
+        let code = match page_of(file, methods, bytes, offset).zip(<[u8; PAGE_BYTES]>::try_from(bytes).ok()) {
+            Some((number, mut page)) => {
+                seal_page(number, &mut page);
+                writes(file, page.as_ptr().cast(), amount, offset)
+            }
+            None => writes(file, from, amount, offset),
         };
-        seal_page(number, &mut page);
-        writes(file, page.as_ptr().cast(), amount, offset)
+        if code == ffi::SQLITE_OK { pace::wrote(bytes.len(), || syncs(file, ffi::SQLITE_SYNC_NORMAL)) } else { code }
     }
 }
 
