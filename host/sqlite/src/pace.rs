@@ -2,7 +2,7 @@
 //! syncs of the Raft log would wait behind them. SQLite has no hook within a checkpoint, so the pace belongs to the thread, and the
 //! layer over the system's files (`checksums`) reports what is written.
 //!
-//! Unlike [`Background`](crate::Background) work, this keeps its I/O priority, because a writer may come to wait for it.
+//! Unlike [`Background`](crate::background::Background) work, this keeps its I/O priority, because a writer may come to wait for it.
 
 use std::{
     cell::RefCell,
@@ -81,7 +81,7 @@ pub(crate) fn wrote(bytes: usize, sync: impl FnOnce() -> c_int) -> c_int {
 #[cfg(test)]
 thread_local! {
     /// Number of steps that this thread has synced.
-    pub(crate) static SYNCS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+    pub static SYNCS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
 #[cfg(test)]

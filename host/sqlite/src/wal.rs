@@ -51,6 +51,9 @@ const RETRIES: u32 = 32;
 /// Maximum number of threads of this process that copy pages. Each has three open files.
 const THREADS_MAX: usize = 4;
 
+/// Maximum number of those that pause. The others end soon, so that further writers get a thread too.
+const PACED_MAX: usize = 2;
+
 /// Number of threads that copy pages.
 static THREADS: AtomicUsize = AtomicUsize::new(0);
 
@@ -127,8 +130,7 @@ impl Wal {
         }
         self.retries = 0;
         self.writer.is_urgent.fetch_or(new >= PAGES_URGENT, Relaxed);
-        // After a long read, such as a snapshot's, the thread has many more pages to copy, and gets more time.
-        if new >= PAGES_MAX.max(self.tried / 2) || self.awaits_commit() {
+        if i64::from(new) >= self.pages_max() || self.awaits_commit() {
             self.tried = pages;
             let copied = self.join()?;
             // If this thread was too slow for the writer, the next one does not pause at all.
@@ -148,6 +150,7 @@ impl Wal {
             // The connection reads the guest's schema, which needs a large stack.
             let thread = thread::Builder::new().name("tg-checkpoint".to_owned()).stack_size(THREAD_STACK_BYTES);
             let writer = self.writer.clone();
+            writer.is_urgent.fetch_or(THREADS.load(Relaxed) > PACED_MAX, Relaxed);
             let copying = move || {
                 let _counted = counted;
                 copy_file(&path, &writer)
@@ -156,6 +159,13 @@ impl Wal {
             self.copying = thread.spawn(copying).ok();
         }
         Ok(false)
+    }
+
+    /// Number of new pages at which the writer waits. A thread that also has to copy the pages behind a long read, such as a
+    /// snapshot's, gets more time.
+    fn pages_max(&self) -> i64 {
+        let behind = self.copied.filter(|_| self.copying.is_some()).map_or(0, |copied| i64::from(self.tried) - copied);
+        i64::from(PAGES_MAX).max(behind / 2)
     }
 
     fn copy_rest(&mut self, conn: &Connection) -> Result<bool, MachineFault> {
@@ -218,14 +228,17 @@ pub(crate) fn copy(conn: &Connection, writer: &Writer) -> Result<i64, MachineFau
     catch_up(writer, || copy_once(conn, writer))
 }
 
-/// Repeats `pass` while it leaves many pages.
+/// Repeats `pass` while it leaves many pages, unless a read is in the way.
 fn catch_up(writer: &Writer, mut pass: impl FnMut() -> Result<i64, MachineFault>) -> Result<i64, MachineFault> {
     let mut copied = pass()?;
     for _ in 1..PASSES_MAX {
-        if i64::from(writer.pages.load(Relaxed)) - copied < PAGES_FEW {
+        let before = copied;
+        if i64::from(writer.pages.load(Relaxed)) - before >= PAGES_FEW {
+            copied = pass()?;
+        }
+        if copied == before {
             break;
         }
-        copied = pass()?;
     }
     Ok(copied)
 }
@@ -336,20 +349,20 @@ mod tests {
     fn the_writer_waits_later_for_a_thread_with_the_pages_behind_a_long_read() {
         let folder = tempfile::tempdir().unwrap();
         let (mut wal, conn, _other) = connections(folder.path());
-        (wal.tried, wal.copied) = (100_000, Some(7));
+        (wal.tried, wal.copied) = (100_000, Some(20_000));
         let (end, ended) = std::sync::mpsc::channel::<()>();
         wal.copying = Some(thread::spawn(move || {
             let _ = ended.recv_timeout(Duration::from_secs(30));
-            Ok(Some(7))
+            Ok(Some(20_000))
         }));
         let mut waits_at = |pages| {
             wal.writer.pages.store(pages, Relaxed);
             wal.shorten(&conn, |_, _| Ok(None)).unwrap();
             !wal.is_copying()
         };
-        assert!(!waits_at(149_999));
+        assert!(!waits_at(139_999));
         drop(end);
-        assert!(waits_at(150_000));
+        assert!(waits_at(140_000));
     }
 
     #[test]

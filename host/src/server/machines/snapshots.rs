@@ -175,14 +175,24 @@ fn is_due(machines: &Machines, machine: &Machine) -> bool {
     }
     let (settings, snapshots) = (&host.settings.snapshots, &group.snapshots);
     let entries = group.applied_index().saturating_sub(snapshots.index());
-    let bytes = snapshots.bytes_since(group.positions.applied_bytes.load(Relaxed));
+    let applied_bytes = group.positions.applied_bytes.load(Relaxed);
+    let earlier = earlier_bytes(entries, group.positions.entries_applied.load(Relaxed), applied_bytes);
+    let bytes = snapshots.bytes_since(applied_bytes).saturating_add(earlier);
     // A host that got its state from another one has a log without the beginning.
     let first = group.positions.first.load(Relaxed);
     let is_missing = first > 1 && snapshots.index() + 1 < first;
     let is_long = |data_bytes| is_log_long(settings, data_bytes, entries, bytes);
-    let data_bytes = || counted_bytes(machines.database_bytes(group.id), newest_bytes(group));
+    let data_bytes = || counted_bytes(machines.database_bytes(group.id), newest_bytes(group), host.space.level());
     // The first check spares most machines a look at their files.
     snapshots.is_wanted() || is_missing || (is_long(0) && is_long(data_bytes()))
+}
+
+/// Estimates the size of those of the newest `entries` that were applied before the host's start, from the number and the size of
+/// those that were `applied` since.
+fn earlier_bytes(entries: u64, applied: u64, applied_bytes: u64) -> u64 {
+    /// With fewer entries, a single large one would decide the estimate.
+    const SAMPLE_MIN: u64 = 100;
+    entries.saturating_sub(applied).saturating_mul(applied_bytes / applied.max(SAMPLE_MIN))
 }
 
 /// Whether a snapshot of `data_bytes` is due after so many `entries` and `bytes` of them. A snapshot copies all data, so with
@@ -195,9 +205,9 @@ fn is_log_long(settings: &SnapshotSettings, data_bytes: u64, entries: u64, bytes
         || (entries > 0 && reaches(bytes, settings.log_bytes, LOG_DATA_BYTES))
 }
 
-/// The size of a database, as far as it postpones the next snapshot.
-fn counted_bytes(database_bytes: u64, snapshot_bytes: u64) -> u64 {
-    database_bytes.min(snapshot_bytes.saturating_mul(GROWTH_MAX))
+/// The size of a database, as far as it postpones the next snapshot. With little disk `space`, the log is kept short instead.
+fn counted_bytes(database_bytes: u64, snapshot_bytes: u64, space: Level) -> u64 {
+    if space >= Level::Low { 0 } else { database_bytes.min(snapshot_bytes.saturating_mul(GROWTH_MAX)) }
 }
 
 /// The size of a machine's newest snapshot, or 0.
@@ -331,7 +341,7 @@ mod tests {
         let (mut data, mut entries, mut taken) = (0, 0, Vec::new());
         while data < 64 << 30 {
             (entries, data) = (entries + 1_000, data + 1_000 * row_bytes);
-            let counted = counted_bytes(data, taken.last().map_or(0, |(bytes, _)| *bytes));
+            let counted = counted_bytes(data, taken.last().map_or(0, |(bytes, _)| *bytes), Level::Enough);
             if is_log_long(&settings, counted, entries, entries * entry_bytes) {
                 taken.push((data, std::mem::take(&mut entries)));
             }
@@ -358,6 +368,19 @@ mod tests {
         let taken = grow(10_000, 400);
         let fits = |(bytes, entries): &(u64, u64)| (entries - 1_000) * 10_000 <= LOG_DATA_BYTES.max(*bytes);
         assert!(taken.len() > 1 && taken.iter().all(fits), "{taken:?}");
+    }
+
+    #[test]
+    fn the_log_is_kept_short_while_disk_space_is_low() {
+        assert_eq!(counted_bytes(1 << 30, 1 << 30, Level::Low), 0);
+    }
+
+    #[test]
+    fn entries_from_before_a_restart_count_with_the_size_of_later_ones() {
+        assert_eq!(earlier_bytes(5_000, 1_000, 10_000_000), 40_000_000);
+        assert_eq!(earlier_bytes(500, 1_000, 10_000_000), 0, "the snapshot was taken since");
+        assert_eq!(earlier_bytes(5_000, 0, 0), 0);
+        assert!(earlier_bytes(5_000, 1, 1 << 20) < 64 << 20, "one large entry says little");
     }
 
     #[test]
