@@ -138,7 +138,7 @@ async fn forget_modules(machines: &Arc<Machines>, machine: &Machine) -> Result<(
 
 /// Takes a snapshot, and removes what is not needed after it. Returns `None` if that was not possible at this moment.
 async fn take_and_compact(machines: &Arc<Machines>, machine: &Machine) -> Result<Option<SnapshotInfo>, MachineFault> {
-    let taken = match take(machine).await {
+    let taken = match take(machine, machines.database_bytes(machine.group.id)).await {
         Ok(Some(info)) => compact(machines, machine, KEPT).await.map(|()| Some(info)),
         taken => taken,
     };
@@ -182,7 +182,8 @@ fn is_due(machines: &Machines, machine: &Machine) -> bool {
     let first = group.positions.first.load(Relaxed);
     let is_missing = first > 1 && snapshots.index() + 1 < first;
     let is_long = |data_bytes| is_log_long(settings, data_bytes, entries, bytes);
-    let data_bytes = || counted_bytes(machines.database_bytes(group.id), newest_bytes(group), host.space.level());
+    let spare_bytes = host.space.free_bytes().saturating_sub(host.settings.disk.free_alarm);
+    let data_bytes = || counted_bytes(machines.database_bytes(group.id), newest_bytes(group), spare_bytes);
     // The first check spares most machines a look at their files.
     snapshots.is_wanted() || is_missing || (is_long(0) && is_long(data_bytes()))
 }
@@ -205,9 +206,11 @@ fn is_log_long(settings: &SnapshotSettings, data_bytes: u64, entries: u64, bytes
         || (entries > 0 && reaches(bytes, settings.log_bytes, LOG_DATA_BYTES))
 }
 
-/// The size of a database, as far as it postpones the next snapshot. With little disk `space`, the log is kept short instead.
-fn counted_bytes(database_bytes: u64, snapshot_bytes: u64, space: Level) -> u64 {
-    if space >= Level::Low { 0 } else { database_bytes.min(snapshot_bytes.saturating_mul(GROWTH_MAX)) }
+/// The size of a database, as far as it postpones the next snapshot. Once the disk's `spare_bytes` hardly suffice for a
+/// copy, the log is kept short instead: later, no snapshot might fit, and the long log would stay.
+fn counted_bytes(database_bytes: u64, snapshot_bytes: u64, spare_bytes: u64) -> u64 {
+    let counted = database_bytes.min(snapshot_bytes.saturating_mul(GROWTH_MAX));
+    if spare_bytes < database_bytes { counted.min(LOG_DATA_BYTES) } else { counted }
 }
 
 /// The size of a machine's newest snapshot, or 0.
@@ -226,16 +229,16 @@ fn may_take(Machine { host, group, .. }: &Machine) -> bool {
 }
 
 /// Takes a snapshot and publishes it. Returns `None` if that was not possible at this moment.
-async fn take(machine: &Machine) -> Result<Option<SnapshotInfo>, MachineFault> {
+async fn take(machine: &Machine, database_bytes: u64) -> Result<Option<SnapshotInfo>, MachineFault> {
     let (folder, reader, group) = (machine.snapshots.clone(), machine.reader.clone(), machine.group.clone());
     let left = machine.host.left_by_copies();
     let applied_bytes = machine.group.positions.applied_bytes.load(Relaxed);
     let begun = Instant::now();
     let taken = blocking(move || {
         // Another host may have needed one until now, and the disk may have no space for another. The new one is about as
-        // large as the newest.
+        // large as the newest, unless the database has outgrown that.
         let newest = folder.list()?.last().map_or(0, bytes_of);
-        let kept = if folder.check_space(newest, left).is_ok() { KEPT } else { 1 };
+        let kept = if folder.check_space(newest.max(database_bytes), left).is_ok() { KEPT } else { 1 };
         keep_newest(&folder, &group, kept)?;
         folder.take(&reader, left)
     });
@@ -341,7 +344,7 @@ mod tests {
         let (mut data, mut entries, mut taken) = (0, 0, Vec::new());
         while data < 64 << 30 {
             (entries, data) = (entries + 1_000, data + 1_000 * row_bytes);
-            let counted = counted_bytes(data, taken.last().map_or(0, |(bytes, _)| *bytes), Level::Enough);
+            let counted = counted_bytes(data, taken.last().map_or(0, |(bytes, _)| *bytes), u64::MAX);
             if is_log_long(&settings, counted, entries, entries * entry_bytes) {
                 taken.push((data, std::mem::take(&mut entries)));
             }
@@ -371,8 +374,11 @@ mod tests {
     }
 
     #[test]
-    fn the_log_is_kept_short_while_disk_space_is_low() {
-        assert_eq!(counted_bytes(1 << 30, 1 << 30, Level::Low), 0);
+    fn a_snapshot_is_due_early_while_it_still_fits_on_the_disk() {
+        let settings = crate::settings::Settings::default().snapshots;
+        // 10 GiB of data, and 1 GiB of entries since the newest snapshot.
+        let is_due = |spare| is_log_long(&settings, counted_bytes(10 << 30, 9 << 30, spare), 500_000, 1 << 30);
+        assert_eq!([11 << 30, (10 << 30) - 1].map(is_due), [false, true]);
     }
 
     #[test]
