@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures::{StreamExt as _, future::try_join_all, stream};
 use prost::Message;
+use rand::distr::{Alphanumeric, SampleString as _};
 use telegraft_proto::{
     chat::{
         CreateChatReply, CreateChatRequest, CreateUserReply, CreateUserRequest, GetMessagesRequest, JoinChatRequest,
@@ -25,6 +26,8 @@ pub const PUT: &str = "/kv.v1.Kv/Put";
 /// How the names of many machines begin.
 pub const MACHINES_PREFIX: &str = "bench/";
 const CREATE_USER: &str = "/chat.v1.Chat/CreateUser";
+/// Number of different contents. The log compresses its tables, so a content that repeats would cost too few bytes.
+const CONTENTS: usize = 1 << 20;
 /// Maximum number of concurrent calls during the set-up.
 const SET_UP_CONCURRENCY: usize = 768;
 /// Deadline of a call of the set-up.
@@ -80,7 +83,8 @@ pub struct Workload {
     name: String,
     /// Empty for `main`.
     machine: String,
-    content: String,
+    /// Random letters and digits, of which each write sends a part.
+    text: String,
     user_ids: Vec<String>,
     chat_ids: Vec<String>,
 }
@@ -93,9 +97,9 @@ impl Workload {
 
     /// Like [`Self::set_up`], in the machine with this name.
     pub async fn set_up_in(machine: String, api: Api, data: Data, hosts: &[String]) -> Result<Arc<Self>, Failure> {
-        let content = "telegraft ".chars().cycle().take(data.payload_bytes).collect();
+        let text = Alphanumeric.sample_string(&mut rand::rng(), CONTENTS + data.payload_bytes);
         let name = unique_name();
-        let mut this = Self { api, data, index: 0, name, machine, content, user_ids: Vec::new(), chat_ids: Vec::new() };
+        let mut this = Self { api, data, index: 0, name, machine, text, user_ids: Vec::new(), chat_ids: Vec::new() };
         let links = Link::to_each(hosts, false, SET_UP_TIMEOUT)?;
         match api {
             Api::Chat => this.create_chats(&links).await?,
@@ -158,9 +162,13 @@ impl Workload {
         self.chat_ids[(user % users + choice % chats_per_user) % chats].clone()
     }
 
+    fn content(&self) -> String {
+        self.text[rand::random_range(0..CONTENTS)..][..self.data.payload_bytes].to_owned()
+    }
+
     /// A write of a user. `choice` selects one of the user's chats.
     pub fn write(&self, user: usize, choice: usize) -> Call {
-        let content = self.content.clone();
+        let content = self.content();
         match self.api {
             Api::Chat => {
                 let (user_id, chat_id) = (self.user_id(user), self.chat_id(user, choice));
@@ -189,7 +197,7 @@ impl Workload {
             }
             Api::Kv => Call::new("/kv.v1.Kv/Get", &GetRequest { key: self.name_of(user) }),
             Api::Floor => Call::new("/grpc.health.v1.Health/Check", &()),
-            Api::Echo => Call::new("/echo.v1.Echo/Read", &self.content),
+            Api::Echo => Call::new("/echo.v1.Echo/Read", &self.content()),
             Api::Etcd => etcd::get(self.name_of(user), consistency.0),
             // These machines have no data to read.
             Api::Machines(_) | Api::Stores(_) => return self.write(user, 0),
