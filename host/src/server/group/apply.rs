@@ -54,7 +54,7 @@ const AHEAD_MAX: Duration = Duration::from_millis(250);
 /// Number of entries in the open transaction from which it stays open for [`BUSY_AHEAD_MAX`] instead. The longer it is open,
 /// the more entries share the pages that its commit writes.
 const BUSY_ENTRIES: u64 = 256;
-const BUSY_AHEAD_MAX: Duration = Duration::from_millis(1_500);
+const BUSY_AHEAD_MAX: Duration = Duration::from_secs(3);
 
 /// Time for which a transaction stays open for each of the host's machines that has one, if that is longer, and its maximum. A
 /// commit costs more than a write, and among many machines, each gets its writes one by one.
