@@ -14,8 +14,8 @@ use crate::core::batch::Batch;
 const OPEN_ENTRIES_SMALL: usize = 4_600;
 const OPEN_ENTRIES_LARGE: usize = 9_200;
 
-/// Between these, each entry needs so many logical bytes of the machine's data. Each commit of a large machine changes more
-/// pages, because its B-trees are deeper, and the memory for more entries is small compared with its data.
+/// Between these, the limit is one entry for so many logical bytes of the machine's data. Each commit of a large machine changes
+/// more pages, because its B-trees are deeper, and the memory for more entries is small compared with its data.
 const DATA_BYTES_PER_ENTRY: u64 = 16 << 10;
 
 /// Maximum size of these entries and their replies, in bytes. They are kept until the commit.
