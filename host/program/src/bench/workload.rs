@@ -1,6 +1,9 @@
 //! What the clients call: the chat module, the key-value module or etcd. Owns the data that a load needs, and its set-up.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
 use futures::{StreamExt as _, future::try_join_all, stream};
 use prost::Message;
@@ -26,8 +29,9 @@ pub const PUT: &str = "/kv.v1.Kv/Put";
 /// How the names of many machines begin.
 pub const MACHINES_PREFIX: &str = "bench/";
 const CREATE_USER: &str = "/chat.v1.Chat/CreateUser";
-/// Number of different contents. The log compresses its tables, so a content that repeats would cost too few bytes.
-const CONTENTS: usize = 1 << 20;
+/// Random letters and digits, of which each write sends a part. The log compresses its tables, so a content that repeats would
+/// cost too few bytes.
+static TEXT: LazyLock<String> = LazyLock::new(|| Alphanumeric.sample_string(&mut rand::rng(), 1 << 20));
 /// Maximum number of concurrent calls during the set-up.
 const SET_UP_CONCURRENCY: usize = 768;
 /// Deadline of a call of the set-up.
@@ -83,8 +87,6 @@ pub struct Workload {
     name: String,
     /// Empty for `main`.
     machine: String,
-    /// Random letters and digits, of which each write sends a part.
-    text: String,
     user_ids: Vec<String>,
     chat_ids: Vec<String>,
 }
@@ -97,9 +99,8 @@ impl Workload {
 
     /// Like [`Self::set_up`], in the machine with this name.
     pub async fn set_up_in(machine: String, api: Api, data: Data, hosts: &[String]) -> Result<Arc<Self>, Failure> {
-        let text = Alphanumeric.sample_string(&mut rand::rng(), CONTENTS + data.payload_bytes);
         let name = unique_name();
-        let mut this = Self { api, data, index: 0, name, machine, text, user_ids: Vec::new(), chat_ids: Vec::new() };
+        let mut this = Self { api, data, index: 0, name, machine, user_ids: Vec::new(), chat_ids: Vec::new() };
         let links = Link::to_each(hosts, false, SET_UP_TIMEOUT)?;
         match api {
             Api::Chat => this.create_chats(&links).await?,
@@ -163,7 +164,12 @@ impl Workload {
     }
 
     fn content(&self) -> String {
-        self.text[rand::random_range(0..CONTENTS)..][..self.data.payload_bytes].to_owned()
+        let mut content = String::with_capacity(self.data.payload_bytes);
+        while content.len() < self.data.payload_bytes {
+            let rest = &TEXT[rand::random_range(0..TEXT.len())..];
+            content.push_str(&rest[..rest.len().min(self.data.payload_bytes - content.len())]);
+        }
+        content
     }
 
     /// A write of a user. `choice` selects one of the user's chats.
