@@ -15,7 +15,7 @@ use wasmtime::{
 use crate::limits::MEMORY_BYTES_MAX;
 
 /// The version of Wasmtime in Cargo.lock; a test compares the two. A part of the engine's name.
-pub const WASMTIME: &str = "48.0.8";
+pub const WASMTIME: &str = "48.0.12";
 
 /// The processor that modules are compiled for, even if this host's processor has more instructions. A part of the
 /// engine's name. The size of a function's stack frame depends on the instructions that it is compiled to, and with it
