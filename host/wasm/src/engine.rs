@@ -33,6 +33,28 @@ pub const PROCESSOR: &str = std::env::consts::ARCH;
 /// Version of this crate's results. Raised with every change that could change a result; a part of the engine's name.
 pub const SETTINGS: u32 = 3;
 
+/// The Wasm proposals that modules may use, for the engine and the validator. All others are off, also those that a later
+/// Wasmtime turns on by default. A proposal that a release has allowed must stay, because stored modules may use it.
+///
+/// Of `GC`, modules get only subtypes of functions: `GC_TYPES` is off, and Wasmtime is built without a collector, which exceptions
+/// need too. Threads race, async component functions interleave in an order that the host chooses, and the growth of a 64-bit
+/// memory is bounded by address space, which differs between hosts.
+pub const PROPOSALS: WasmFeatures = WasmFeatures::FLOATS
+    .union(WasmFeatures::MUTABLE_GLOBAL)
+    .union(WasmFeatures::SATURATING_FLOAT_TO_INT)
+    .union(WasmFeatures::SIGN_EXTENSION)
+    .union(WasmFeatures::MULTI_VALUE)
+    .union(WasmFeatures::BULK_MEMORY)
+    .union(WasmFeatures::REFERENCE_TYPES)
+    .union(WasmFeatures::SIMD)
+    .union(WasmFeatures::RELAXED_SIMD)
+    .union(WasmFeatures::TAIL_CALL)
+    .union(WasmFeatures::EXTENDED_CONST)
+    .union(WasmFeatures::MULTI_MEMORY)
+    .union(WasmFeatures::FUNCTION_REFERENCES)
+    .union(WasmFeatures::GC)
+    .union(WasmFeatures::COMPONENT_MODEL);
+
 /// Maximum number of guest instances in one engine at a time. Reads take at most [`QUERY_INSTANCES_MAX`] of them, and
 /// at most [`KEPT_INSTANCES_MAX`] are kept, so that applying entries and inspecting uploads always find one.
 pub(crate) const INSTANCES_MAX: u32 = 128;
@@ -143,14 +165,10 @@ fn config() -> wasmtime::Result<Config> {
     config.cranelift_nan_canonicalization(true);
     // Relaxed SIMD may differ between processors unless it is restricted to one defined result.
     config.relaxed_simd_deterministic(true);
-    // Threads race. The feature is not compiled in either; the setting keeps it off if that
-    // changes.
-    config.wasm_features(WasmFeatures::THREADS, false);
+    config.wasm_features(WasmFeatures::all(), false).wasm_features(PROPOSALS, true);
     config.shared_memory(false);
     // Async component functions interleave in an order that the host chooses.
     config.concurrency_support(false);
-    // The growth of a 64-bit memory is bounded by address space, which differs between hosts.
-    config.wasm_memory64(false);
     config.max_wasm_stack(WASM_STACK_BYTES);
     // A backtrace contains addresses; the text of a trap is a result and must not. This also saves
     // the stack walk.
@@ -171,6 +189,8 @@ fn pool() -> PoolingAllocationConfig {
     pool.max_core_instances_per_component(CORE_INSTANCES_PER_COMPONENT_MAX);
     pool.max_memories_per_component(MEMORIES_PER_COMPONENT_MAX);
     pool.max_tables_per_component(TABLES_PER_COMPONENT_MAX);
+    pool.max_memories_per_module(MEMORIES_PER_COMPONENT_MAX);
+    pool.max_tables_per_module(TABLES_PER_COMPONENT_MAX);
     pool.table_elements(TABLE_ELEMENTS_MAX);
     pool.max_memory_size(usize::try_from(MEMORY_BYTES_MAX).unwrap_or(usize::MAX));
     pool.linear_memory_keep_resident(256 << 10);
@@ -179,12 +199,6 @@ fn pool() -> PoolingAllocationConfig {
     pool.pagemap_scan(Enabled::No);
     pool.max_unused_warm_slots(INSTANCES_MAX);
     pool
-}
-
-/// The Wasm features that the engine accepts, for a validator that sees only the bytes.
-pub(crate) fn validated() -> wasmparser::WasmFeatures {
-    use wasmparser::WasmFeatures as F;
-    F::default() & !(F::MEMORY64 | F::THREADS | F::SHARED_EVERYTHING_THREADS | F::CM_ASYNC)
 }
 
 #[cfg(test)]

@@ -48,7 +48,7 @@ mod watch;
 
 pub use bindings::Contract;
 pub use compiler::{Compiler, CompilerOptions, CompilerProcess, check_complexity, compile_for_parent};
-pub use engine::{CompilerError, PROCESSOR, SETTINGS, WASMTIME};
+pub use engine::{CompilerError, PROCESSOR, PROPOSALS, SETTINGS, WASMTIME};
 pub use inspect::{
     BadModule, Description, Inspection, Method, Service, StreamFields, check_preamble, decode_descriptors,
     decode_service, label,

@@ -27,7 +27,7 @@ pub(crate) fn compile<T>(bytes: &[u8], with: impl FnOnce(&[u8]) -> wasmtime::Res
     check_complexity(bytes)?;
     with(bytes).map_err(|error| {
         // The validator sees only the bytes. If it accepts them and the engine does not, this host is the reason.
-        match Validator::new_with_features(engine::validated()).validate_all(bytes) {
+        match Validator::new_with_features(engine::PROPOSALS).validate_all(bytes) {
             Ok(_) => BadModule::NotChecked("the engine failed to compile it".to_owned(), Some(source(error))),
             Err(_) => BadModule::Invalid(source(error)),
         }

@@ -4,5 +4,6 @@
 mod calls;
 mod database;
 mod module;
+mod proposals;
 mod refused;
 mod store;
