@@ -11,6 +11,7 @@ use telegraft_proto::internal::{
 use crate::{
     access::kind_name,
     audit::{DONE, actor_name},
+    resumption,
     state::State,
 };
 
@@ -79,6 +80,9 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
         Body::RenameMachine(rename) => {
             let replaced = if before.machine(&rename.to).is_some() { ", which was dropped" } else { "" };
             ("machine.rename", rename.name, format!("to {}{replaced}", rename.to))
+        }
+        Body::ResumeMachine(order) => {
+            ("machine.resume", after.machines.get(&order.group)?.name.clone(), resumption::detail(&order))
         }
         Body::PutAccess(record) => {
             let verb = if record.kind() == AccessKind::Token { "create" } else { "set" };

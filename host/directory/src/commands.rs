@@ -13,6 +13,7 @@ use telegraft_raft::NodeId;
 use crate::{
     certificates::name_to_record,
     placement::{PLACEMENT_LEVEL, balance, place_all, place_new, place_one},
+    resumption,
     state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, State, StoredModule},
     webhooks,
 };
@@ -20,7 +21,7 @@ use crate::{
 /// The level of the directory's commands and of log entries that this version understands. A cluster uses only what all
 /// of its hosts understand, so that hosts of two versions keep equal replicas. Raise it with each new command or field
 /// that older versions do not know.
-pub const FEATURE_LEVEL: u32 = 9;
+pub const FEATURE_LEVEL: u32 = 10;
 /// The feature level from which on the directory keeps the machines' modules.
 pub const MODULES_LEVEL: u32 = 2;
 /// The feature level from which on logs are compacted, because all hosts can fetch snapshots.
@@ -74,6 +75,7 @@ pub(crate) fn apply(state: &mut State, command: DirectoryCommand) -> Option<Outc
         Body::CreateMachine(create) => create_machine(state, create),
         Body::DropMachine(DropMachine { name }) => drop_machine(state, &name),
         Body::RenameMachine(rename) => rename_machine(state, rename),
+        Body::ResumeMachine(order) => resumption::resume(state, order),
         Body::StoreModule(chunk) => store_module(state, &chunk),
         Body::RemoveModule(remove) => remove_module(state, &remove),
         Body::BalanceReplicas(BalanceReplicas {}) => {

@@ -14,6 +14,7 @@
 //! | `roles` | permissions, built-in roles, and grants |
 //! | `access` | tokens, the grants of certificates, custom roles, and signers |
 //! | `webhooks` | webhooks, and how their positions move |
+//! | `resumption` | the orders by which a halted machine continues |
 //! | `audit`, `actions` | the audit log, and what it records of each command |
 //! | `modules` | the files with the modules' bytes |
 //! | `checksum` | the checksum of the SQLite file |
@@ -37,6 +38,7 @@ mod machine;
 mod members;
 mod modules;
 mod placement;
+mod resumption;
 mod roles;
 mod state;
 mod webhooks;
@@ -52,6 +54,7 @@ pub use hosts::{Duty, GroupMembers, NotMember, RefusedChange, Stored};
 pub use machine::{Directory, command, command_by};
 pub use members::{Leader, Members, Step, first_leader};
 pub use modules::ModuleFiles;
+pub use resumption::RESUMPTION_LEVEL;
 pub use roles::{ADMIN_ROLE, BUILT_IN_ROLES, Grant, Permission};
 pub use state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, State, StoredModule, has_replica, is_everywhere};
 pub use webhooks::lag_us;

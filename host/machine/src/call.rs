@@ -130,6 +130,9 @@ impl Core {
         ask: &Ask<'_>,
         restart_reach: Option<i32>,
     ) -> Result<Asked, MachineFault> {
+        if let (Some(failpoint), Ask::Apply { payload, .. }) = (&self.options().failpoint, ask) {
+            failpoint.pass(payload)?;
+        }
         let mut database = self.lend_database()?;
         let begun = self.costs().begin();
         let context = context(meta);

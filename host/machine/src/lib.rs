@@ -20,6 +20,7 @@
 //!
 //! | room | what it is |
 //! |---|---|
+//! | `crashes` | what a machine does about entries that end its process |
 //! | `options` | the settings of a host's machines; the engine's name |
 //! | `state` | the machine's own tables (`state/schema.rs` lists them) and the parts of them that are kept in memory |
 //! | `agree` | the effect digest, checkpoints that compare it, and the digest of the whole state |
@@ -93,6 +94,7 @@ mod agree;
 mod apply;
 mod call;
 mod core;
+mod crashes;
 mod load;
 mod measure;
 mod modules;
@@ -108,9 +110,10 @@ pub use self::{
         machine::SqliteMachine,
         outputs::{can_be_watched, sql_value},
     },
+    crashes::{Failpoint, Stop, entry_being_applied, mark_skipped, set_entry_being_applied},
     modules::catalog::UPLOADS_MAX,
     open::{open, open_or_rebuild, open_with},
-    options::{IDLE_READERS_MAX, MachineOptions, engine_name, keep_temporary_files_in, rename_engine},
+    options::{IDLE_READERS_MAX, MachineOptions, engine_name, is_first_engine, keep_temporary_files_in, rename_engine},
     read::{
         live::OutsideWindow,
         reader::{MachineReader, check_folder},

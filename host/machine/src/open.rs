@@ -115,5 +115,8 @@ fn open_here(
     let (index, alarms) = (core.committed().meta.applied, core.committed().live.alarms);
     core.tell(index, index, alarms);
     core.remove_old_states()?;
+    if let Some(stop) = core.options().stop.clone().filter(|stop| stop.before.is_none()) {
+        core.halt(stop.why.into());
+    }
     Ok((SqliteMachine::new(core), reader))
 }

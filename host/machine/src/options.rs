@@ -2,11 +2,15 @@
 
 use std::{
     io,
+    ops::RangeInclusive,
     path::Path,
     sync::{Arc, OnceLock},
 };
 
 use telegraft_ports::ModuleStore;
+use telegraft_raft::Index;
+
+use crate::crashes::{Failpoint, Stop};
 
 /// Version of this crate's results. Raised with every change that could change a result; see [`engine_name`].
 const SETTINGS: u32 = 5;
@@ -38,6 +42,13 @@ fn real_engine_name() -> String {
     format!("wasmtime {wasmtime}, sqlite {sqlite}, {}, settings {settings}", telegraft_wasm::PROCESSOR)
 }
 
+/// Whether this is the name of the engine of the release 21d23c1. Its hosts cannot be in a cluster with later ones, so they cannot
+/// pass on their state.
+#[must_use]
+pub fn is_first_engine(name: &str) -> bool {
+    name.ends_with(", settings 3")
+}
+
 /// Settings of this host's machines. They may differ between hosts, so none of them may decide a result.
 #[derive(Clone, Debug)]
 pub struct MachineOptions {
@@ -56,6 +67,13 @@ pub struct MachineOptions {
     pub shortens_wal_aside: bool,
     /// The modules that the cluster keeps for all machines. `None` if the machine is alone, as in tests.
     pub modules: Option<Arc<dyn ModuleStore>>,
+    /// Where the machine halts, because the host has crashed there.
+    pub stop: Option<Stop>,
+    /// The entries that this replica applies although they were written for another engine. No other replica may apply them:
+    /// the others continue from its state.
+    pub stands_in: Option<RangeInclusive<Index>>,
+    /// Crashes the process in tests.
+    pub failpoint: Option<Failpoint>,
 }
 
 impl Default for MachineOptions {
@@ -68,6 +86,9 @@ impl Default for MachineOptions {
             idle_readers_max: IDLE_READERS_MAX,
             shortens_wal_aside: false,
             modules: None,
+            stop: None,
+            stands_in: None,
+            failpoint: None,
         }
     }
 }

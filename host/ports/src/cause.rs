@@ -303,6 +303,9 @@ pub enum Cause {
 
     #[error("the module cannot emit this event, or change this alarm: {0}")]
     BadOutput(BadOutput),
+
+    #[error("this write has crashed the hosts, so an operator had it recorded as failed: do not send it again")]
+    Skipped,
 }
 
 fn activations(number: u64) -> &'static str {
@@ -353,6 +356,7 @@ impl Cause {
             | Self::SchemaTooLarge { .. }
             | Self::BadOutput(BadOutput::Payload { .. } | BadOutput::TooMany { .. }) => Code::ResourceExhausted,
             Self::QueryCanceled
+            | Self::Skipped
             | Self::BadOutput(_)
             | Self::Trapped { .. }
             | Self::RowIdMax
@@ -433,6 +437,7 @@ impl Cause {
             Self::RemoveNeeded { .. } => "REMOVE_NEEDED",
             Self::ColumnNotComputable { .. } => "COLUMN_NOT_COMPUTABLE",
             Self::BadOutput(_) => "BAD_OUTPUT",
+            Self::Skipped => "SKIPPED",
         }
     }
 

@@ -1,7 +1,9 @@
 //! Faults: failures of this host, each with a message for operators and the error that caused it. A message does not
 //! repeat its source: show a fault with its [`chain`](crate::chain()).
 
-use std::{error::Error, sync::Arc};
+use std::{error::Error, io, iter::successors, sync::Arc};
+
+use crate::chain::Advised;
 
 /// The error that caused a fault.
 type Source = Arc<dyn Error + Send + Sync>;
@@ -40,6 +42,14 @@ impl MachineFault {
     #[must_use]
     pub fn of_kind(self, kind: FaultKind) -> Self {
         Self { kind, ..self }
+    }
+
+    /// Whether a bug has caused the fault, and not the disk, the system, or something else that an operator can change.
+    #[must_use]
+    pub fn is_defect(&self) -> bool {
+        let source = self.source.as_deref().map(|source| source as &(dyn Error + 'static));
+        let mut links = successors(source, |&link| link.source());
+        self.kind == FaultKind::Other && !links.any(|link| link.is::<Advised>() || link.is::<io::Error>())
     }
 
     /// Sets the error that caused the fault.

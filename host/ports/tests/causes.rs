@@ -173,7 +173,8 @@ fn examples_after(cause: &Cause) -> Vec<Cause> {
             vec![Cause::ColumnNotComputable { table: text("t"), column: text("g"), sqlite: text("malformed JSON") }]
         }
         Cause::ColumnNotComputable { .. } => BAD_OUTPUTS.map(Cause::BadOutput).to_vec(),
-        Cause::BadOutput(_) => Vec::new(),
+        Cause::BadOutput(_) => vec![Cause::Skipped],
+        Cause::Skipped => Vec::new(),
     }
 }
 

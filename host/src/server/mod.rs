@@ -90,8 +90,9 @@ use self::{
     operations::{hosts::Hosts, members},
     peers::{fetch::Fetches, roster::Roster, round_trips},
     state::{
-        certificate_names, condition,
+        blame, certificate_names, condition,
         connections::{self, Ports},
+        crashes::{self, Crashes},
         disk,
         faults::{Fault, Faults, spawn_task},
         folder_lock::FolderLock,
@@ -251,6 +252,7 @@ impl Host {
     ) -> anyhow::Result<Self> {
         let settings = &host.settings;
         telegraft_machine::keep_temporary_files_in(&settings.data_dir);
+        let crashes = watch_crashes(&settings.data_dir)?;
         let process =
             settings.machine.compiler_process().context("cannot find this program, which compiles modules")?;
         let compiler = Compiler::new(CompilerOptions {
@@ -268,7 +270,7 @@ impl Host {
         spawn_task("condition", faults.clone(), condition::watch(host.clone()));
         let roster = Roster::start(host.clone(), groups.clone(), faults.clone());
         let forward = Forward::new(host.clone(), faults.clone());
-        let shared = Shared { host: host.clone(), groups, log, pools, forward, faults: faults.clone() };
+        let shared = Shared { host: host.clone(), groups, log, pools, forward, faults: faults.clone(), crashes };
         let machines = Machines::start(shared, logs, compiler.clone())?;
         let directory = machines.replica(DIRECTORY_GROUP).context("the directory does not run")?;
         spawn_task("restores", faults.clone(), restores::remove_unused(host.clone(), directory.clone()));
@@ -421,6 +423,14 @@ impl Host {
         };
         Ok(stopped?)
     }
+}
+
+/// Reads the crashes of earlier processes, and has one of this process recorded. Must precede the start of the Wasm engine.
+fn watch_crashes(data_dir: &Path) -> anyhow::Result<Arc<Crashes>> {
+    let opened = Crashes::open(data_dir);
+    let (crashes, file) = opened.with_context(|| format!("cannot open {}", data_dir.join(crashes::FILE).display()))?;
+    blame::record_crashes_in(file).context("cannot handle fatal signals")?;
+    Ok(Arc::new(crashes))
 }
 
 /// Starts what the host records about its own work.

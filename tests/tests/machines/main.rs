@@ -1,6 +1,7 @@
 //! Whole-cluster tests of machines, apart from their modules' data: replicated limits, history, rollbacks, removed
-//! modules, one module version per call, streams, and the detection of differing replicas.
+//! modules, one module version per call, streams, the detection of differing replicas, and crashes.
 
+mod crashes;
 mod differing;
 mod queries;
 mod removal;

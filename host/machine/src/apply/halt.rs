@@ -6,6 +6,7 @@
 use prost::Message;
 use telegraft_ports::{Digest, MachineFault, WaitsFor, chain};
 use telegraft_proto::internal::{Activate, Command, Rollback, caller::Kind, command::Body, rollback::Way};
+use telegraft_raft::Index;
 use telegraft_sqlite::REBUILD;
 
 use super::entry::request;
@@ -24,6 +25,10 @@ impl Core {
         command: &Command,
         data: &[u8],
     ) -> Result<Option<Halt>, MachineFault> {
+        let stop = self.options().stop.as_ref();
+        if let Some(stop) = stop.filter(|stop| stop.before.is_none_or(|index| index == now.meta.applied + 1)) {
+            return Ok(Some(stop.why.clone().into()));
+        }
         if has_unknown_parts(command, data) {
             let why = "the next entry has a part that this version of Telegraft does not know: a newer one wrote it. \
                        Run that version here";
@@ -32,7 +37,8 @@ impl Core {
         let Some(body) = &command.body else {
             return Ok(None);
         };
-        let Some(why) = self.cannot_carry_out(now, body)? else {
+        let why = if command.skipped { self.lacks_engine(now) } else { self.cannot_carry_out(now, body)? };
+        let Some(why) = why else {
             return Ok(None);
         };
         Ok(match request(command, body) {
@@ -46,7 +52,7 @@ impl Core {
     /// Why this host cannot apply an entry that other hosts can; `None` if it can.
     fn cannot_carry_out(&self, now: &Volatile, body: &Body) -> Result<Option<Halt>, MachineFault> {
         match body {
-            Body::Activate(activate) => match self.has_another_engine(&activate.engine) {
+            Body::Activate(activate) => match self.has_another_engine(now, &activate.engine) {
                 Some(halt) => Ok(Some(halt)),
                 // The machine waits for it.
                 None if self.lost(&activate.digest)?.is_some() => Ok(None),
@@ -56,7 +62,7 @@ impl Core {
                 },
             },
             Body::Rollback(rollback) => self.cannot_roll_back(now, rollback),
-            Body::SetEngine(set) => Ok(self.has_another_engine(&set.engine)),
+            Body::SetEngine(set) => Ok(self.has_another_engine(now, &set.engine)),
             // Their effects are the same on every engine, and idle machines have only these.
             Body::Checkpoint(_) | Body::DigestReport(_) => Ok(None),
             Body::Call(_)
@@ -66,12 +72,22 @@ impl Core {
             | Body::EndReuse(_)
             | Body::FireAlarm(_)
             | Body::ChangeAlarms(_)
-            | Body::SetEvents(_) => {
-                let own = &*self.options().engine;
-                let why = now.active.as_ref().and_then(|active| other_engine(&active.record, own));
-                Ok(why.map(|why| Halt { why: why.message(), waits_for: Some(WaitsFor::State) }))
-            }
+            | Body::SetEvents(_) => Ok(self.lacks_engine(now)),
         }
+    }
+
+    /// Why this host does not run the active module; `None` if it does.
+    fn lacks_engine(&self, now: &Volatile) -> Option<Halt> {
+        let why = other_engine(&now.active.as_ref()?.record, &self.options().engine)?;
+        (!self.stands_in(now, now.meta.applied + 1))
+            .then(|| Halt { why: why.message(), waits_for: Some(WaitsFor::State) })
+    }
+
+    /// Whether this replica applies the entry at `index` in place of an engine that no host has. That ends as soon as the
+    /// machine has this host's engine.
+    pub(super) fn stands_in(&self, now: &Volatile, index: Index) -> bool {
+        self.options().stands_in.as_ref().is_some_and(|entries| entries.contains(&index))
+            && (now.active.is_none() || self.belongs_to_another_engine(now))
     }
 
     /// Why this host cannot apply a rollback that other hosts can; `None` if it can.
@@ -80,7 +96,7 @@ impl Core {
             Ok(Target { top, below, .. }) => (top, below),
             Err(ended) => return ended.rejected().map(|_| None),
         };
-        if let Some(halt) = self.has_another_engine(&rollback.engine) {
+        if let Some(halt) = self.has_another_engine(now, &rollback.engine) {
             return Ok(Some(halt));
         }
         if self.lost(&rollback.digest)?.is_some() {
@@ -105,9 +121,9 @@ impl Core {
     }
 
     /// Why this host does not run a module from here on, if the next entry names `engine` for it; `None` if it does.
-    fn has_another_engine(&self, engine: &str) -> Option<Halt> {
+    fn has_another_engine(&self, now: &Volatile, engine: &str) -> Option<Halt> {
         let own = &*self.options().engine;
-        (!engine.is_empty() && engine != own).then(|| Halt {
+        (!engine.is_empty() && engine != own && !self.stands_in(now, now.meta.applied + 1)).then(|| Halt {
             why: format!(
                 "the next entry activates a module for the engine [{engine}], and this host has [{own}], whose results \
                  could differ. Run the version of Telegraft with that engine here"

@@ -38,6 +38,7 @@ use self::{
 };
 use crate::{
     core::{Committed, Halt, batch::Batch},
+    crashes::set_entry_being_applied,
     modules::catalog,
 };
 
@@ -169,6 +170,7 @@ impl SqliteMachine {
                     entry.index
                 )));
             }
+            set_entry_being_applied(entry.index);
             let decoded = Decoded::of(&entry);
             if run.batch.is_some() && decoded.body().is_some_and(begins_a_transaction) {
                 break true;
@@ -215,6 +217,7 @@ impl SqliteMachine {
                 run.batch = Some(batch);
             }
         };
+        set_entry_being_applied(0);
         if ends {
             self.end_transaction(run, halting)?;
         }

@@ -16,7 +16,8 @@ use super::{
 };
 use crate::{
     agree::chain::{self, hash_schema},
-    core::batch::Batch,
+    core::{Core, batch::Batch},
+    state::history::{self, Happened},
 };
 
 /// How a client's call has ended.
@@ -67,6 +68,7 @@ impl SqliteMachine {
         }
         let outcome = match failed {
             Some(rejection) => Err(rejection.clone()),
+            None if command.skipped => Err(self.core.skip(batch, body)?),
             None => match self.run_in_savepoint(batch, command, body)? {
                 Applied::Done(outcome) => outcome,
                 lost => return Ok(lost),
@@ -112,6 +114,8 @@ impl SqliteMachine {
             Body::Remove(remove) => self.core.remove(batch, remove),
             Body::SetEngine(set) => self.core.set_engine(batch, index, set),
             Body::EndReuse(end) => self.core.end_reuse(batch, end),
+            // The digests of the other engine's replicas say nothing about this one's.
+            Body::Checkpoint(_) | Body::DigestReport(_) if self.core.stands_in(batch.now(), index) => Ok(Bytes::new()),
             Body::Checkpoint(checkpoint) => self.core.checkpoint(batch, index, checkpoint),
             Body::DigestReport(report) => self.core.take_report(batch, report),
             Body::FireAlarm(_) => self.core.fire_alarm(batch),
@@ -182,5 +186,19 @@ impl SqliteMachine {
     /// Rejects an entry after which rows refer to rows that do not exist.
     fn check_references(&self) -> Result<(), Ended> {
         if self.core.database()?.violates_foreign_keys() { Err(Cause::DeferredForeignKey.into()) } else { Ok(()) }
+    }
+}
+
+impl Core {
+    /// Records in the history that the open entry is not run, and returns its outcome.
+    fn skip(&self, batch: &Batch, body: &Body) -> Result<Rejection, MachineFault> {
+        let what = match body {
+            Body::Call(_) => "a write",
+            Body::FireAlarm(_) => "an alarm",
+            _ => "a change of the machine",
+        };
+        let (module, detail) = (batch.active().map(|active| &active.record), format!("{what} that crashed the hosts"));
+        history::add(self.conn()?, batch.meta(), Happened::EntrySkipped, module, detail)?;
+        Ok(Cause::Skipped.into())
     }
 }

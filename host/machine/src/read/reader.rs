@@ -273,6 +273,9 @@ impl Queries for MachineReader {
         cancellation: &Cancellation,
     ) -> Result<Option<(Index, Outcome)>, MachineFault> {
         let inner = &*self.inner;
+        if let Some(failpoint) = &inner.options.failpoint {
+            failpoint.pass(payload)?;
+        }
         let Some(_slot) = inner.compiler.query_slot(cancellation) else {
             return Ok(None);
         };

@@ -29,6 +29,8 @@ pub enum Happened {
     ModulesRemoved,
     /// The active module was moved to another engine.
     EngineChanged,
+    /// An entry that crashed the hosts was recorded as failed.
+    EntrySkipped,
     /// Limits were set.
     LimitsSet,
     /// The audit found a reused instance with other effects than a fresh one, and reuse was ended.
@@ -48,6 +50,7 @@ impl Happened {
             Happened::RollbackRefused => "rollback-refused",
             Happened::ModulesRemoved => "modules-removed",
             Happened::EngineChanged => "engine-changed",
+            Happened::EntrySkipped => "entry-skipped",
             Happened::LimitsSet => "limits-set",
             Happened::ReuseEnded => "reuse-ended",
             Happened::ReplicasDiffer => "replicas-differ",

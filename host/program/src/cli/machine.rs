@@ -21,6 +21,7 @@ use super::{
     machine_events::{self, EventsArgs},
     machines::{self, CreateArgs, DropArgs, ListArgs, RebuildArgs, RenameArgs, SnapshotArgs},
     output::{Output, grouped, number, short_digest},
+    resume::{ResumeArgs, resume},
 };
 
 /// `telegraft machine`
@@ -74,6 +75,8 @@ Examples:
 The host copies a snapshot and applies its log from there, or copies the data of another host. Nothing is lost, and the other \
 hosts serve the machine meanwhile. A host does this by itself when it finds that the data is damaged.")]
     Rebuild(RebuildArgs),
+    /// Continue a machine that crashes of its hosts have halted, or whose engine no host has any more
+    Resume(ResumeArgs),
     /// Show what was done to the machine: activations, rollbacks, limits, warnings; newest first
     History(HistoryArgs),
     /// List the alarms that the machine's module has set; retry or cancel them
@@ -208,6 +211,7 @@ pub async fn run(target: &Target, command: &MachineCommand, output: Output) -> R
         MachineCommand::Rename(args) => machines::rename(target, args, output).await,
         MachineCommand::Drop(args) => machines::drop(target, args, output).await,
         MachineCommand::Snapshot(args) => machines::snapshot(target, args, output).await,
+        MachineCommand::Resume(args) => resume(target, args, output).await,
         MachineCommand::Rebuild(args) => machines::rebuild(target, args, output).await,
         MachineCommand::Events(args) => machine_events::run(target, args, output).await,
         MachineCommand::Limits(args) => limits(target, args, output).await,

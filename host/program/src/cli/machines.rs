@@ -276,7 +276,7 @@ pub async fn rebuild(target: &Target, args: &RebuildArgs, output: Output) -> Res
 }
 
 /// The machine that a command is about, which is named as an argument or with `--machine`.
-fn name_of<'a>(target: &'a Target, argument: Option<&'a String>) -> Result<&'a str, Failure> {
+pub(super) fn name_of<'a>(target: &'a Target, argument: Option<&'a String>) -> Result<&'a str, Failure> {
     match argument {
         Some(_) if !target.machine.is_empty() => Err(Failure::usage("name the machine once")),
         Some(name) => Ok(name),

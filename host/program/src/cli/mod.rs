@@ -35,6 +35,7 @@ mod points;
 mod recover;
 mod repair;
 mod replay;
+mod resume;
 mod secure;
 mod serve;
 mod signer;
@@ -456,6 +457,7 @@ mod tests {
             "machine rename orders main --replace --yes",
             "machine rebuild",
             "machine rebuild orders",
+            "machine resume orders --skip 7",
             "machine drop orders --yes",
             "machine snapshot",
             "machine snapshot orders",

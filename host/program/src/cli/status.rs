@@ -255,6 +255,13 @@ impl Verdict {
         };
         self.troubles
             .push(format!("other machines have problems: {named}{more}; see `telegraft status --machine {first}`"));
+        // One reason for each is enough to act on.
+        for name in others.iter().take(OTHERS_NAMED) {
+            let mut replicas = seen.iter().filter_map(|one| one.machine(name));
+            if let Some((id, machine)) = replicas.find(|(_, it)| !it.halted.is_empty() && !it.changes_engine) {
+                self.notes.push(format!("host {id} has halted {name}: {}", machine.halted));
+            }
+        }
     }
 
     fn compare_digests(&mut self, machines: &[(u64, &MachineStatus)]) {
@@ -294,7 +301,8 @@ impl Verdict {
             self.troubles.push(
                 "no host serves the machine: its hosts are moving to another engine, which takes seconds, or longer for much \
                  data. If this lasts, upgrade the remaining hosts. Only if all are upgraded, start the one that was upgraded last \
-                 with its old version again, until the others serve the machine"
+                 with its old version again, until the others serve the machine. If that version cannot run the machine, use \
+                 `telegraft machine resume --new-engine`"
                     .to_owned(),
             );
         }

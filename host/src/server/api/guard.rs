@@ -75,7 +75,7 @@ fn need_of_own(method: &str) -> Option<Need> {
         ("Modules", "Upload" | "Activate" | "DryRun" | "Rehearse" | "Rollback" | "Remove" | "Prune") => {
             OfMachine(Modules)
         }
-        ("Machines", "Create" | "Drop" | "Rename" | "SetLimits" | "Snapshot" | "Rebuild")
+        ("Machines", "Create" | "Drop" | "Rename" | "SetLimits" | "Snapshot" | "Rebuild" | "Resume")
         | ("Cluster", "TransferLeader") => OfMachine(Machines),
         ("Machines", "DefaultLimits") => OfCluster(Inspect),
         ("Machines", "SetDefaultLimits") => OfCluster(Machines),

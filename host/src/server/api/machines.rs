@@ -13,7 +13,7 @@ use telegraft_directory::{
 use telegraft_machine::{HistoryPart, HistoryRecord, Limits};
 use telegraft_proto::{
     internal::{
-        self, Command, CreateMachine, DropMachine, MachineRecord, RenameMachine, SetLimits, command::Body,
+        self, Command, CreateMachine, DropMachine, MachineRecord, RenameMachine, SetLimits, StandIn, command::Body,
         directory_command::Body as Change,
     },
     v1::{
@@ -40,7 +40,12 @@ use super::{
 use crate::server::{
     access::who::{Scope, Who},
     calls::writes::Writes,
-    machines::{Machines, rebuild, replica::Replica, snapshots},
+    machines::{
+        Machines, rebuild,
+        replica::Replica,
+        resume::{self, Way},
+        snapshots,
+    },
     peers::identity::{introduced, is_introduced},
     state::{
         host::PeerState,
@@ -391,6 +396,23 @@ impl MachinesApi for MachinesService {
         let deadline = Instant::now() + timeout(request.metadata()).unwrap_or(usual).min(COPY_TIME_MAX);
         let applied_index = rebuild::rebuild_now(&self.machines, &request.get_ref().name, deadline).await?;
         Ok(Response::new(RebuiltMachine { host_id: self.machines.shared().host.id(), applied_index }))
+    }
+
+    async fn resume(&self, request: Request<v1::ResumeMachine>) -> Result<Response<v1::ResumedMachine>, Status> {
+        let who = self.permit(&request, Permission::Machines, &request.get_ref().machine)?;
+        let deadline = self.directory.deadline(timeout(request.metadata()));
+        let v1::ResumeMachine { machine, skip, new_engine } = request.into_inner();
+        let way = match (skip, new_engine) {
+            (0, false) => Way::Again,
+            (0, true) => Way::NewEngine,
+            (index, false) => Way::Skip(index),
+            (_, true) => return Err(Refusal::bad_call("set either `skip` or `new_engine`").into()),
+        };
+        let actor = who.actor_in(&self.machines.shared().host);
+        let order = resume::resume(&self.machines, &machine, (way, actor), deadline).await?;
+        let answer =
+            |by: StandIn| v1::ResumedMachine { host_id: by.host, first_index: by.after + 1, last_index: by.through };
+        Ok(Response::new(order.stand_in.map(answer).unwrap_or_default()))
     }
 
     async fn select(&self, request: Request<SelectRows>) -> Result<Response<SelectedRows>, Status> {

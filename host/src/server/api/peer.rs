@@ -112,6 +112,10 @@ impl Peer for PeerService {
         if entry_index == 0 && self.machines.replica(group).is_none() && self.machines.will_run(group) {
             return Ok(Response::new(ConditionReply::default()));
         }
+        let standing = self.machines.standing(group);
+        if entry_index == 0 && standing.is_some() && self.machines.replica(group).is_none() {
+            return Ok(Response::new(ConditionReply { halted: true, standing, ..ConditionReply::default() }));
+        }
         let replica = self.replica(group)?;
         // A host that is stopping applies nothing soon. One that waits for another engine would return leadership to it.
         let halted = replica.group.halted().is_some() || self.host.stopping.load(Relaxed);
@@ -121,7 +125,14 @@ impl Peer for PeerService {
         let module_ready = asked.is_ok_and(|digest| !self.compiler.is_compiling(&digest));
         let has_other_entry = replica.forks.differs_from(entry_index, entry_term).await;
         let awaits_engine = replica.group.waits_for() == Some(WaitsFor::Entry);
-        Ok(Response::new(ConditionReply { halted, applied_index, module_ready, has_other_entry, awaits_engine }))
+        Ok(Response::new(ConditionReply {
+            halted,
+            applied_index,
+            module_ready,
+            has_other_entry,
+            awaits_engine,
+            standing,
+        }))
     }
 
     async fn transfer(&self, request: Request<TransferRequest>) -> Result<Response<TransferReply>, Status> {

@@ -29,6 +29,7 @@ use crate::{
         group::inbox::{Answer, NodeHandle, Refused},
         state::{
             bounds::Bound,
+            crashes::Work,
             faults::{self, Faults},
             group::{GroupState, Leadership},
             host::HostState,
@@ -145,7 +146,9 @@ impl<T> Job<T> {
         let positions = &self.group.positions;
         positions.reads_running.fetch_add(1, Relaxed);
         positions.reads.fetch_add(1, Relaxed);
+        let blame = self.group.blame(Work::Read);
         let answer = guests::watched(self.group.logger(), Source::Read, || query(&self.cancellation));
+        drop(blame);
         if matches!(answer, Ok(None)) {
             positions.reads_canceled.fetch_add(1, Relaxed);
         }

@@ -112,6 +112,7 @@ pub async fn apply_loop(
         match work {
             MachineWork::Apply(entries) => {
                 let mut entries = applier.after_replacement(inbox.with_more(entries))?;
+                group.mark_skipped(&mut entries);
                 match applier.apply(&entries)? {
                     (applied, true) => inbox.returned.push_front(MachineWork::Apply(entries.split_off(applied))),
                     (applied, false) => applier.hold(entries, applied),

@@ -13,7 +13,7 @@ use telegraft_raft::{Config, Index, NodeId, ReadOnly};
 use telegraft_wasm::Compiler;
 
 use crate::{
-    server::state::{given_up, identity::Identity},
+    server::state::{crashes, given_up, identity::Identity},
     settings::Settings,
 };
 
@@ -52,6 +52,8 @@ pub fn forget(data_dir: &Path) -> anyhow::Result<()> {
         ),
         Some(_) => {}
     }
+    // It may not exist.
+    let _ = fs::remove_file(data_dir.join(crashes::FILE));
     for folder in [DIRECTORY_FOLDER, MACHINES_FOLDER, given_up::FOLDER] {
         let path = data_dir.join(folder);
         if path.exists() {

@@ -18,6 +18,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
+    task::Poll,
     thread,
 };
 
@@ -37,6 +38,7 @@ use super::{
     turn::{HostPorts, Turn},
 };
 use crate::server::state::{
+    crashes::Work,
     faults::{Fault, Faults},
     group::GroupState,
     host::HostState,
@@ -97,14 +99,23 @@ pub struct Parts<S: LogReader> {
     pub next_alarm: Option<NextAlarm>,
 }
 
-/// Runs a machine's task. If the machine's data is damaged, only this machine halts. The directory has no other copy on this
+/// Runs a machine's task, whose crashes count against the machine. If the machine's data is damaged, only this machine halts. The directory has no other copy on this
 /// host, so its damage stops the host.
 async fn until_damaged(
     task: impl Future<Output = Result<(), Fault>>,
     host: Arc<HostState>,
     group: Arc<GroupState>,
 ) -> Result<(), Fault> {
-    match task.await {
+    let mut task = std::pin::pin!(task);
+    let blamed = std::future::poll_fn(|context| {
+        let blame = (group.id != DIRECTORY_GROUP).then(|| group.blame(Work::Apply));
+        let polled = task.as_mut().poll(context);
+        if let (Some(blame), Poll::Ready(Err(Fault::Machine(fault)))) = (blame, &polled) {
+            blame.fault(fault);
+        }
+        polled
+    });
+    match blamed.await {
         Err(Fault::Machine(fault)) if fault.kind == FaultKind::Damaged && group.id != DIRECTORY_GROUP => {
             group.report_damage(&host, &fault);
             Ok(())

@@ -17,14 +17,17 @@ use std::{
 
 use futures::StreamExt as _;
 use telegraft_directory::ENGINES_LEVEL;
-use telegraft_machine::{engine_name, files_of};
+use telegraft_machine::{engine_name, files_of, is_first_engine};
 use telegraft_node::engines::Standing;
-use telegraft_ports::chain;
+use telegraft_ports::{WaitsFor, chain};
 use telegraft_proto::internal::{SnapshotInfo, StateForRequest, peer_client::PeerClient};
 use telegraft_raft::Index;
 use tonic::{Request, transport::Channel};
 
-use super::{Machine, Machines};
+use super::{
+    Machine, Machines,
+    resume::{Way, resume},
+};
 use crate::server::{
     peers::{fetch::Fetches, identity::introduce},
     state::{beat, engines::engine_of_most, host::PeerState},
@@ -48,10 +51,11 @@ pub async fn follow_versions(machines: Arc<Machines>, fetches: Fetches) {
         let concerned = machines.all().into_iter().filter(|machine| differ || machine.group.waits_for().is_some());
         futures::stream::iter(concerned)
             .for_each_concurrent(JOBS_MAX, |machine| {
-                let fetches = fetches.clone();
+                let (fetches, machines) = (fetches.clone(), machines.clone());
                 async move {
                     if decide(&machine, |replica| replica.seeks_state()) {
                         seek_state(&machine, &fetches).await;
+                        Box::pin(leave_first_engine(&machines, &machine)).await;
                     } else {
                         set_engine(&machine).await;
                     }
@@ -92,6 +96,25 @@ async fn set_engine(machine: &Machine) {
             to = &*engine,
             "the machine moves to another engine"
         );
+    }
+}
+
+/// Has one replica apply the rest of a log that the first release wrote, if this host leads and no replica can continue. No host
+/// of that release can do it, so there is nothing for an operator to decide.
+async fn leave_first_engine(machines: &Arc<Machines>, Machine { host, group, reader, writes, .. }: &Machine) {
+    let needs_it = match group.waits_for() {
+        Some(WaitsFor::Named(engine)) => is_first_engine(&engine),
+        Some(WaitsFor::State) => reader.active().is_some_and(|active| is_first_engine(&active.record.engine)),
+        _ => false,
+    };
+    if needs_it && group.leads() {
+        let name = host.machine_name(group.id);
+        match resume(machines, &name, (Way::NewEngine, None), writes.deadline(None)).await {
+            Ok(order) => {
+                tracing::info!(group = group.id, by = ?order.stand_in, "one replica applies the rest of the old log")
+            }
+            Err(refusal) => tracing::debug!(group = group.id, why = %chain(&refusal), "the rest of the old log waits"),
+        }
     }
 }
 

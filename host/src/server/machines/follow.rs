@@ -27,6 +27,8 @@ enum Job {
     Duty(Duty),
     /// Stop it, and start it with rebuilt data: the data was found to be damaged.
     Rebuild,
+    /// Stop it, and start it with the directory's newest order to resume.
+    Resume,
 }
 
 /// Starts and stops the machines of this host as the directory changes, forever.
@@ -110,6 +112,7 @@ impl Follower {
         let (host, runs) = (&self.machines.shared.host, self.machines.replica(group).is_some());
         let job = match self.known.machines.get(&group).filter(|_| group != DIRECTORY_GROUP) {
             Some(_) if host.damage.concerns(group) => Some(Job::Rebuild),
+            Some(record) if has_replica(record, host.id()) && self.machines.is_to_resume(record) => Some(Job::Resume),
             record => {
                 if record.is_some_and(|record| !has_replica(record, host.id())) {
                     self.elsewhere.insert(group);
@@ -172,7 +175,8 @@ async fn run(machines: Arc<Machines>, job: Job, group: u64, record: Option<Arc<M
             started.inspect_err(|error| machines.set_failed(group, chain(&**error))).is_ok()
         }
         (Job::Rebuild, Some(record)) => machines.rebuild(record).await,
-        (Job::Duty(Duty::Start) | Job::Rebuild, None) => true,
+        (Job::Resume, Some(record)) => machines.start_again(record).await,
+        (Job::Duty(Duty::Start) | Job::Rebuild | Job::Resume, None) => true,
         (Job::Duty(Duty::Leave), _) => machines.leave(group).await.unwrap_or_else(|error| {
             tracing::warn!(
                 group,

@@ -10,11 +10,13 @@ pub mod follow;
 mod frozen;
 pub mod leaders;
 pub mod modules;
+mod orders;
 pub mod overview;
 mod place;
 pub mod rebuild;
 pub mod replica;
 pub mod restores;
+pub mod resume;
 pub mod services;
 pub mod snapshots;
 pub mod unneeded;
@@ -31,7 +33,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use telegraft_directory::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, ModuleFiles, State, Stored, has_replica};
 use telegraft_log::{MemoryStore, Store};
-use telegraft_machine::{ActiveModule, MachineOptions, MachineReader, SnapshotFolder};
+use telegraft_machine::{ActiveModule, MachineReader, SnapshotFolder};
 use telegraft_ports::{LogReader, MachineFault, chain};
 use telegraft_proto::internal::{MachineRecord, SnapshotInfo};
 use telegraft_raft::Storage;
@@ -57,7 +59,9 @@ use super::{
         trials::{TrialRoom, Trials},
     },
     state::{
-        clock, connections,
+        blame::Blame,
+        clock,
+        crashes::Work,
         faults::spawn_task,
         given_up::{self, GivenUp},
         group::GroupState,
@@ -91,7 +95,7 @@ pub struct Machine {
     pub group: Arc<GroupState>,
     /// Reads what the machine has applied on this host.
     pub reader: MachineReader,
-    /// The machine's log on this host.
+    /// The machine's log on this host, with the skipped entries marked.
     pub log: Arc<dyn Storage + Send + Sync>,
     /// Submits writes.
     pub writes: Writes,
@@ -190,12 +194,12 @@ impl Machines {
                 let log = logs.group(DIRECTORY_GROUP)?;
                 let directory = Box::new(self.open_directory(&log)?);
                 directory.take_modules_from(&log)?;
-                Replica::start(&self.shared, DIRECTORY_GROUP, (&founder, None), log, directory, None)?
+                Replica::start(&self.shared, DIRECTORY_GROUP, (&founder, None, None), log, directory, None)?
             }
             Logs::Memory(logs) => {
                 let log = logs.group(DIRECTORY_GROUP);
                 let directory = Box::new(self.open_directory(&log)?);
-                Replica::start(&self.shared, DIRECTORY_GROUP, (&founder, None), log, directory, None)?
+                Replica::start(&self.shared, DIRECTORY_GROUP, (&founder, None, None), log, directory, None)?
             }
         };
         self.directory_group.get_or_init(|| replica.group.clone());
@@ -246,20 +250,17 @@ impl Machines {
         } else if !record.restored.is_empty() && record.first_voters == [host.id()] && log.last_index() == 0 {
             restores::place(&host.settings.data_dir, record, &folder)?;
         }
-        let options = MachineOptions {
-            idle_readers_max: connections::idle_readers(&host.settings.machine),
-            shortens_wal_aside: true,
-            modules: Some(self.modules.clone()),
-            ..MachineOptions::default()
-        };
-        let (machine, reader) = self.open_or_rebuild(record.group, &folder, &log, &options)?;
-        let begins = (&*record.first_voters, given_up);
+        let blame = Blame::begin(record.group, orders::count_of(record), Work::Open);
+        let (machine, reader) = self.open_or_rebuild(record.group, &folder, &log, &self.options_for(record)?)?;
+        drop(blame);
+        let begins = (&*record.first_voters, given_up, record.resumption.clone());
         let next_alarm = NextAlarm::of(reader.clone());
         let (next_us, next_alarm) = (next_alarm.subscribe(), Some(next_alarm));
         let replica = Replica::start(&self.shared, record.group, begins, log.clone(), Box::new(machine), next_alarm)?;
         let (group, node, writes) = (replica.group.clone(), replica.node.clone(), replica.writes.clone());
         let queries = Arc::new(reader.clone());
         let reads = Reads::new(host.clone(), group.clone(), node.clone(), queries, self.read_threads.clone());
+        let log = Arc::new(orders::AppliedLog(log, group.clone()));
         let machine = Machine {
             host: host.clone(),
             group: group.clone(),
@@ -267,13 +268,13 @@ impl Machines {
             reads,
             snapshots: SnapshotFolder::of(&folder),
             node,
-            log: Arc::new(log.clone()),
+            log: log.clone(),
             trials: Trials::new(
                 &self.trial_room,
                 host.clone(),
                 self.compiler.clone(),
                 reader.clone(),
-                Arc::new(log),
+                log,
                 (record.group, folder),
             ),
             transfers: replica.transfers.clone(),

@@ -9,6 +9,7 @@ use std::{
 use telegraft_directory::{DIRECTORY_GROUP, first_leader};
 use telegraft_node::{Beginning, Node};
 use telegraft_ports::{LogReader, Machine};
+use telegraft_proto::internal::Resumption;
 use telegraft_raft::{Config, Index, NodeId, Raft};
 use tokio::{sync::mpsc, task::AbortHandle};
 
@@ -30,6 +31,7 @@ use crate::server::{
         transfer::Transfers,
     },
     state::{
+        crashes::Crashes,
         damaged_log,
         faults::{Faults, spawn_task},
         given_up::GivenUp,
@@ -55,6 +57,8 @@ pub struct Shared {
     pub forward: Forward,
     /// Receives faults that stop the host.
     pub faults: Faults,
+    /// The crashes of this host's earlier processes.
+    pub crashes: Arc<Crashes>,
 }
 
 /// The replica of a group on this host.
@@ -86,14 +90,14 @@ impl Replica {
     pub fn start<S: LogReader>(
         shared: &Shared,
         id: u64,
-        (first_voters, given_up): (&[NodeId], Option<GivenUp>),
+        (first_voters, given_up, resumption): (&[NodeId], Option<GivenUp>, Option<Resumption>),
         reader: S,
         mut machine: Box<dyn Machine>,
         next_alarm: Option<NextAlarm>,
     ) -> anyhow::Result<Self> {
-        let Shared { host, groups, log, pools, forward, faults } = shared;
+        let Shared { host, groups, log, pools, forward, faults, .. } = shared;
         let applied = machine.applied_index();
-        let group = GroupState::new(id, applied);
+        let group = GroupState::resumed(id, applied, resumption.unwrap_or_default());
         let promised = given_up.map(GivenUp::promised);
         let beginning = Beginning { first_voters, applied, restored_from: machine.restored_from(), promised };
         start::prepare_log(&reader, beginning, &mut |write| log.write_now(&group, write))?;

@@ -109,6 +109,7 @@ mod tests {
     /// The newest entry that the asking host has applied.
     const APPLIED: Index = 10;
     const WELL: ConditionReply = ConditionReply {
+        standing: None,
         halted: false,
         applied_index: APPLIED,
         module_ready: true,

@@ -13,11 +13,14 @@ use std::{
 };
 
 use telegraft_ports::{Digest, Machine, MachineFault, WaitsFor};
-use telegraft_raft::{ConfState, Index, NodeId, Role, Term};
+use telegraft_proto::internal::Resumption;
+use telegraft_raft::{ConfState, Entry, Index, NodeId, Role, Term};
 use tokio::sync::{Notify, watch};
 
 use super::{
     archive::Archive,
+    blame::Blame,
+    crashes::Work,
     doubts::Doubts,
     engines,
     files::Files,
@@ -99,6 +102,8 @@ pub struct Positions {
 pub struct GroupState {
     /// The group's number in messages between hosts.
     pub id: u64,
+    /// The orders to resume with which this replica has started.
+    pub resumption: Resumption,
     /// The group's leadership.
     pub leadership: watch::Sender<Leadership>,
     /// Index of the newest applied entry that reads can see.
@@ -160,9 +165,16 @@ pub struct GroupState {
 
 impl GroupState {
     /// Creates the state of a group whose machine has applied `applied`.
+    #[cfg(test)]
     pub fn new(id: u64, applied: Index) -> Arc<Self> {
+        Self::resumed(id, applied, Resumption::default())
+    }
+
+    /// The same for a machine with orders to resume.
+    pub fn resumed(id: u64, applied: Index, resumption: Resumption) -> Arc<Self> {
         Arc::new(Self {
             id,
+            resumption,
             leadership: watch::Sender::new(Leadership { role: Role::Follower, leader: 0, term: 0 }),
             applied: watch::Sender::new(applied),
             ahead: Ahead::default(),
@@ -415,6 +427,19 @@ impl GroupState {
             // Unreachable: this value owns the sender.
             None => std::future::pending().await,
         }
+    }
+
+    /// Marks those of these entries that an operator had recorded as failed.
+    pub fn mark_skipped(&self, entries: &mut [Entry]) {
+        for skipped in &self.resumption.skipped {
+            let found = entries.binary_search_by_key(skipped, |entry| entry.index).ok();
+            found.and_then(|at| entries.get_mut(at)).into_iter().for_each(telegraft_machine::mark_skipped);
+        }
+    }
+
+    /// Has a crash of this thread count against the machine, until the result is dropped.
+    pub fn blame(&self, work: Work) -> Blame {
+        Blame::begin(self.id, self.resumption.count, work)
     }
 
     /// The machine as the source of its guests' lines.

@@ -4,12 +4,14 @@
 pub mod archive;
 pub mod backups;
 pub mod beat;
+pub mod blame;
 pub mod bounds;
 pub mod certificate_names;
 pub mod checks;
 pub mod clock;
 pub mod condition;
 pub mod connections;
+pub mod crashes;
 pub mod damage;
 pub mod damaged_log;
 pub mod directory;

@@ -5,16 +5,21 @@
 use std::{fs, path::PathBuf};
 
 use serde::Deserialize;
+use telegraft_machine::Failpoint;
 
 /// The environment variable with the file's path.
 const VARIABLE: &str = "TELEGRAFT_TEST_CONDITIONS";
 
 /// The simulated conditions. Those that are absent are real.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Conditions {
     /// Free disk space, in bytes.
     pub free_bytes: Option<u64>,
+    /// Calls whose payload contains this text crash the host. Read when a machine starts.
+    pub crash_on: Option<String>,
+    /// How they do; see [`Failpoint::how`].
+    pub crash_by: String,
 }
 
 /// Where to read the simulated conditions.
@@ -29,6 +34,12 @@ impl Simulated {
             tracing::warn!("{VARIABLE} is set: this host simulates the conditions in {}", file.display());
         }
         Self(file)
+    }
+
+    /// The failpoint of a machine that starts now.
+    pub fn failpoint() -> Option<Failpoint> {
+        let Conditions { crash_on, crash_by, .. } = Self(std::env::var_os(VARIABLE).map(PathBuf::from)).read();
+        Some(Failpoint { text: crash_on?, how: crash_by })
     }
 
     /// Simulates the conditions in a file, for tests of this crate.

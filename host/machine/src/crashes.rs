@@ -1,0 +1,76 @@
+//! What a machine does about entries and reads that end its process: it says which entry a thread is applying, halts where
+//! it is told to, and treats an entry as failed that is marked so. The host records the crashes, and decides.
+
+use std::{cell::Cell, hint::black_box};
+
+use bytes::BytesMut;
+use prost::Message as _;
+use telegraft_ports::MachineFault;
+use telegraft_proto::internal::Command;
+use telegraft_raft::{Entry, EntryKind, Index};
+
+thread_local! {
+    static APPLYING: Cell<Index> = const { Cell::new(0) };
+}
+
+/// The entry that this thread is applying, or whose fault it is returning; 0 if there is none. May be called in a signal
+/// handler.
+#[must_use]
+pub fn entry_being_applied() -> Index {
+    APPLYING.get()
+}
+
+/// Records the entry that this thread applies from now on; 0 for none.
+pub fn set_entry_being_applied(index: Index) {
+    APPLYING.set(index);
+}
+
+/// Where a machine halts, because the host has crashed there before.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Stop {
+    /// The entry before which it halts. `None`: it halts at once.
+    pub before: Option<Index>,
+    /// The reason, and what to do.
+    pub why: String,
+}
+
+/// Marks an entry, so that a machine records it as failed without running it. The mark is not in the Raft log, but it is in
+/// archives, so that they can be replayed without the cluster.
+pub fn mark_skipped(entry: &mut Entry) {
+    let is_unmarked = || Command::decode(entry.data.clone()).is_ok_and(|command| !command.skipped);
+    if entry.kind == EntryKind::Normal && !entry.data.is_empty() && is_unmarked() {
+        // Encoded messages are merged by concatenation.
+        let mut data = BytesMut::from(&*entry.data);
+        data.extend(Command { skipped: true, ..Command::default() }.encode_to_vec());
+        entry.data = data.freeze();
+    }
+}
+
+/// Ends the process in the middle of certain calls, as a bug in Wasmtime, SQLite or the host would. Only for tests.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failpoint {
+    /// Applies to the writes, reads and alarms whose payload contains this text.
+    pub text: String,
+    /// How the process ends: `panic`, `stack` (an overflow), `fault`, or otherwise by an abort.
+    pub how: String,
+}
+
+impl Failpoint {
+    /// Returns only if the payload lacks the text, or with the fault.
+    #[allow(clippy::panic, reason = "a test has asked for it")]
+    pub(crate) fn pass(&self, payload: &[u8]) -> Result<(), MachineFault> {
+        if !payload.windows(self.text.len().max(1)).any(|part| part == self.text.as_bytes()) {
+            return Ok(());
+        }
+        match &*self.how {
+            "panic" => panic!("a failpoint was reached"),
+            "stack" => Err(MachineFault::new(format!("the stack has held {} frames", overflow(0)))),
+            "fault" => Err(MachineFault::new("a failpoint was reached")),
+            _ => std::process::abort(),
+        }
+    }
+}
+
+fn overflow(depth: u64) -> u64 {
+    if black_box(depth) == u64::MAX { depth } else { black_box(overflow(depth + 1)) }
+}

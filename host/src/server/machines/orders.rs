@@ -1,0 +1,92 @@
+//! How this host's replica follows its crashes and the directory's orders to [resume](super::resume): it starts with them as
+//! options, and starts again when a new order finds it halted.
+
+use std::sync::Arc;
+
+use anyhow::bail;
+use telegraft_machine::{MachineOptions, engine_name};
+use telegraft_ports::chain;
+use telegraft_proto::internal::MachineRecord;
+use telegraft_raft::{ConfState, Entry, HardState, Index, Snapshot, Storage, StorageError, Term};
+use tokio::task::spawn_blocking;
+
+use super::Machines;
+use crate::server::state::{connections, crashes::Work, group::GroupState, simulated::Simulated};
+
+/// How often a machine has been resumed.
+pub(super) fn count_of(record: &MachineRecord) -> u64 {
+    record.resumption.as_ref().map_or(0, |resumption| resumption.count)
+}
+
+impl Machines {
+    /// The options with which a machine starts on this host. Fails if opening it has crashed the host repeatedly.
+    pub(super) fn options_for(&self, record: &MachineRecord) -> anyhow::Result<MachineOptions> {
+        let host = &self.shared.host;
+        let crash = self.shared.crashes.repeated(record.group, count_of(record));
+        if let Some(crash) = crash.filter(|crash| crash.work == Work::Open) {
+            bail!(crash.stop(&record.name).why);
+        }
+        let stand_in = record.resumption.as_ref().and_then(|resumption| resumption.stand_in.as_ref());
+        let stand_in = stand_in.filter(|by| by.host == host.id() && by.engine == engine_name());
+        Ok(MachineOptions {
+            idle_readers_max: connections::idle_readers(&host.settings.machine),
+            shortens_wal_aside: true,
+            modules: Some(self.modules.clone()),
+            stop: crash.map(|crash| crash.stop(&record.name)),
+            stands_in: stand_in.map(|by| by.after + 1..=by.through),
+            failpoint: Simulated::failpoint(),
+            ..MachineOptions::default()
+        })
+    }
+
+    /// Whether the replica of a machine is halted, and was started before the newest order.
+    pub(super) fn is_to_resume(&self, record: &MachineRecord) -> bool {
+        let group = self.replica(record.group).map(|replica| replica.group.clone());
+        group.is_some_and(|group| group.resumption.count < count_of(record) && group.halted().is_some())
+    }
+
+    /// Stops a machine, and starts it with the newest order. Returns whether it runs again.
+    pub(super) async fn start_again(self: Arc<Self>, record: Arc<MachineRecord>) -> bool {
+        // No snapshot may be taken meanwhile, and the log not compacted.
+        let _turn = self.snapshot_turn.lock().await;
+        let (machines, group) = (self.clone(), record.group);
+        tracing::info!(group, "the machine starts again, because it was resumed");
+        let started = spawn_blocking(move || {
+            machines.stop_one(group);
+            machines.start_one(&record)
+        });
+        let started = started.await.map_err(anyhow::Error::from).and_then(|started| started);
+        started.inspect_err(|error| self.set_failed(group, chain(&**error))).is_ok()
+    }
+}
+
+/// A machine's log as it was applied, for trials and archives: the entries that were skipped are marked.
+pub(super) struct AppliedLog<S>(pub S, pub Arc<GroupState>);
+
+impl<S: Storage> Storage for AppliedLog<S> {
+    fn initial_state(&self) -> Result<(HardState, ConfState), StorageError> {
+        self.0.initial_state()
+    }
+
+    fn entries(&self, low: Index, high: Index, max_bytes: u64) -> Result<Vec<Entry>, StorageError> {
+        let mut entries = self.0.entries(low, high, max_bytes)?;
+        self.1.mark_skipped(&mut entries);
+        Ok(entries)
+    }
+
+    fn term(&self, index: Index) -> Result<Term, StorageError> {
+        self.0.term(index)
+    }
+
+    fn first_index(&self) -> Index {
+        self.0.first_index()
+    }
+
+    fn last_index(&self) -> Index {
+        self.0.last_index()
+    }
+
+    fn snapshot(&self) -> Result<Snapshot, StorageError> {
+        self.0.snapshot()
+    }
+}
