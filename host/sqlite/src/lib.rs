@@ -86,7 +86,7 @@ pub use tables::is_without_rowid;
 pub use value::{Rows, StoreError, Value};
 
 /// Version of this crate's results. Raised with every change that could change a result; a part of the engine's name.
-pub const SETTINGS: u32 = 5;
+pub const SETTINGS: u32 = 6;
 
 /// The version of the compiled-in SQLite; a part of the engine's name.
 #[must_use]

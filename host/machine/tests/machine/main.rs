@@ -27,5 +27,6 @@ mod select;
 mod sessions;
 mod snapshots;
 mod stack;
+mod stored_schemas;
 mod transfer;
 mod trial;

@@ -8,5 +8,5 @@ pub(crate) mod meter;
 pub(crate) mod offsets;
 pub(crate) mod reach;
 pub(crate) mod temporary;
-mod tokens;
+pub(crate) mod tokens;
 mod written;

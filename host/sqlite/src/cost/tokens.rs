@@ -1,5 +1,5 @@
 //! Splits SQL text into words, quoted names, signs and parentheses, like SQLite's tokenizer, as far as the cost of
-//! compiling needs it ([`super::compiling`]). Text that SQLite refuses may be split in any way.
+//! compiling ([`super::compiling`]) and the check of definitions need it. Text that SQLite refuses may be split in any way.
 
 use std::{borrow::Cow, mem};
 
@@ -11,7 +11,7 @@ const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// A token of SQL text. Spaces and comments are not tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Token<'s> {
+pub(crate) enum Token<'s> {
     /// A keyword, a name or a number.
     Word(&'s str),
     /// A quoted name, without its quotes.
@@ -24,7 +24,7 @@ pub(super) enum Token<'s> {
 
 impl Token<'_> {
     /// Whether the token is this keyword.
-    pub(super) fn is(&self, keyword: &str) -> bool {
+    pub(crate) fn is(&self, keyword: &str) -> bool {
         matches!(self, Token::Word(word) if word.eq_ignore_ascii_case(keyword))
     }
 
@@ -50,14 +50,14 @@ impl Token<'_> {
 
 /// A token, or the content of two parentheses.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Part<'s> {
+pub(crate) enum Part<'s> {
     Token(Token<'s>),
     Group(Vec<Part<'s>>),
 }
 
 impl<'s> Part<'s> {
     /// The parts of a text; `None` if its parentheses are too deep.
-    pub(super) fn all(sql: &'s str) -> Option<Vec<Part<'s>>> {
+    pub(crate) fn all(sql: &'s str) -> Option<Vec<Part<'s>>> {
         let (mut level, mut outer) = (Vec::new(), Vec::new());
         for token in Tokens::of(sql) {
             match token {
@@ -86,20 +86,20 @@ impl<'s> Part<'s> {
     }
 
     /// Whether the part is this keyword.
-    pub(super) fn is(&self, keyword: &str) -> bool {
+    pub(crate) fn is(&self, keyword: &str) -> bool {
         matches!(self, Part::Token(token) if token.is(keyword))
     }
 
-    pub(super) fn is_any(&self, keywords: &[&str]) -> bool {
+    pub(crate) fn is_any(&self, keywords: &[&str]) -> bool {
         keywords.iter().any(|keyword| self.is(keyword))
     }
 
-    pub(super) fn is_sign(&self, sign: u8) -> bool {
+    pub(crate) fn is_sign(&self, sign: u8) -> bool {
         *self == Part::Token(Token::Sign(sign))
     }
 
     /// The token's name, as in [`Token::name`]; `None` for a group.
-    pub(super) fn name(&self) -> Option<String> {
+    pub(crate) fn name(&self) -> Option<String> {
         if let Part::Token(token) = self { token.name() } else { None }
     }
 
@@ -110,13 +110,18 @@ impl<'s> Part<'s> {
 }
 
 /// An iterator over the tokens of a text.
-pub(super) struct Tokens<'s> {
+pub(crate) struct Tokens<'s> {
     rest: &'s str,
 }
 
 impl<'s> Tokens<'s> {
-    pub(super) fn of(sql: &'s str) -> Tokens<'s> {
+    pub(crate) fn of(sql: &'s str) -> Tokens<'s> {
         Tokens { rest: sql }
+    }
+
+    /// The text after the last token that was taken.
+    pub(crate) fn rest(&self) -> &'s str {
+        self.rest
     }
 
     /// Takes the next `bytes` bytes, which must end at a character's end.

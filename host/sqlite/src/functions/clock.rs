@@ -53,6 +53,12 @@ pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>, name: &str, arg
     }
 }
 
+/// Why every call of the function `name` (in lower case) with these arguments is refused; `None` if it is not.
+pub(crate) fn refusal_of_arguments(name: &str, arguments: &[ValueRef<'_>]) -> Option<String> {
+    let has_modifiers = matches!(name, "date" | "time" | "datetime" | "julianday" | "unixepoch" | "strftime");
+    has_modifiers.then(|| DateFunction::named(name))?.refusal(arguments)
+}
+
 fn random_blob(call: &GuestCall, ctx: &Context<'_>) -> rusqlite::Result<Answer> {
     // Let SQLite convert the value to a number.
     let wanted = match ctx.get_raw(0) {
@@ -96,6 +102,17 @@ impl DateFunction {
         DateFunction { original, before, times }
     }
 
+    /// Why a call with these arguments is refused; `None` if it is not.
+    fn refusal(self, arguments: &[ValueRef<'_>]) -> Option<String> {
+        let modifiers = arguments.get(self.before + self.times..)?;
+        let zone = ["localtime", "utc"].into_iter().find(|zone| modifiers.iter().any(|m| is_word(*m, zone)))?;
+        Some(format!(
+            "the modifier '{zone}' of {}() is not available to a module: it depends on the host's time zone; all times \
+             here are UTC, shift them by '+HH:MM' where you must",
+            self.original
+        ))
+    }
+
     fn answer(self, call: &GuestCall, arguments: &[ValueRef<'_>]) -> rusqlite::Result<Answer> {
         if arguments.len() > ARGUMENTS_MAX {
             let why = format!("{}() takes at most {ARGUMENTS_MAX} arguments here", self.original);
@@ -106,13 +123,7 @@ impl DateFunction {
         if arguments.len() < self.before {
             return Ok(Answer::Null);
         }
-        let modifiers = arguments.get(self.before + self.times..).unwrap_or_default();
-        if let Some(zone) = ["localtime", "utc"].into_iter().find(|zone| modifiers.iter().any(|m| is_word(*m, zone))) {
-            let why = format!(
-                "the modifier '{zone}' of {}() is not available to a module: it depends on the host's time zone; all \
-                 times here are UTC, shift them by '+HH:MM' where you must",
-                self.original
-            );
+        if let Some(why) = self.refusal(arguments) {
             return Err(call.refuse(why));
         }
         let mut inner = call.entry.lock();

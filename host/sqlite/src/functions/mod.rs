@@ -34,6 +34,7 @@ use std::{
 
 use rusqlite::{Connection, functions::FunctionFlags};
 
+pub(crate) use self::clock::refusal_of_arguments;
 use crate::call::GuestCall;
 
 /// Functions that SQLite computes itself. `count(*)` counts row by row ([`count`]).
@@ -217,6 +218,23 @@ pub(crate) fn refusal_of_table(name: &str) -> String {
 /// a statement's text, and detects these before it calls the authorizer. Tests fail if the messages change.
 const NO_SUCH_FUNCTION: &str = "no such function: ";
 const UNSAFE_USE: &str = "unsafe use of ";
+
+/// SQLite's messages, before a name, for mistakes that no change of the schema can correct: a module defines neither
+/// functions nor collations.
+const LASTING: [&str; 6] = [
+    NO_SUCH_FUNCTION,
+    "wrong number of arguments to function ",
+    "misuse of aggregate function ",
+    "misuse of aggregate: ",
+    "misuse of window function ",
+    "no such collation sequence: ",
+];
+
+/// The function or collation, in lower case, that SQLite's message says can never be used as it is written.
+pub(crate) fn unusable_in(message: &str) -> Option<String> {
+    let name = LASTING.iter().find_map(|before| message.strip_prefix(before))?;
+    Some(name.trim_end_matches("()").trim_matches(['"', '`', '[', ']']).to_ascii_lowercase())
+}
 
 /// The refusal that replaces SQLite's own message if that says that a function does not exist (this build of SQLite
 /// lacks some of [`REFUSED`]), or that a view or virtual table may not use it.

@@ -6,27 +6,35 @@ use rusqlite::Connection;
 use super::{context::Context, prepare::Prepared};
 use crate::{
     connection::SchemaSize,
+    cost::compiling::names,
     errors::{SqlEnd, fault, is_guests},
+    functions::unusable_in,
     names::quote,
     policy::Created,
     value::StoreError,
 };
 
-/// Checks the view or trigger that the last statement has created, if any, and drops it if the policy denies it. Other
-/// errors are allowed, as in SQLite: a view may name a table that is created later. `before` is the earlier size of the
-/// schema.
-pub(super) fn check(context: &mut Context<'_>, before: SchemaSize) -> Result<(), SqlEnd> {
+/// Checks the view or trigger that the last statement, `definition`, has created, if any. Drops it if the policy denies it,
+/// or if it names a function or a collation that cannot be used. Other errors are allowed, as in SQLite: a view may name a
+/// table that is created later. `before` is the earlier size of the schema.
+pub(super) fn check(context: &mut Context<'_>, before: SchemaSize, definition: &str) -> Result<(), SqlEnd> {
     let Some(created) = context.policy.created() else { return Ok(()) };
     if context.schema_size()?.bytes == before.bytes {
         // The object exists already, and the statement has IF NOT EXISTS.
         return Ok(());
     }
+    let is_refused = |error: &StoreError| match error {
+        StoreError::Denied(_) => true,
+        // The mistake may be that of another trigger or view, which the schema has already.
+        StoreError::Invalid(message) => unusable_in(message).is_some_and(|name| names(definition).contains(&name)),
+        _ => false,
+    };
     let uses = context.policy.as_host(|| uses(context.conn, &created));
     for sql in uses.map_err(|e| SqlEnd::Ended(fault("cannot read the columns of a table", e).into()))? {
         match Prepared::new(context, &sql).map(drop) {
-            Err(SqlEnd::Guest(StoreError::Denied(why))) => {
+            Err(SqlEnd::Guest(error)) if is_refused(&error) => {
                 undo(context, &created, before)?;
-                return Err(SqlEnd::Guest(StoreError::Denied(why)));
+                return Err(SqlEnd::Guest(error));
             }
             Err(SqlEnd::Ended(ended)) => return Err(SqlEnd::Ended(ended)),
             Ok(()) | Err(SqlEnd::Guest(_)) => (),

@@ -14,6 +14,7 @@
 //! |---|---|
 //! | `prepare` | checks its text, charges for its compilation, and compiles it |
 //! | `bind` | binds its parameters |
+//! | `definition` | refuses a definition whose text shows that it can never run |
 //! | `references` | compiles it without foreign keys if it drops a table that others refer to |
 //! | `ddl` | measures the tables that it changes before and after, if it is DDL |
 //! | `weigh` | chooses its first reach |
@@ -32,6 +33,7 @@ mod classify;
 mod context;
 mod created;
 mod ddl;
+mod definition;
 mod generated;
 mod judge;
 mod prepare;
@@ -139,6 +141,7 @@ impl Database {
         let kind = prepared.kind;
         bind(&context, &mut prepared, params)?;
         let resized = if kind.ddl {
+            definition::check(&context, sql)?;
             context.charge(schema.reading_cost());
             Some(Resized::measure(&mut context)?)
         } else {
@@ -161,7 +164,7 @@ impl Database {
                 if kind.ddl {
                     context.check_schema(schema)?;
                     context.call.keys_unchecked |= without_keys;
-                    created::check(&mut context, schema)?;
+                    created::check(&mut context, schema, sql)?;
                 }
                 if let Some(table) = altered {
                     self.check_generated(&table)?;

@@ -1,0 +1,110 @@
+//! Refuses a definition that SQLite accepts although it can never run: one that shifts a time by the host's time zone, or a
+//! default that cannot be compiled. (The authorizer sees only the names of its functions.)
+//!
+//! Only the statement's own text is checked, before it runs. So nothing has to be undone, and a table that has such a
+//! definition from an earlier version can still be altered. The work is paid for by the charge for the text.
+
+use rusqlite::types::ValueRef;
+
+use super::{classify::classify, context::Context};
+use crate::{
+    cost::tokens::{Part, Token, Tokens},
+    errors::{SqlEnd, fault},
+    functions::{refusal_of_arguments, unusable_in},
+    policy::Created,
+    value::StoreError,
+};
+
+/// Keywords after which a name with parentheses is a table or a view with its columns, and not a call.
+const BEFORE_TABLES: [&str; 5] = ["table", "view", "exists", "into", "references"];
+
+/// Checks `sql`, a statement that changes the schema and has just been compiled.
+pub(super) fn check(context: &Context<'_>, sql: &str) -> Result<(), SqlEnd> {
+    let parts = Part::all(sql).unwrap_or_default();
+    // The query of CREATE TABLE … AS runs at once, and is not stored.
+    let is_copy = parts.get(1).is_some_and(|kind| kind.is("table"))
+        && !context.policy.alters()
+        && parts.iter().any(|part| part.is("as"));
+    let (refusal, defaults) = (refused_call(&parts), defaults(sql));
+    if is_copy || (refusal.is_none() && defaults.is_empty()) || exists(context)? {
+        return Ok(());
+    }
+    match refusal {
+        Some(why) => Err(SqlEnd::Guest(StoreError::Denied(why))),
+        None => defaults.into_iter().try_for_each(|default| compile(context, default)),
+    }
+}
+
+/// Why a call in the text is refused for its literal arguments; `None` if none is.
+fn refused_call(parts: &[Part<'_>]) -> Option<String> {
+    let mut levels = vec![parts];
+    while let Some(level) = levels.pop() {
+        for (at, part) in level.iter().enumerate() {
+            let Part::Group(inside) = part else { continue };
+            levels.push(inside);
+            let before = |distance| level.get(at.checked_sub(distance)?);
+            let is_common_table = matches!(level.get(at + 1..at + 3), Some([word, Part::Group(_)]) if word.is("as"));
+            if is_common_table || before(2).is_some_and(|word| word.is_any(&BEFORE_TABLES)) {
+                continue;
+            }
+            let Some(name) = before(1).and_then(Part::name) else { continue };
+            let arguments: Vec<_> = inside.split(|part| part.is_sign(b',')).map(literal).collect();
+            if let Some(why) = refusal_of_arguments(&name, &arguments) {
+                return Some(why);
+            }
+        }
+    }
+    None
+}
+
+/// The value of an argument that is a text, in any number of parentheses; null for all others.
+fn literal<'p>(mut argument: &'p [Part<'_>]) -> ValueRef<'p> {
+    while let [Part::Group(inside)] = argument {
+        argument = inside;
+    }
+    match argument {
+        [Part::Token(Token::Text(text))] => ValueRef::Text(text.as_bytes()),
+        _ => ValueRef::Null,
+    }
+}
+
+/// The defaults that are in parentheses, with these. All others are literals.
+fn defaults(sql: &str) -> Vec<&str> {
+    let (mut tokens, mut found) = (Tokens::of(sql), Vec::new());
+    while tokens.any(|token| token.is("default")) {
+        let from = tokens.rest();
+        if Tokens::of(from).next() != Some(Token::Sign(b'(')) {
+            continue;
+        }
+        let mut depth = 0;
+        tokens.any(|token| {
+            depth += i32::from(token == Token::Sign(b'(')) - i32::from(token == Token::Sign(b')'));
+            depth == 0
+        });
+        found.extend(from.strip_suffix(tokens.rest()));
+    }
+    found
+}
+
+/// Whether the statement creates a table or a view that exists already. Then it has IF NOT EXISTS, and does nothing.
+fn exists(context: &Context<'_>) -> Result<bool, SqlEnd> {
+    let name = match (context.policy.created(), context.policy.resized().into_iter().next()) {
+        (Some(Created::View { name }), _) | (None, Some((name, _))) if !context.policy.alters() => name,
+        _ => return Ok(false),
+    };
+    let sql =
+        "SELECT count(*) > 0 FROM sqlite_schema WHERE name = ?1 COLLATE NOCASE AND type <> 'trigger' -- _telegraft_";
+    let found = context.policy.as_host(|| context.conn.query_row(sql, [name], |row| row.get(0)));
+    found.map_err(|e| SqlEnd::Ended(fault("cannot read the schema", e).into()))
+}
+
+/// Refuses a default with a function or a collation that cannot be used. SQLite has made sure that it names no table.
+fn compile(context: &Context<'_>, default: &str) -> Result<(), SqlEnd> {
+    // Like a default, the expression of LIMIT has no rows to aggregate.
+    let compiled = context.policy.as_host(|| context.conn.prepare(&format!("SELECT 1 LIMIT {default}")).map(drop));
+    match compiled.map_err(|error| classify(context, error)) {
+        Err(SqlEnd::Guest(StoreError::Invalid(message))) if unusable_in(&message).is_none() => Ok(()),
+        Err(SqlEnd::Guest(StoreError::TooLarge(_))) => Ok(()),
+        checked => checked,
+    }
+}
