@@ -45,7 +45,7 @@
 //! - [`Limits`] are part of the activation entry and later ones. A host's own configuration
 //!   ([`MachineOptions`], and `CompilerOptions`) decides only what is refused before it is
 //!   replicated.
-//! - Remembered answers and module uploads are bounded by indexes and constants.
+//! - Remembered answers and modules are bounded by indexes, limits and constants.
 //! - A rejection's cause is a result too, so it contains no addresses and nothing that depends on the engine's state.
 //!   (SQLite's messages come from the library that is compiled in, so hosts with different versions have different
 //!   names of their engines: [`engine_name`].)
@@ -111,7 +111,7 @@ pub use self::{
         outputs::{can_be_watched, sql_value},
     },
     crashes::{Failpoint, Stop, entry_being_applied, mark_skipped, set_entry_being_applied},
-    modules::catalog::UPLOADS_MAX,
+    modules::catalog::{MODULES_MAX, NAMES_MAX, UPLOADS_MAX},
     open::{open, open_or_rebuild, open_with},
     options::{IDLE_READERS_MAX, MachineOptions, engine_name, is_first_engine, keep_temporary_files_in, rename_engine},
     read::{

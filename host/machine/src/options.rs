@@ -13,7 +13,7 @@ use telegraft_raft::Index;
 use crate::crashes::{Failpoint, Stop};
 
 /// Version of this crate's results. Raised with every change that could change a result; see [`engine_name`].
-const SETTINGS: u32 = 5;
+const SETTINGS: u32 = 6;
 
 /// Default maximum number of idle connections that a machine keeps open for reads.
 pub const IDLE_READERS_MAX: usize = 8;
@@ -107,6 +107,6 @@ mod tests {
     #[test]
     fn the_engine_s_name_has_all_of_its_parts() {
         let (sqlite, processor) = (rusqlite::version(), telegraft_wasm::PROCESSOR);
-        assert_eq!(engine_name(), format!("wasmtime 48.0.12, sqlite {sqlite}, {processor}, settings 13"));
+        assert_eq!(engine_name(), format!("wasmtime 48.0.12, sqlite {sqlite}, {processor}, settings 15"));
     }
 }

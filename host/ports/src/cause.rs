@@ -304,6 +304,14 @@ pub enum Cause {
     #[error("the module cannot emit this event, or change this alarm: {0}")]
     BadOutput(BadOutput),
 
+    #[error(
+        "the machine has {max} modules, which is the most; `telegraft module prune` removes those that it does not need"
+    )]
+    TooManyModules { max: u64 },
+    #[error(
+        "the machine has activated modules of {max} names, which is the most; use one of these names, or another machine"
+    )]
+    TooManyNames { max: u64 },
     #[error("this write has crashed the hosts, so an operator had it recorded as failed: do not send it again")]
     Skipped,
 }
@@ -354,6 +362,8 @@ impl Cause {
             Self::LimitReached { .. }
             | Self::HandedOver { .. }
             | Self::SchemaTooLarge { .. }
+            | Self::TooManyModules { .. }
+            | Self::TooManyNames { .. }
             | Self::BadOutput(BadOutput::Payload { .. } | BadOutput::TooMany { .. }) => Code::ResourceExhausted,
             Self::QueryCanceled
             | Self::Skipped
@@ -437,6 +447,8 @@ impl Cause {
             Self::RemoveNeeded { .. } => "REMOVE_NEEDED",
             Self::ColumnNotComputable { .. } => "COLUMN_NOT_COMPUTABLE",
             Self::BadOutput(_) => "BAD_OUTPUT",
+            Self::TooManyModules { .. } => "TOO_MANY_MODULES",
+            Self::TooManyNames { .. } => "TOO_MANY_NAMES",
             Self::Skipped => "SKIPPED",
         }
     }

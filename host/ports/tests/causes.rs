@@ -173,7 +173,9 @@ fn examples_after(cause: &Cause) -> Vec<Cause> {
             vec![Cause::ColumnNotComputable { table: text("t"), column: text("g"), sqlite: text("malformed JSON") }]
         }
         Cause::ColumnNotComputable { .. } => BAD_OUTPUTS.map(Cause::BadOutput).to_vec(),
-        Cause::BadOutput(_) => vec![Cause::Skipped],
+        Cause::BadOutput(_) => vec![Cause::TooManyModules { max: 1_000 }],
+        Cause::TooManyModules { .. } => vec![Cause::TooManyNames { max: 1_000 }],
+        Cause::TooManyNames { .. } => vec![Cause::Skipped],
         Cause::Skipped => Vec::new(),
     }
 }

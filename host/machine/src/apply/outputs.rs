@@ -38,6 +38,7 @@ impl Core {
     /// SQLite would copy each page before it changes it.
     pub(super) fn store_events(&mut self, batch: &mut Batch, events: Vec<StoredEvent>) -> Result<(), MachineFault> {
         let (index, time_us) = (batch.meta().applied, batch.meta().time_us);
+        let before = batch.now().live.bytes_used;
         if !events.is_empty() {
             let stored = batch.live_mut().append(self.conn()?, (index, time_us), events)?;
             self.announce(stored);
@@ -46,7 +47,7 @@ impl Core {
             let data_bytes = batch.meta().data_bytes.saturating_add_signed(self.database()?.effects().grown());
             let free_bytes = batch.limits().database_bytes.saturating_sub(data_bytes);
             if batch.now().live.exceeds_window(time_us, free_bytes) {
-                batch.live_mut().trim(self.conn()?, time_us, free_bytes)?;
+                batch.live_mut().trim(self.conn()?, time_us, free_bytes, before)?;
             }
         }
         Ok(())

@@ -87,7 +87,7 @@ impl SqliteMachine {
             batch.extend_chain(effects);
         }
         if let Some(request) = &session {
-            self.core.remember(entry.index, request, &outcome)?;
+            self.core.remember(batch, request, &outcome)?;
         }
         Ok(Applied::Done(outcome))
     }

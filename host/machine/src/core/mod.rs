@@ -433,9 +433,14 @@ impl Core {
     }
 
     /// Remembers the answer to a request, in the open transaction.
-    pub(crate) fn remember(&mut self, at: Index, request: &Request<'_>, outcome: &Outcome) -> Result<(), MachineFault> {
+    pub(crate) fn remember(
+        &mut self,
+        batch: &Batch,
+        request: &Request<'_>,
+        outcome: &Outcome,
+    ) -> Result<(), MachineFault> {
         let conn = self.open.database.as_deref().ok_or_else(database_lost)?.host();
-        self.loaded.sessions.record(conn, at, request, outcome)
+        self.loaded.sessions.record(conn, batch.meta().applied, request, outcome, batch.limits().database_bytes)
     }
 }
 

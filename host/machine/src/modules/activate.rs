@@ -40,6 +40,9 @@ impl Core {
             let (name, version) = (record.name.clone(), record.version.clone());
             return Err(Cause::SchemaOlder { name, version, schema: record.schema, last }.into());
         }
+        if last.is_none() {
+            catalog::admit_name(conn)?;
+        }
         let init = last.is_none_or(|last| last < record.schema);
         let keep = init && batch.active().is_some();
         if keep {

@@ -22,6 +22,12 @@ use crate::{
 /// Maximum number of unfinished uploads. A further one replaces the upload that has waited longest.
 pub const UPLOADS_MAX: usize = 4;
 
+/// Maximum number of complete modules. No other limit counts them, and every host stores their bytes.
+pub const MODULES_MAX: u64 = 1_000;
+
+/// Maximum number of module names that a machine activates. The schema version of each is kept for good.
+pub const NAMES_MAX: u64 = 1_000;
+
 /// Maximum bytes of a name or version that are kept from an uploaded chunk.
 const LABEL_BYTES_MAX: usize = 64;
 
@@ -90,6 +96,9 @@ fn take_chunk(conn: &Connection, at: Index, bytes_max: u64, chunk: &ModuleChunk)
         let (limit, actual) = (Limit::ModuleBytes, Some(chunk.size));
         return Err(Cause::LimitReached { limit, max: bytes_max, actual }.into());
     }
+    if count(conn, "_telegraft_modules")? >= MODULES_MAX {
+        return Err(Cause::TooManyModules { max: MODULES_MAX }.into());
+    }
     if chunk.stored {
         drop_upload(conn, &digest)?;
         complete(conn, &digest, chunk, at)?;
@@ -139,6 +148,20 @@ fn take_chunk(conn: &Connection, at: Index, bytes_max: u64, chunk: &ModuleChunk)
     }
     complete(conn, &digest, chunk, at)?;
     Ok(true)
+}
+
+/// Refuses a module name that is new to the machine, if there is no room for it.
+pub(crate) fn admit_name(conn: &Connection) -> Result<(), Ended> {
+    if count(conn, "_telegraft_layouts")? >= NAMES_MAX {
+        return Err(Cause::TooManyNames { max: NAMES_MAX }.into());
+    }
+    Ok(())
+}
+
+/// The number of rows in one of the host's tables.
+fn count(conn: &Connection, table: &str) -> Result<u64, MachineFault> {
+    let select = format!("SELECT count(*) FROM {table}");
+    sql("the modules", || conn.query_row(&select, [], |row| row.get(0))).map(i64::unsigned_abs)
 }
 
 /// The size of a module that is being uploaded, and how many of its bytes have arrived.

@@ -2,7 +2,7 @@
 //! a change, or raised a warning. It is replicated, and keeps the newest [`KEPT`] lines.
 
 use rusqlite::{Connection, params};
-use telegraft_ports::{Digest, MachineFault};
+use telegraft_ports::{Digest, MachineFault, cut};
 use telegraft_raft::Index;
 
 use super::{
@@ -13,6 +13,9 @@ use super::{
 
 /// Maximum number of lines that are kept.
 pub const KEPT: u64 = 1_000;
+
+/// Maximum bytes of a line's text. The text of a refusal may quote names that a module has chosen.
+const DETAIL_BYTES_MAX: usize = 4 << 10;
 
 /// The event that a line reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -111,7 +114,7 @@ pub(crate) fn add(
             module.map_or("", |m| &m.version),
             module.map_or(0, |m| m.schema),
             module.map_or("", |m| &m.engine),
-            detail,
+            cut(&detail, DETAIL_BYTES_MAX),
             meta.commands as i64,
         ])?;
         conn.prepare_cached(

@@ -7,6 +7,9 @@
 //! from (client, request) to the index is kept in memory and read from the table when the machine
 //! is opened. Rows that are no longer remembered are ignored at once and deleted from time to time.
 //!
+//! Long answers share a [`budget`]. Beyond it the oldest ones lose their content, because retries come soon. Their rows
+//! stay, so a retry is still recognized, and learns whether the request was applied or rejected.
+//!
 //! Each caller with a name has its own sessions ([`Request::new`]), so that it can neither get
 //! another caller's answers nor use up another caller's request numbers.
 
@@ -33,6 +36,21 @@ pub const REMEMBERED: u64 = 65_536;
 /// Maximum bytes of a reply that is kept. Of a longer reply, only the fact that it was given is kept.
 pub const REPLY_BYTES_KEPT_MAX: usize = 64 << 10;
 
+/// Maximum bytes of an answer that is kept whatever the [`budget`] is. Such an answer is about as long as the rest of its row.
+const SHORT_BYTES_MAX: usize = 128;
+
+/// The least [`budget`]: sixteen of the longest replies.
+const BUDGET_MIN: u64 = 1 << 20;
+
+/// Bytes by which one entry reduces long answers that were over their budget before it, as after the limit was lowered.
+/// The next entries continue.
+const REDUCED_BYTES_MAX: u64 = 1 << 20;
+
+/// Maximum bytes of all long answers of a machine with the limit `database_bytes`. With the default limit all fit.
+fn budget(database_bytes: u64) -> u64 {
+    (database_bytes / 4).max(BUDGET_MIN)
+}
+
 /// Maximum bytes of a client's id.
 pub const CLIENT_ID_BYTES_MAX: usize = 64;
 
@@ -41,11 +59,11 @@ const PRUNE_EVERY: u64 = 1024;
 
 /// Value of the column `code` for a reply.
 const REPLY: i32 = 0;
-/// Value of the column `code` for a reply that was too long to keep.
+/// Value of the column `code` for a reply that is not kept.
 const NOT_KEPT: i32 = -1;
 
 /// First byte of the column `body` for a rejection; the cause follows. A text never begins with this byte: rows of
-/// earlier versions hold the rejection's text instead.
+/// earlier versions hold the rejection's text instead. The column is empty if only the code is kept.
 const CAUSE: u8 = 0xff;
 
 /// A short hash of a request's content.
@@ -99,7 +117,54 @@ pub(crate) struct Sessions {
     by_client: HashMap<Arc<str>, BTreeMap<u64, Index>>,
     /// The oldest first.
     order: VecDeque<(Index, Arc<str>, u64)>,
+    long: LongAnswers,
     pruned: Index,
+}
+
+/// The remembered answers of more than [`SHORT_BYTES_MAX`] that have their content, each with its index and its bytes.
+#[derive(Debug, Default)]
+struct LongAnswers {
+    /// The oldest first.
+    kept: VecDeque<(Index, u64)>,
+    /// The sum of their bytes.
+    bytes: u64,
+    /// Those that the open transaction has taken out, the oldest first.
+    taken: Vec<(Index, u64)>,
+}
+
+impl LongAnswers {
+    fn add(&mut self, at: Index, bytes: usize) {
+        if bytes > SHORT_BYTES_MAX {
+            self.kept.push_back((at, bytes as u64));
+            self.bytes += bytes as u64;
+        }
+    }
+
+    fn take_oldest(&mut self) -> Option<Index> {
+        let (at, bytes) = self.kept.pop_front()?;
+        self.bytes -= bytes;
+        self.taken.push((at, bytes));
+        Some(at)
+    }
+
+    /// Takes out those that are no longer remembered after the entry `applied`.
+    fn expire(&mut self, applied: Index) {
+        while self.kept.front().is_some_and(|(at, _)| applied.saturating_sub(*at) >= REMEMBERED) {
+            self.take_oldest();
+        }
+    }
+
+    /// Returns to the state before the open transaction, whose first entry is `from`.
+    fn roll_back(&mut self, from: Index) {
+        while let Some((at, bytes)) = self.taken.pop() {
+            self.kept.push_front((at, bytes));
+            self.bytes += bytes;
+        }
+        while let Some(&(_, bytes)) = self.kept.back().filter(|(at, _)| *at >= from) {
+            self.kept.pop_back();
+            self.bytes -= bytes;
+        }
+    }
 }
 
 impl Sessions {
@@ -111,12 +176,14 @@ impl Sessions {
             return Ok(sessions);
         }
         let mut read = || -> rusqlite::Result<()> {
-            let mut statement =
-                conn.prepare("SELECT at, client, request FROM _telegraft_sessions WHERE at > ?1 ORDER BY at")?;
+            let mut statement = conn.prepare(
+                "SELECT at, client, request, length(body) FROM _telegraft_sessions WHERE at > ?1 ORDER BY at",
+            )?;
             let mut rows = statement.query([applied.saturating_sub(REMEMBERED) as i64])?;
             while let Some(row) = rows.next()? {
-                let client: String = row.get(1)?;
-                sessions.remember(row.get::<_, i64>(0)? as u64, &client, row.get::<_, i64>(2)? as u64);
+                let (at, client) = (row.get::<_, i64>(0)? as u64, row.get::<_, String>(1)?);
+                sessions.remember(at, &client, row.get::<_, i64>(2)? as u64);
+                sessions.long.add(at, row.get::<_, u32>(3)? as usize);
             }
             Ok(())
         };
@@ -156,17 +223,23 @@ impl Sessions {
             REPLY => Ok(Bytes::from(body)),
             // This code, which no guest can choose, tells the server that the request was applied.
             NOT_KEPT => Err(Cause::AnswerNotKept { client: client.to_owned(), request, first }.into()),
+            code if body.is_empty() => {
+                let why =
+                    format!("request {request} of client {client:?} was rejected at index {first}; why is not kept");
+                Err(Rejection::module(Code::from_number(code).ok_or_else(|| undecodable(first, code))?, why))
+            }
             code => Err(kept_rejection(code, &body).ok_or_else(|| undecodable(first, code))?),
         }))
     }
 
-    /// Remembers the answer to a request, in the open transaction.
+    /// Remembers the answer to a request, in the open transaction of a machine with the limit `database_bytes`.
     pub(crate) fn record(
         &mut self,
         conn: &Connection,
         at: Index,
         request: &Request<'_>,
         outcome: &Outcome,
+        database_bytes: u64,
     ) -> Result<(), MachineFault> {
         let (client, call, request) = (&*request.session, &request.call, request.number);
         let (code, body): (i32, Cow<'_, [u8]>) = match outcome {
@@ -185,6 +258,15 @@ impl Sessions {
             };
         write().map_err(|e| fault("cannot write a session", e))?;
         self.remember(at, client, request);
+        // Here, and not only at the commit: where transactions end must not decide which answers lose their content.
+        self.long.expire(at);
+        let bytes_max = budget(database_bytes).max(self.long.bytes.saturating_sub(REDUCED_BYTES_MAX));
+        self.long.add(at, body.len());
+        while self.long.bytes > bytes_max
+            && let Some(oldest) = self.long.take_oldest()
+        {
+            drop_content(conn, oldest).map_err(|e| fault("cannot shorten a session", e))?;
+        }
         Ok(())
     }
 
@@ -195,10 +277,11 @@ impl Sessions {
                 self.unlink(at, &client, request);
             }
         }
-        // No older answer has to be restored: a row that one of these entries replaced was no longer remembered.
+        // No older request has to be restored: a row that one of these entries replaced was no longer remembered.
+        self.long.roll_back(from);
     }
 
-    /// Drops the answers that are no longer remembered after `applied`, in the open transaction.
+    /// Drops the answers that are no longer remembered after `applied`, as the open transaction's last step.
     pub(crate) fn prune(&mut self, conn: &Connection, applied: Index) -> Result<(), MachineFault> {
         let through = applied.saturating_sub(REMEMBERED);
         while self.order.front().is_some_and(|(at, _, _)| *at <= through) {
@@ -206,6 +289,8 @@ impl Sessions {
                 self.unlink(at, &client, request);
             }
         }
+        self.long.expire(applied);
+        self.long.taken.clear();
         if through < self.pruned.saturating_add(PRUNE_EVERY) {
             return Ok(());
         }
@@ -235,6 +320,18 @@ impl Sessions {
             }
         }
     }
+}
+
+/// Removes the content of the answer at this index. The row is deleted and written again, because SQLite merges no pages
+/// when UPDATE makes a row shorter.
+fn drop_content(conn: &Connection, at: Index) -> rusqlite::Result<()> {
+    let (client, request, call, code): (String, i64, CallHash, i32) = conn
+        .prepare_cached("DELETE FROM _telegraft_sessions WHERE at = ?1 RETURNING client, request, call, code")?
+        .query_row([at as i64], |row| row.try_into())?;
+    let code = if code == REPLY { NOT_KEPT } else { code };
+    conn.prepare_cached("INSERT INTO _telegraft_sessions VALUES (?1, ?2, ?3, ?4, ?5, x'')")?
+        .execute(params![at as i64, client, request, call, code])
+        .map(drop)
 }
 
 /// Decodes the rejection in a row; `None` if its encoding is unknown.
@@ -270,7 +367,7 @@ mod tests {
         let conn = table();
         let mut sessions = Sessions::default();
         let call = Request::new("c", None, 1, call_hash(&[b"m", b"p"]));
-        sessions.record(&conn, 10, &call, &Ok(Bytes::from_static(b"r"))).unwrap();
+        sessions.record(&conn, 10, &call, &Ok(Bytes::from_static(b"r")), u64::MAX).unwrap();
         let at_last = sessions.answer(&conn, 10 + REMEMBERED, &call).unwrap();
         assert_eq!(at_last, Some(Ok(Bytes::from_static(b"r"))));
         assert_eq!(sessions.answer(&conn, 11 + REMEMBERED, &call).unwrap(), None);
@@ -283,9 +380,9 @@ mod tests {
         let conn = table();
         let mut sessions = Sessions::default();
         let call = Request::new("c", None, 1, call_hash(&[b"x"]));
-        sessions.record(&conn, 1, &call, &Ok(Bytes::from_static(b"old"))).unwrap();
+        sessions.record(&conn, 1, &call, &Ok(Bytes::from_static(b"old")), u64::MAX).unwrap();
         let later = 2 + REMEMBERED;
-        sessions.record(&conn, later, &call, &Ok(Bytes::from_static(b"new"))).unwrap();
+        sessions.record(&conn, later, &call, &Ok(Bytes::from_static(b"new")), u64::MAX).unwrap();
         sessions.prune(&conn, later).unwrap();
         let answer = sessions.answer(&conn, later + 1, &call).unwrap();
         assert_eq!(answer, Some(Ok(Bytes::from_static(b"new"))));
@@ -297,7 +394,7 @@ mod tests {
         let mut sessions = Sessions::default();
         let call = Request::new("c", None, 1, call_hash(&[b"x"]));
         let refused = Err(Cause::UploadNotBegun { digest: "ab".to_owned(), offset: 7 }.into());
-        sessions.record(&conn, 5, &call, &refused).unwrap();
+        sessions.record(&conn, 5, &call, &refused, u64::MAX).unwrap();
         assert_eq!(sessions.answer(&conn, 6, &call).unwrap(), Some(refused));
         // The form that versions before typed causes wrote.
         conn.execute("UPDATE _telegraft_sessions SET body = CAST('no part is here' AS BLOB)", []).unwrap();
@@ -306,6 +403,41 @@ mod tests {
         conn.execute("UPDATE _telegraft_sessions SET body = x'ff7f7f'", []).unwrap();
         let fault = sessions.answer(&conn, 6, &call).unwrap_err();
         assert!(fault.message.contains("unknown encoding"), "{fault}");
+    }
+
+    /// Records the longest reply for the request whose number is the entry's index.
+    fn record_long(sessions: &mut Sessions, conn: &Connection, at: Index, database_bytes: u64) {
+        let reply = Ok(Bytes::from(vec![7; REPLY_BYTES_KEPT_MAX]));
+        sessions.record(conn, at, &Request::new("c", None, at, call_hash(&[])), &reply, database_bytes).unwrap();
+    }
+
+    fn with_content(conn: &Connection) -> Vec<Index> {
+        let mut select = conn.prepare("SELECT at FROM _telegraft_sessions WHERE length(body) > 0 ORDER BY at").unwrap();
+        select.query_map([], |row| row.get::<_, i64>(0)).unwrap().map(|at| at.unwrap() as u64).collect()
+    }
+
+    #[test]
+    fn the_default_limit_has_room_for_all_answers() {
+        let all = REMEMBERED * REPLY_BYTES_KEPT_MAX as u64;
+        assert!(budget(crate::state::limits::Limits::DEFAULT.database_bytes) >= all);
+    }
+
+    #[test]
+    fn answers_shrink_to_a_lowered_limit_in_steps() {
+        let (conn, mut sessions) = (table(), Sessions::default());
+        (1..=60).for_each(|at| record_long(&mut sessions, &conn, at, u64::MAX));
+        for (at, oldest) in [(61, 18), (62, 35), (63, 48), (64, 49)] {
+            record_long(&mut sessions, &conn, at, 1);
+            assert_eq!(with_content(&conn), Vec::from_iter(oldest..=at));
+        }
+    }
+
+    #[test]
+    fn forgotten_answers_take_no_room_whether_or_not_a_transaction_has_ended() {
+        let (conn, mut sessions) = (table(), Sessions::default());
+        (1..=16).chain(REMEMBERED + 1..=REMEMBERED + 16).for_each(|at| record_long(&mut sessions, &conn, at, 1));
+        assert_eq!(with_content(&conn).len(), 32);
+        assert_eq!(sessions.long.kept, Sessions::load(&conn, REMEMBERED + 16).unwrap().long.kept);
     }
 
     #[test]

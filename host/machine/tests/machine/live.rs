@@ -292,6 +292,16 @@ fn an_alarm_that_fails_is_retried_with_growing_pauses_and_then_parked() {
 }
 
 #[test]
+fn a_large_event_makes_room_for_itself_among_any_number_of_small_ones() {
+    let mut rig = beacon(true);
+    let bytes = 128 << 10;
+    rig.one(Body::SetEvents(SetEvents { events_bytes: bytes, ..SetEvents::default() })).unwrap();
+    rig.batch((0..6_000).map(|_| run([emit("a", "")])));
+    rig.one(run([emit("a", vec![0; 110 << 10])])).unwrap();
+    assert!(rig.reader.live().unwrap().1.bytes_used <= bytes);
+}
+
+#[test]
 fn events_are_kept_in_what_the_data_leaves_of_its_limit() {
     let mut rig = beacon(false);
     rig.one(run([sql("CREATE TABLE large (data BLOB)")])).unwrap();

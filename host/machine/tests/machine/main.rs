@@ -3,6 +3,7 @@
 mod administer;
 mod batches;
 mod begin_again;
+mod bounds;
 mod callers;
 mod checksums;
 mod closing;

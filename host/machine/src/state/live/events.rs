@@ -18,7 +18,7 @@ const ROW_BYTES: u64 = 16;
 const SLACK_DIVISOR: u64 = 16;
 /// Maximum of that part, in bytes.
 const SLACK_BYTES_MAX: u64 = 256 << 10;
-/// Maximum number of rows that one entry removes. The next entries continue.
+/// Number of rows after which an entry stops removing, once it has made room for its own events. The next entries continue.
 const REMOVED_MAX: usize = 4_096;
 
 /// The events of one entry. The number of each is its place in the list.
@@ -79,8 +79,14 @@ impl Live {
         })
     }
 
-    /// Removes the oldest events, until the others fit into the window.
-    pub(crate) fn trim(&mut self, conn: &Connection, now_us: u64, free_bytes: u64) -> Result<(), MachineFault> {
+    /// Removes the oldest events, until the others fit into the window. `before` is their size before this entry.
+    pub(crate) fn trim(
+        &mut self,
+        conn: &Connection,
+        now_us: u64,
+        free_bytes: u64,
+        before: u64,
+    ) -> Result<(), MachineFault> {
         sql("events", || {
             let mut oldest =
                 conn.prepare_cached("SELECT at, time_us, length(body) FROM _telegraft_events ORDER BY at")?;
@@ -92,7 +98,7 @@ impl Live {
                 let age_us = now_us.saturating_sub(time_us);
                 let bytes = self.window.bytes_at(age_us, free_bytes);
                 let fits = self.bytes_used <= bytes - (bytes / SLACK_DIVISOR).min(SLACK_BYTES_MAX);
-                if (fits && age_us <= self.window.age_us) || count == REMOVED_MAX {
+                if (fits && age_us <= self.window.age_us) || (count >= REMOVED_MAX && self.bytes_used <= before) {
                     break;
                 }
                 self.removed = row.get::<_, i64>(0)? as u64;
