@@ -69,7 +69,10 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
             Body::Rollback(Rollback { digest: digest(u)?, way, engine: engine(u)?, from: digest(u)? })
         }
         6 => Body::EndReuse(EndReuse { digest: digest(u)?, index: u.int_in_range(0..=20)? }),
-        7 => Body::Checkpoint(Checkpoint { voters: u.int_in_range(0..=5)? }),
+        7 => Body::Checkpoint(Checkpoint {
+            voters: u.int_in_range(0..=5)?,
+            voter_ids: (1..=u.int_in_range(0..=5)?).collect(),
+        }),
         8 => {
             let (index, host_id) = (u.int_in_range(0..=20)?, u.int_in_range(0..=5)?);
             Body::DigestReport(DigestReport { index, host_id, digest: digest(u)? })

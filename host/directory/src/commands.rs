@@ -30,6 +30,8 @@ pub const SNAPSHOTS_LEVEL: u32 = 3;
 pub const ENGINES_LEVEL: u32 = 4;
 /// The feature level from which on the directory's log is compacted, and modules that no machine needs are removed.
 pub const COMPACTION_LEVEL: u32 = 5;
+/// The feature level from which on a checkpoint names the voters, so that the reports of learners do not count.
+pub const VOTERS_LEVEL: u32 = 10;
 /// The feature level from which on replicas can be balanced, and `main` has as many voters as the directory.
 pub const BALANCE_LEVEL: u32 = 5;
 /// The feature level from which on a machine can take the place of another one, such as `main`.

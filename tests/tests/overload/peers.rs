@@ -140,7 +140,7 @@ async fn forged_snapshots_and_commands_are_refused_and_stop_no_host() -> Result<
     let commands = [
         (MAIN, engine.clone()),
         (MAIN, encoded(None)),
-        (MAIN, encoded(Some(Body::Checkpoint(Checkpoint { voters: 1 })))),
+        (MAIN, encoded(Some(Body::Checkpoint(Checkpoint { voters: 1, voter_ids: Vec::new() })))),
         (MAIN, encoded(Some(Body::DigestReport(DigestReport { host_id: 77, ..DigestReport::default() })))),
         (MAIN, call(vec![0; 2 << 20])),
         (MAIN, encoded(Some(Body::ModuleChunk(ModuleChunk { data: vec![0; 2 << 20].into(), ..Default::default() })))),

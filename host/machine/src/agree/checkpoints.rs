@@ -5,7 +5,8 @@
 //! 2. The reports come through the log, so all replicas see the same ones in the same order.
 //! 3. A digest that more than half of the voters reported is the right one: a replica whose own differs is halted from
 //!    there on, also after a restart. If all have reported and no digest has a majority, it is unknown which replica is
-//!    right, and all halt.
+//!    right, and all halt. A learner's report can raise the warning, but decides nothing: its state may be a copy of a
+//!    wrong one.
 //! 4. Where reports differ, no digest has a majority, and some are missing, the checkpoint is
 //!    *unsettled*: until a report or a later checkpoint settles it, no answer may be given that must
 //!    be right.
@@ -18,9 +19,10 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use rusqlite::{Connection, OptionalExtension, params};
+use rusqlite::{Connection, OptionalExtension, Row, params};
 use telegraft_ports::{Digest, MachineFault};
-use telegraft_raft::Index;
+use telegraft_proto::internal::Checkpoint;
+use telegraft_raft::{Index, NodeId};
 use telegraft_sqlite::REBUILD;
 
 use crate::state::schema::{EffectDigest, sql};
@@ -44,8 +46,43 @@ pub(crate) struct Judgment {
     pub halt: Option<String>,
 }
 
+/// A row of `_telegraft_checkpoints`. Its column `own` has the digest, and then each voter's id in 8 little-endian bytes.
+struct Noted {
+    at: Index,
+    /// The number of voters.
+    voters: usize,
+    /// Empty if the entry did not name the voters.
+    voter_ids: Vec<NodeId>,
+    /// This replica's effect digest.
+    own: EffectDigest,
+}
+
+impl Noted {
+    fn read(row: &Row<'_>) -> rusqlite::Result<Noted> {
+        let column: Vec<u8> = row.get(2)?;
+        let too_short = || rusqlite::Error::InvalidColumnType(2, "own".to_owned(), rusqlite::types::Type::Blob);
+        let (own, ids) = column.split_first_chunk().ok_or_else(too_short)?;
+        let voter_ids = ids.as_chunks().0.iter().copied().map(NodeId::from_le_bytes).collect();
+        Ok(Noted { at: row.get::<_, i64>(0)? as u64, voters: row.get::<_, u32>(1)? as usize, voter_ids, own: *own })
+    }
+
+    /// The reports that count toward a majority.
+    fn votes(&self, reports: &BTreeMap<u64, EffectDigest>) -> BTreeMap<u64, EffectDigest> {
+        let mut votes = reports.clone();
+        votes.retain(|host, _| self.voter_ids.is_empty() || self.voter_ids.contains(host));
+        votes
+    }
+}
+
 /// Records a checkpoint with this replica's own effect digest.
-pub(crate) fn note(conn: &Connection, at: Index, voters: u32, own: &EffectDigest) -> Result<(), MachineFault> {
+pub(crate) fn note(
+    conn: &Connection,
+    at: Index,
+    checkpoint: &Checkpoint,
+    own: &EffectDigest,
+) -> Result<(), MachineFault> {
+    let Checkpoint { voters, voter_ids } = checkpoint;
+    let own: Vec<u8> = own.iter().copied().chain(voter_ids.iter().flat_map(|id| id.to_le_bytes())).collect();
     sql("a checkpoint", || {
         conn.prepare_cached("INSERT OR REPLACE INTO _telegraft_checkpoints VALUES (?1, ?2, ?3)")?
             .execute(params![at as i64, voters, own])?;
@@ -64,11 +101,11 @@ pub(crate) fn note(conn: &Connection, at: Index, voters: u32, own: &EffectDigest
 /// checkpoint is no longer remembered, or the replica has reported already.
 pub(crate) fn take(conn: &Connection, at: Index, host: u64, digest: &EffectDigest) -> Result<Judgment, MachineFault> {
     let known = sql("a checkpoint", || {
-        conn.prepare_cached("SELECT voters, own FROM _telegraft_checkpoints WHERE at = ?1")?
-            .query_row([at as i64], |row| Ok((row.get::<_, u32>(0)?, row.get::<_, EffectDigest>(1)?)))
+        conn.prepare_cached("SELECT at, voters, own FROM _telegraft_checkpoints WHERE at = ?1")?
+            .query_row([at as i64], Noted::read)
             .optional()
     })?;
-    let Some((voters, own)) = known else {
+    let Some(noted) = known else {
         return Ok(Judgment::default());
     };
     let before = reports(conn, at)?;
@@ -84,7 +121,7 @@ pub(crate) fn take(conn: &Connection, at: Index, host: u64, digest: &EffectDiges
     })?;
     let mut after = before.clone();
     after.insert(host, *digest);
-    Ok(judge(at, voters as usize, &own, &before, &after))
+    Ok(judge(&noted, &before, &after))
 }
 
 fn reports(conn: &Connection, at: Index) -> Result<BTreeMap<u64, EffectDigest>, MachineFault> {
@@ -95,13 +132,8 @@ fn reports(conn: &Connection, at: Index) -> Result<BTreeMap<u64, EffectDigest>, 
     })
 }
 
-fn judge(
-    at: Index,
-    voters: usize,
-    own: &EffectDigest,
-    before: &BTreeMap<u64, EffectDigest>,
-    after: &BTreeMap<u64, EffectDigest>,
-) -> Judgment {
+fn judge(noted: &Noted, before: &BTreeMap<u64, EffectDigest>, after: &BTreeMap<u64, EffectDigest>) -> Judgment {
+    let (at, voters, own, votes) = (noted.at, noted.voters, &noted.own, noted.votes(after));
     let differ = |reports: &BTreeMap<u64, EffectDigest>| {
         let first = reports.values().next();
         reports.values().any(|digest| Some(digest) != first)
@@ -110,8 +142,8 @@ fn judge(
         let said: Vec<_> = after.iter().map(|(host, d)| format!("host {host} {}", short(d))).collect();
         format!("replicas differ at checkpoint {at}: {}", said.join(", "))
     });
-    let count = |digest: &EffectDigest| after.values().filter(|other| *other == digest).count();
-    let majority = after.values().find(|digest| count(digest) > voters / 2);
+    let count = |digest: &EffectDigest| votes.values().filter(|other| *other == digest).count();
+    let majority = votes.values().find(|digest| count(digest) > voters / 2);
     let halt = match majority {
         Some(right) if right == own => None,
         Some(right) => Some(format!(
@@ -120,7 +152,7 @@ fn judge(
             short(own),
             short(right)
         )),
-        None if after.len() >= voters => Some(format!(
+        None if votes.len() >= voters => Some(format!(
             "the replicas' effects up to checkpoint {at} differ, and none has a majority, so it is unknown which is \
              right. Find the right one. On every host, stop it and put a file named {IGNORE_FILE} into the machine's folder; on \
              those with a wrong state, also move machine.db, machine.db-wal, machine.db-shm and `snapshots` out of it. Start the \
@@ -128,22 +160,21 @@ fn judge(
         )),
         None => None,
     };
-    Judgment { alarm, verified: majority == Some(own), unsettled: majority.is_none() && differ(after), halt }
+    Judgment { alarm, verified: majority == Some(own), unsettled: majority.is_none() && differ(&votes), halt }
 }
 
 /// Index of the newest unsettled checkpoint, or 0. A later checkpoint may have settled it.
 pub(crate) fn unsettled(conn: &Connection) -> Result<Index, MachineFault> {
-    let checkpoints: Vec<(i64, u32, EffectDigest)> = sql("the checkpoints", || {
+    let checkpoints: Vec<Noted> = sql("the checkpoints", || {
         let mut statement =
             conn.prepare_cached("SELECT at, voters, own FROM _telegraft_checkpoints ORDER BY at DESC")?;
-        let rows = statement.query_map([], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?)))?;
+        let rows = statement.query_map([], Noted::read)?;
         rows.collect()
     })?;
-    for (at, voters, own) in checkpoints {
-        let reports = reports(conn, at as u64)?;
-        let judgment = judge(at as u64, voters as usize, &own, &BTreeMap::new(), &reports);
+    for noted in checkpoints {
+        let judgment = judge(&noted, &BTreeMap::new(), &reports(conn, noted.at)?);
         if judgment.unsettled {
-            return Ok(at as u64);
+            return Ok(noted.at);
         }
         if judgment.verified {
             break;
@@ -195,7 +226,7 @@ mod tests {
             .map(|(host, digest)| {
                 let mut after = before.clone();
                 after.insert(*host, *digest);
-                let judgment = judge(7, voters, &own, &before, &after);
+                let judgment = judge(&Noted { at: 7, voters, voter_ids: Vec::new(), own }, &before, &after);
                 before = after;
                 judgment
             })

@@ -26,7 +26,7 @@ impl Core {
         checkpoint: &Checkpoint,
     ) -> Result<Bytes, Ended> {
         let own = batch.meta().effects;
-        checkpoints::note(self.conn()?, index, checkpoint.voters, &own)?;
+        checkpoints::note(self.conn()?, index, checkpoint, &own)?;
         // The reporting host is named in the entry's command.
         let report = DigestReport { index, host_id: 0, digest: Bytes::copy_from_slice(&own) };
         batch.ask_for(Body::DigestReport(report));

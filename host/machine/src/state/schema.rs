@@ -13,7 +13,7 @@
 //! | `_telegraft_limits` | the limits (one row; none before the first activation) ([`super::limits`]) |
 //! | `_telegraft_activations` | the activations that can be rolled back, the newest on top ([`crate::modules::activations`]) |
 //! | `_telegraft_history` | a line of the machine's history, by the index of its entry ([`super::history`]) |
-//! | `_telegraft_checkpoints` | a checkpoint, with the effect digest of this replica there, which is not part of the state digest ([`crate::agree::checkpoints`]) |
+//! | `_telegraft_checkpoints` | a checkpoint, with its voters and the effect digest of this replica there; it is not part of the state digest ([`crate::agree::checkpoints`]) |
 //! | `_telegraft_reports` | a replica's report of a checkpoint |
 //! | `_telegraft_halted` | why this replica is halted (one row, or none): a host's own matter, so not part of the digest |
 //! | `_telegraft_restored` | the snapshot that this state was restored from (one row, or none): a host's own matter, so not part of the digest ([`crate::load`]) |

@@ -143,7 +143,7 @@ fn checkpoint(replicas: &mut [Rig]) {
     let voters = replicas.len() as u32;
     let mut reports = Vec::new();
     for (host, rig) in replicas.iter_mut().enumerate() {
-        rig.one(Body::Checkpoint(Checkpoint { voters })).unwrap();
+        rig.one(Body::Checkpoint(Checkpoint { voters, voter_ids: Vec::new() })).unwrap();
         let asked = asked(rig);
         let [Body::DigestReport(report)] = asked.as_slice() else { panic!("{asked:?}") };
         reports.push(DigestReport { host_id: host as u64 + 1, ..report.clone() });
@@ -270,4 +270,45 @@ fn a_module_that_remembers_nothing_passes_all_audits() {
     let text = "SELECT group_concat(k || v) FROM t";
     assert_eq!(reused.text(text), fresh.text(text));
     assert_eq!(reused.reader.limits().unwrap().2, fresh.reader.limits().unwrap().2);
+}
+
+/// The digest of a replica whose state is wrong.
+const WRONG: [u8; 32] = [9; 32];
+
+/// Applies a checkpoint of three voters with these ids and then, each after a restart, the reports of hosts. A host that is
+/// right reports this replica's digest.
+fn reported(voter_ids: &[u64], reports: &[(u64, bool)]) -> Rig {
+    let mut rig = Rig::probe();
+    let (index, own) = (rig.next(), effects(&rig));
+    rig.one(Body::Checkpoint(Checkpoint { voters: 3, voter_ids: voter_ids.to_vec() })).unwrap();
+    for &(host_id, is_right) in reports {
+        rig = rig.reopen();
+        let digest = if is_right { own } else { WRONG }.to_vec().into();
+        rig.one(Body::DigestReport(DigestReport { index, host_id, digest })).unwrap();
+    }
+    rig
+}
+
+#[test]
+fn a_learner_does_not_make_a_majority_with_the_voter_that_it_has_copied() {
+    let rig = reported(&[1, 2, 3], &[(1, false), (4, false), (2, true)]);
+    assert_eq!((rig.machine.halted(), rig.machine.unsettled()), (None, Some(3)));
+    assert_eq!(rig.reopen().machine.unsettled(), Some(3));
+    let rig = reported(&[1, 2, 3], &[(1, false), (4, false), (2, true), (3, true)]);
+    assert_eq!((rig.machine.halted(), rig.machine.unsettled(), rig.reader.verified_index()), (None, None, 3));
+    // The wrong voter and the learner are not confirmed by each other, and halt.
+    assert_eq!(reported(&[1, 2, 3], &[(1, true), (4, true)]).reader.verified_index(), 0);
+    assert!(reported(&[1, 2, 3], &[(1, true), (4, true), (2, false), (3, false)]).machine.halted().is_some());
+}
+
+#[test]
+fn a_learner_that_differs_raises_the_warning_and_stops_no_voter() {
+    let rig = reported(&[1, 2, 3], &[(1, true), (4, false)]);
+    assert_eq!((rig.machine.halted(), rig.machine.unsettled()), (None, None));
+    assert!(rig.reader.alarms()[0].contains("host 4 090909"), "{:?}", rig.reader.alarms());
+}
+
+#[test]
+fn a_checkpoint_that_names_no_voters_counts_every_report() {
+    assert!(reported(&[], &[(1, false), (4, false)]).machine.halted().is_some());
 }

@@ -90,7 +90,12 @@ fn an_idle_machine_needs_no_other_host_s_state() {
     old.one(insert(1)).unwrap();
     let next = old.next();
     let report = DigestReport { index: next, host_id: 1, digest: Bytes::from(vec![7; 32]) };
-    let bodies = [Body::Checkpoint(Checkpoint { voters: 3 }), Body::DigestReport(report), moves_to(NEW), insert(2)];
+    let bodies = [
+        Body::Checkpoint(Checkpoint { voters: 3, voter_ids: Vec::new() }),
+        Body::DigestReport(report),
+        moves_to(NEW),
+        insert(2),
+    ];
     let mut entries: Vec<Entry> =
         (next..).zip(bodies).map(|(index, body)| entry(index, command(index, body))).collect();
     // A new leader's entry.

@@ -29,7 +29,7 @@ impl Logged {
     fn checkpoint(&mut self) {
         let index = self.rig.next();
         let digest = Bytes::copy_from_slice(&self.rig.reader.effect_digest().1);
-        self.one(Body::Checkpoint(Checkpoint { voters: 3 })).unwrap();
+        self.one(Body::Checkpoint(Checkpoint { voters: 3, voter_ids: Vec::new() })).unwrap();
         for host_id in 1..=3 {
             self.one(Body::DigestReport(DigestReport { index, host_id, digest: digest.clone() })).unwrap();
         }
@@ -281,7 +281,7 @@ fn what_an_operator_lets_the_machine_ignore_its_copy_ignores_too() {
     let word = logged.rig.dir.join("ignore-differences");
     fs::write(&word, []).unwrap();
     let index = logged.rig.next();
-    logged.one(Body::Checkpoint(Checkpoint { voters: 3 })).unwrap();
+    logged.one(Body::Checkpoint(Checkpoint { voters: 3, voter_ids: Vec::new() })).unwrap();
     for host_id in 1..=3 {
         let digest = Bytes::from(vec![host_id as u8; 32]);
         logged.one(Body::DigestReport(DigestReport { index, host_id, digest })).unwrap();

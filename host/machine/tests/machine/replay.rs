@@ -178,7 +178,7 @@ pub fn entries(steps: &[Step]) -> Vec<Entry> {
                 let module = module.or(active.last().copied()).unwrap_or_default();
                 Body::EndReuse(EndReuse { digest: digest_of(module), index: i - ago })
             }
-            Step::Checkpoint => Body::Checkpoint(Checkpoint { voters: 5 }),
+            Step::Checkpoint => Body::Checkpoint(Checkpoint { voters: 5, voter_ids: Vec::new() }),
             // These reports have no majority among the five hosts, because then the machine would halt.
             Step::Report(host_id, ago) => {
                 let digest = vec![*host_id as u8; 32].into();

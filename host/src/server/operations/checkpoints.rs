@@ -17,9 +17,10 @@ use std::{
 
 use bytes::Bytes;
 use prost::Message as _;
+use telegraft_directory::VOTERS_LEVEL;
 use telegraft_ports::chain;
 use telegraft_proto::internal::{Checkpoint, Command, command::Body};
-use telegraft_raft::Index;
+use telegraft_raft::{Index, NodeId};
 use tokio::{sync::mpsc, time::MissedTickBehavior};
 use tonic::Code;
 
@@ -64,9 +65,8 @@ pub async fn propose_checkpoints(host: Arc<HostState>, group: Arc<GroupState>, w
             (newest, since) = (checkpoint, Instant::now());
         }
         let unsettled = group.unsettled().is_some();
-        let voters = || u32::try_from(group.members().voters.len()).unwrap_or(u32::MAX);
         // A single replica has nothing to compare with.
-        if work <= checkpoint && !unsettled || voters() < 2 || !group.leads() {
+        if work <= checkpoint && !unsettled || group.members().voters.len() < 2 || !group.leads() {
             tokio::select! { _ = applied.changed() => {}, _ = leadership.changed() => {} }
             continue;
         }
@@ -77,13 +77,19 @@ pub async fn propose_checkpoints(host: Arc<HostState>, group: Arc<GroupState>, w
             Box::pin(wait_for_turn(&host, &group)).await;
         }
         since = Instant::now();
-        let voters @ 2.. = voters() else { continue };
-        let command = Command { body: Some(Body::Checkpoint(Checkpoint { voters })), ..Command::default() };
+        let Some(checkpoint) = checkpoint_of(group.members().voters, host.directory.current().level) else { continue };
+        let command = Command { body: Some(Body::Checkpoint(checkpoint)), ..Command::default() };
         // If the checkpoint is not proposed, the next one replaces it.
         if let Some(Err(refusal)) = Box::pin(writes.submit_here(command, writes.deadline(None))).await {
             tracing::debug!(refusal = %chain(&refusal), "a checkpoint was not proposed");
         }
     }
+}
+
+/// The checkpoint for these voters, as a cluster at the feature level `level` understands it; `None` for a single one.
+fn checkpoint_of(ids: Vec<NodeId>, level: u32) -> Option<Checkpoint> {
+    let voters = u32::try_from(ids.len()).unwrap_or(u32::MAX);
+    (voters > 1).then(|| Checkpoint { voters, voter_ids: if level >= VOTERS_LEVEL { ids } else { Vec::new() } })
 }
 
 /// Waits until the machines before this one have proposed their checkpoints, or until it has applied so many entries that
@@ -185,6 +191,14 @@ mod tests {
         assert!(is_due(9 + ENTRIES_BETWEEN_MAX, 9, short, long, false));
         assert!(is_due(7, 9, long, long, true), "a report may be missing");
         assert!(!is_due(7, 9, short, long, true));
+    }
+
+    #[test]
+    fn a_checkpoint_names_its_voters_only_if_all_hosts_understand_that() {
+        let named = Checkpoint { voters: 3, voter_ids: vec![1, 2, 4] };
+        assert_eq!(checkpoint_of(vec![1, 2, 4], VOTERS_LEVEL), Some(named));
+        assert_eq!(checkpoint_of(vec![1, 2, 4], VOTERS_LEVEL - 1).unwrap().encode_to_vec(), [8, 3]);
+        assert_eq!(checkpoint_of(vec![1], VOTERS_LEVEL), None);
     }
 
     #[test]

@@ -208,7 +208,7 @@ fn without_a_module(r: &mut Recorder) {
         activation(b"never uploaded", false),
         back(b"", b"never uploaded", Way::Unspecified),
         Body::EndReuse(EndReuse::default()),
-        Body::Checkpoint(Checkpoint { voters: 1 }),
+        Body::Checkpoint(Checkpoint { voters: 1, voter_ids: Vec::new() }),
         Body::DigestReport(DigestReport { index: 1, host_id: 1, digest: Bytes::from_static(b"short") }),
         Body::DigestReport(DigestReport { index: 1, host_id: 1, digest: Bytes::from_static(&[1; 32]) }),
     ]);
@@ -283,7 +283,7 @@ fn agree(r: &mut Recorder, voters: u32) {
 /// Applies a checkpoint. Returns its index, and this machine's effect digest.
 fn checkpoint(r: &mut Recorder, voters: u32) -> (u64, [u8; 32]) {
     r.rig().machine.take_proposals();
-    r.one(Body::Checkpoint(Checkpoint { voters })).expect("a checkpoint");
+    r.one(Body::Checkpoint(Checkpoint { voters, voter_ids: Vec::new() })).expect("a checkpoint");
     let (at, own) = r.rig().reader.effect_digest();
     r.masks.effects("own effects", own);
     (at, own)

@@ -218,7 +218,7 @@ fn checkpoints_and_their_answers_are_no_work() {
     };
     let digest = Bytes::from_static(&[0xff; 32]);
     assert_eq!(seen(1, Some(Body::Call(Call::default()))), (1, 0));
-    assert_eq!(seen(2, Some(Body::Checkpoint(Checkpoint { voters: u32::MAX }))), (1, 2));
+    assert_eq!(seen(2, Some(Body::Checkpoint(Checkpoint { voters: u32::MAX, voter_ids: Vec::new() }))), (1, 2));
     let report = DigestReport { index: u64::MAX, host_id: u64::MAX, digest };
     assert_eq!(seen(3, Some(Body::DigestReport(report))), (1, 2), "short enough to be looked into");
     let long = Call { payload: Bytes::from_static(&[0; VERIFICATION_BYTES_MAX]), ..Call::default() };
