@@ -11,7 +11,8 @@
 //!
 //! - the messages (prost's; `bytes` as `Vec<u8>`, maps as `BTreeMap`); those of `google.protobuf` are in
 //!   `telegraft_guest::prost_types`, and those of other packages that the file imports in modules
-//!   named after these: `google.type.Money` is `google::r#type::Money`;
+//!   named after these: `google.type.Money` is `google::r#type::Money`. Of two fields whose Rust names or methods
+//!   would be equal, the second has its number appended: `self_` and `self_2` for `self = 1` and `Self = 2`;
 //! - `FILE_DESCRIPTOR_SET`, the services' descriptors, for clients and the host's reflection;
 //! - for each service, say `Polls`, a trait `Polls` with a function for each rpc, and a type `PollsService` that
 //!   dispatches by the method's full name. An rpc marked `option idempotency_level = NO_SIDE_EFFECTS;` is a read, and
@@ -37,6 +38,7 @@
 #![forbid(unsafe_code)]
 
 mod descriptors;
+mod fields;
 mod generate;
 mod packages;
 mod service;
@@ -47,6 +49,8 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
 };
+
+pub use fields::make_fields_distinct;
 
 use crate::{descriptors::Descriptors, generate::Generator};
 
@@ -133,7 +137,7 @@ impl Builder {
         for file in files {
             println!("cargo::rerun-if-changed={}", file.display());
         }
-        let descriptors = self.checked(files)?;
+        let mut descriptors = self.checked(files)?;
         service::check_rust(&descriptors)?;
         for source in &descriptors.sources {
             println!("cargo::rerun-if-changed={}", source.display());
@@ -148,6 +152,7 @@ impl Builder {
         config.prost_path("::telegraft_guest::prost").prost_types_path("::telegraft_guest::prost_types");
         let services = descriptors.files.file.iter().map(|file| file.service.len()).sum();
         config.service_generator(Box::new(Generator { services, streams: service::streams(&descriptors.files) }));
+        make_fields_distinct(&mut descriptors.files.file);
         packages::order_maps(&mut config, &descriptors.files);
         let packages =
             packages::generate(&mut config, descriptors.files).map_err(|error| Error::Generate(error.into()))?;

@@ -63,12 +63,13 @@ const MIRROR_PROTO: [(&str, &str); 2] = [
 ];
 
 /// What modules in Python and JavaScript add to the mirror's service: a method whose message has extensions. It is the
-/// first one, so its message is loaded before the file with the extensions. The other two use events and alarms.
+/// first one, so its message is loaded before the file with the extensions. The last two use events and alarms.
 const EXTENDED: [(&str, &str); 2] = [
     ("import \"shop/money.proto\";\n", "import \"extended.proto\";\n"),
     (
         "service Users {\n",
         "  rpc Extend(shop.type.Money) returns (shop.type.Money);
+           rpc Name(shop.extended.Names) returns (shop.extended.Names);
            rpc Ring(shop.extended.Bell) returns (shop.extended.Bell);
            rpc Hear(shop.extended.Bell) returns (stream shop.extended.Peal);\n",
     ),
@@ -429,7 +430,7 @@ fn check_mirror(project: &Scaffolded, tests: &[&str], main: &str, first_len: usi
     check_replies(&mut rig, include_str!("mirror/extended.json"))?;
     ensure!(visits(&mut rig)? == visits(&mut Rig::new(telegraft_modules::MIRROR)?)?, "{:#?}", visits(&mut rig)?);
     check_bell(&mut rig)?;
-    run_tests(&project.folder, tests, 4)?;
+    run_tests(&project.folder, tests, 5)?;
     // The services of imported files do not belong to the module.
     let services: Vec<String> = rig.pool.services().map(|service| service.name().to_owned()).collect();
     ensure!(services == ["Users", "Rooms"], "{services:?}");

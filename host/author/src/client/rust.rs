@@ -16,7 +16,8 @@ const HEAD: &str = "\
 
 ";
 
-pub(super) fn generate(files: Vec<FileDescriptorProto>) -> Result<Files, BuildError> {
+pub(super) fn generate(mut files: Vec<FileDescriptorProto>) -> Result<Files, BuildError> {
+    telegraft_guest_build::make_fields_distinct(&mut files);
     let module = |file: &FileDescriptorProto| Module::from_protobuf_package_name(file.package());
     let main = files.iter().find(|file| !file.service.is_empty()).ok_or_else(|| unusable("it has no service"))?;
     let stem = main.name().rsplit('/').next().unwrap_or_default().trim_end_matches(".proto").replace(['-', '.'], "_");

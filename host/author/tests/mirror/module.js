@@ -61,7 +61,7 @@ const onAlarm = (store, _context, { name, payload, atUs }) => {
 
 const module = new Module({
   migrations: [schema1, [schema2, backTo1]],
-  commands: { extend, "Users/Create": createUser, "Rooms/Create": answer, import: answer, enter: look, ring },
+  commands: { extend, name: answer, "Users/Create": createUser, "Rooms/Create": answer, import: answer, enter: look, ring },
   queries: { getURL: answer, look, hear },
   onAlarm,
 });

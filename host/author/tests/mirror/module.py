@@ -62,6 +62,11 @@ def extend(store, context, request):
     return reply
 
 
+@module.command
+def name(store, context, request):
+    return fields(request)
+
+
 @module.command(method="Users/Create")
 def create_user(store, context, request):
     if request.string == "fail":

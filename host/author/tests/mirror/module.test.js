@@ -34,6 +34,16 @@ test("a test subscribes and fires alarms", () => {
   assert.deepEqual(machine.events().map(({ topic }) => topic), ["Odd_Names.V1.Users/Hear/tower", "bell"]);
 });
 
+test("a name that every object has is given with or without its $, at every depth", () => {
+  const inner = { constructor: "a", oneOf: "b", Proto: "c" };
+  const nested = { hasOwnProperty: inner, isPrototypeOf: [inner], toLocaleString$: { key: inner } };
+  const reply = new Machine(module).apply("Name", { ...inner, ...nested, oneOf$: { case: "valueOf", value: inner } });
+  for (const names of [reply, reply.hasOwnProperty$, reply.isPrototypeOf$[0], reply.toLocaleString$.key, reply.oneOf$.value]) {
+    assert.deepEqual([names.constructor$, names.oneOf, names.Proto], ["a", "b", "c"]);
+  }
+  assert.equal(new Machine(module).apply("Name", {}).hasOwnProperty$, undefined);
+});
+
 /** A module whose `init` calls a function with the store. */
 const steps = { init: (store, _context, step) => step?.(store) };
 

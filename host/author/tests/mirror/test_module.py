@@ -38,6 +38,16 @@ class Bells(unittest.TestCase):
         self.assertEqual([event.topic for event in machine.events()], ["Odd_Names.V1.Users/Hear/tower", "bell"])
 
 
+class Names(unittest.TestCase):
+    def test_a_dict_has_the_names_of_the_proto_file_at_every_depth(self) -> None:
+        inner = {"self": "a", "Clear": "b", "Clear_": "c", "_fields": "d"}
+        nested = {"has_own_property": inner, "is_prototype_of": [inner], "to_locale_string": {"self": inner}}
+        reply = Machine(module).apply("Name", **inner, **nested)
+        for names in reply, reply.has_own_property, reply.is_prototype_of[0], reply.to_locale_string["self"]:
+            self.assertEqual([names.self, names.self_, names.Clear__, names.Clear_, names._fields_], list("aabcd"))
+        self.assertEqual(Machine(module).apply("Name", self_="e").self, "e")
+
+
 class Steps:
     """A module whose `init` calls a function with the store."""
 

@@ -10,6 +10,22 @@ pub mod proto {
     telegraft_guest::include_proto!("Odd_Names.V1");
 }
 
+/// Fields whose names would be equal or empty in Rust.
+pub mod alike {
+    telegraft_guest::include_proto!("names");
+
+    /// Compiles only if the fields have these names.
+    #[must_use]
+    pub fn is_complete(names: &Names) -> bool {
+        let Names { self_, self_2, field_3, set_mode_5, get_modes_7, one_of_8, one_of, a_b, ab, insert_modes, .. } =
+            names;
+        [self_, self_2, field_3, one_of_8, a_b, ab].iter().all(|text| text.is_some())
+            && set_mode_5 == get_modes_7
+            && matches!(one_of, Some(names::OneOf::A1(_) | names::OneOf::A110(_)))
+            && !insert_modes.is_empty()
+    }
+}
+
 use proto::{
     Door, Rooms, Shapes, Users, Visitor, Words,
     shop::{

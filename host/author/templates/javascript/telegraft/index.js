@@ -32,6 +32,72 @@ function hostMessage(name, label, types) {
   return createFileRegistry(files).getMessage(name);
 }
 
+/** Whether a field or a oneof of the module's messages has a `$` after its name. Usually none has. */
+let hasEscapedNames = false;
+
+/**
+ * Appends `$` to the name of each field and oneof that every object has, or that another one of its message has. Protobuf-ES
+ * does so only for a few names, such as `constructor`.
+ */
+function escapeNames(registry) {
+  for (const type of registry) {
+    if (type.kind !== "message") {
+      continue;
+    }
+    for (const oneof of type.oneofs) {
+      makeDistinct(oneof.fields, () => false);
+    }
+    makeDistinct(type.members, (name) => name in Object.prototype);
+    type.field = Object.fromEntries(type.fields.map((field) => [field.localName, field]));
+    hasEscapedNames ||= type.members.some(({ localName }) => localName.endsWith("$"));
+  }
+  return registry;
+}
+
+function makeDistinct(members, isReserved) {
+  const taken = new Set();
+  for (const member of members) {
+    while (taken.has(member.localName) || isReserved(member.localName)) {
+      member.localName += "$";
+    }
+    taken.add(member.localName);
+  }
+}
+
+/** The fields of a message at every depth, with a `$` added where a name such as `constructor` is given without it. */
+function withEscapedNames(type, fields) {
+  if (typeof fields !== "object" || fields === null || fields.$typeName || type.typeName.startsWith("google.protobuf.")) {
+    return fields;
+  }
+  const found = {};
+  for (const member of type.members) {
+    const bare = member.localName.replace(/\$$/, "");
+    const isBare = Object.hasOwn(fields, bare) && !type.members.some(({ localName }) => localName === bare);
+    found[member.localName] = valueWithEscapedNames(member, fields[member.localName] ?? (isBare ? fields[bare] : undefined));
+  }
+  return found;
+}
+
+function valueWithEscapedNames(member, value) {
+  if (member.kind === "oneof") {
+    const field = member.fields.find(({ localName }) => localName === value?.case);
+    return field ? { case: value.case, value: valueWithEscapedNames(field, value.value) } : value;
+  }
+  if (!member.message || typeof value !== "object" || value === null) {
+    return value;
+  }
+  const escaped = (fields) => withEscapedNames(member.message, fields);
+  if (member.fieldKind === "map") {
+    return Object.fromEntries(Object.entries(value).map(([key, fields]) => [key, escaped(fields)]));
+  }
+  return Array.isArray(value) ? value.map(escaped) : escaped(value);
+}
+
+/** The bytes of a message, or of one with these fields. */
+export function encode(type, fields) {
+  return toBinary(type, create(type, hasEscapedNames ? withEscapedNames(type, fields) : fields));
+}
+
 const CODES = [
   "INVALID_ARGUMENT",
   "NOT_FOUND",
@@ -235,7 +301,7 @@ class Method {
 
   /** Emits a message of this method's stream for the subscribers that have selected `key`. Leave its `position` unset. */
   emit(store, key, fields) {
-    store.emit(this.topic(key), toBinary(this.output, create(this.output, fields)));
+    store.emit(this.topic(key), encode(this.output, fields));
   }
 
   /**
@@ -300,7 +366,7 @@ export class Module {
     /** Whether the module can migrate its data back. Read during the build: hosts ask only such a module. */
     this.isReversible = this.#downgrades.some((down) => down);
     /** The descriptors of all messages, enums and extensions of the service's files, by their full names. */
-    this.registry = createFileRegistry(fromBinary(FileDescriptorSetSchema, description.service));
+    this.registry = escapeNames(createFileRegistry(fromBinary(FileDescriptorSetSchema, description.service)));
     this.#methods = methodsOf(this.registry);
     const unused = new Set([...Object.keys(commands), ...Object.keys(queries)]);
     for (const method of this.#methods.values()) {
@@ -390,7 +456,7 @@ export class Module {
       throw new Failure("INVALID_ARGUMENT", `the request is malformed: ${error.message}`);
     }
     const reply = finished(method.handler(store, context, request), method.name);
-    return toBinary(method.answer, create(method.answer, reply ?? {}));
+    return encode(method.answer, reply ?? {});
   }
 
   #guarded(run) {

@@ -2,10 +2,10 @@
 // (sql.js), without a host. Events and alarms have the host's limits. SQL does not have its rules
 // and limits: what the host rejects may work here.
 
-import { create, fromBinary, toBinary } from "@bufbuild/protobuf";
+import { fromBinary } from "@bufbuild/protobuf";
 import initSqlJs from "sql.js";
 
-import { AlarmSchema, Context, Failure, ON_ALARM, Store, StoreError } from "./index.js";
+import { AlarmSchema, Context, Failure, ON_ALARM, Store, StoreError, encode } from "./index.js";
 
 const { Database } = await initSqlJs();
 
@@ -273,7 +273,7 @@ export class Machine {
     this.index += 1n;
     this.timeUs = alarm.dueUs > this.timeUs ? alarm.dueUs : this.timeUs + 1_000n;
     this.store.alarms.delete(alarm.name);
-    const command = toBinary(AlarmSchema, create(AlarmSchema, alarm));
+    const command = encode(AlarmSchema, alarm);
     try {
       this.#rollingBack(() => this.module.apply(this.store, this.#context(), ON_ALARM, command));
     } catch (failure) {
@@ -290,7 +290,7 @@ export class Machine {
 
   #call(answer, name, fields) {
     const { path, input, answer: output } = this.module.method(name);
-    const request = toBinary(input, create(input, fields));
+    const request = encode(input, fields);
     return fromBinary(output, this.module[answer](this.store, this.#context(this.caller), path, request));
   }
 

@@ -2,10 +2,28 @@
 service's descriptors when the component is built, so there is no generated code, and nothing to import at run time.
 """
 
+from collections.abc import Iterable
+from operator import attrgetter
+
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
-from google.protobuf.message import DecodeError
+from google.protobuf.descriptor import Descriptor
+from google.protobuf.message import DecodeError, Message
 
 _NO_SIDE_EFFECTS = descriptor_pb2.MethodOptions.NO_SIDE_EFFECTS
+
+#: Names that a message's class needs for itself. `self` is the first parameter of its constructor.
+_RESERVED = frozenset(dir(Message)) | frozenset(
+    """
+    DESCRIPTOR Extensions FindInitializationErrors RegisterExtension _AssureWritable _CheckCalledFromGeneratedFile
+    _Clear _InternalParse _InternalSerialize _ListFieldsItemKey _Modified _SetFrozen _UpdateOneofState __bool__
+    __del__ __getattr__ __len__ __weakref__ _cached_byte_size _cached_byte_size_dirty _fields _fields_by_tag _frozen
+    _internal_assign _is_present_in_parent _listener _listener_for_children _message_set_decoders_by_tag _oneofs
+    _unknown_fields self
+    """.split()
+)
+
+#: By the full name of a message: the fields that have another name in Python, from their names in the .proto file.
+_renamed: dict[str, dict[str, str]] = {}
 
 
 class Malformed(Exception):
@@ -80,7 +98,7 @@ def methods_of(service):
         try:
             pool.FindFileByName(file.name)
         except KeyError:
-            _rename_self(file.message_type)
+            _rename_fields(file.package, file.message_type)
             pool.Add(file)
     # A message's class knows only the extensions that were loaded before it was created, so load all files first.
     names = [file.name for file in files]
@@ -92,6 +110,10 @@ def methods_of(service):
     def message_class(name):
         return message_factory.GetMessageClass(pool.FindMessageTypeByName(name.removeprefix(".")))
 
+    for name, fields in _renamed.items():
+        if "self" in fields:
+            message_class(name).self = property(attrgetter(fields["self"]))
+
     return [
         Method(file.package, found.name, method, message_class)
         for file in files
@@ -100,13 +122,42 @@ def methods_of(service):
     ]
 
 
-def _rename_self(messages):
-    """A field called `self` becomes `self_`, as in Rust: a message's constructor could not take it."""
+def _rename_fields(scope: str, messages: Iterable[descriptor_pb2.DescriptorProto]) -> None:
+    """Appends `_` to the name of each field that its message's class could not have, until the name is free."""
     for message in messages:
+        full_name = f"{scope}.{message.name}" if scope else message.name
+        reserved = _RESERVED | {f"{field.name.upper()}_FIELD_NUMBER" for field in message.field}
+        taken = reserved | {member.name for member in (*message.field, *message.oneof_decl)}
         for field in message.field:
-            if field.name == "self":
-                field.name = "self_"
-        _rename_self(message.nested_type)
+            if field.name in reserved:
+                name = field.name
+                while name in taken:
+                    name += "_"
+                taken |= {name}
+                _renamed.setdefault(full_name, {})[field.name] = name
+                field.name = name
+        _rename_fields(full_name, message.nested_type)
+
+
+def _with_python_names(message: Descriptor, fields: object) -> object:
+    """The fields of a message by their names in Python, at every depth. Anything but a dict stays as it is."""
+    if not isinstance(fields, dict) or message.file.package == "google.protobuf":
+        return fields
+    names = _renamed.get(message.full_name, {})
+    found = {}
+    for name, value in fields.items():
+        name = names.get(name, name)
+        field = message.fields_by_name.get(name)
+        inner = field.message_type if field and value is not None else None
+        if inner and inner.GetOptions().map_entry:
+            if of_values := inner.fields_by_name["value"].message_type:
+                value = {key: _with_python_names(of_values, value[key]) for key in value}
+        elif inner and field.is_repeated:
+            value = [_with_python_names(inner, item) for item in value]
+        elif inner:
+            value = _with_python_names(inner, value)
+        found[name] = value
+    return found
 
 
 def decode(message_class, data):
@@ -121,5 +172,7 @@ def decode(message_class, data):
 def encode(message_class, fields):
     """Encodes a message, or one with these fields: a dict, whose values can be dicts and messages too. Raises ValueError or
     TypeError if they do not match the message."""
+    if _renamed:
+        fields = _with_python_names(message_class.DESCRIPTOR, fields)
     message = fields if isinstance(fields, message_class) else message_class(**fields)
     return message.SerializeToString(deterministic=True)

@@ -1,0 +1,90 @@
+//! The Rust names of fields. prost makes them from the words of a name, so different names can become equal, or empty.
+//!
+//! Fields are renamed only for the generated code. Messages are encoded by the numbers of their fields, and clients get
+//! the descriptors as they were.
+
+use std::collections::BTreeSet;
+
+use prost_build::Module;
+use prost_types::{
+    DescriptorProto, FieldDescriptorProto, FileDescriptorProto,
+    field_descriptor_proto::{Label, Type},
+};
+
+/// A name in the code of one message.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Name {
+    Field(String),
+    Method(String),
+    /// A variant of the oneof with this index.
+    Variant(i32, String),
+}
+
+/// Prepares files for prost: appends its number to the name of each field that would have no Rust name of its own.
+pub fn make_fields_distinct(files: &mut [FileDescriptorProto]) {
+    for file in files {
+        let is_proto2 = file.syntax() != "proto3";
+        make_distinct(&mut file.message_type, is_proto2);
+    }
+}
+
+fn make_distinct(messages: &mut [DescriptorProto], is_proto2: bool) {
+    for message in messages {
+        make_distinct(&mut message.nested_type, is_proto2);
+        let oneofs: BTreeSet<i32> = message.field.iter().filter_map(oneof_of).collect();
+        let oneofs = (0..).zip(&message.oneof_decl).filter(|(index, _)| oneofs.contains(index));
+        let mut taken: BTreeSet<Name> = oneofs.map(|(_, oneof)| Name::Field(snake(oneof.name()))).collect();
+        let enum_maps = enum_maps(&message.nested_type);
+        for field in &mut message.field {
+            let is_enum_map = enum_maps.iter().any(|entry| field.type_name().ends_with(entry));
+            if snake(field.name()).is_empty() {
+                field.name = Some(format!("field_{}", field.number()));
+            }
+            while names(field, is_proto2, is_enum_map).iter().any(|name| taken.contains(name)) {
+                field.name = Some(format!("{}_{}", field.name(), field.number()));
+            }
+            taken.extend(names(field, is_proto2, is_enum_map));
+        }
+    }
+}
+
+/// The index of the oneof that a field belongs to. An `optional` field has one only in its descriptor.
+fn oneof_of(field: &FieldDescriptorProto) -> Option<i32> {
+    field.oneof_index.filter(|_| !field.proto3_optional())
+}
+
+/// The ends of the type names of the maps whose values are enums.
+fn enum_maps(nested: &[DescriptorProto]) -> Vec<String> {
+    let entries = nested.iter().filter(|entry| entry.options.as_ref().is_some_and(|options| options.map_entry()));
+    let of_enums = entries.filter(|entry| entry.field.iter().any(|field| field.r#type() == Type::Enum));
+    of_enums.map(|entry| format!(".{}", entry.name())).collect()
+}
+
+/// The names that a field takes: its own, and those of the methods that prost derives for it.
+fn names(field: &FieldDescriptorProto, is_proto2: bool, is_enum_map: bool) -> Vec<Name> {
+    let name = snake(field.name());
+    let bare = name.trim_start_matches("r#");
+    if let Some(oneof) = oneof_of(field) {
+        return vec![Name::Variant(oneof, bare.split('_').map(capitalized).collect())];
+    }
+    let is_optional = field.proto3_optional() || (is_proto2 && field.label() == Label::Optional);
+    let prefixes: &[&str] = match field.r#type() {
+        Type::Enum if field.label() == Label::Repeated => &["", "push_"],
+        Type::Enum => &["", "set_"],
+        Type::Message if is_enum_map => &["get_", "insert_"],
+        Type::Message | Type::Group => &[],
+        _ if is_optional => &[""],
+        _ => &[],
+    };
+    let methods = prefixes.iter().map(|prefix| Name::Method(format!("{prefix}{bare}")));
+    methods.chain([Name::Field(name.clone())]).collect()
+}
+
+/// The name that prost gives a field. It names modules in the same way, and only that function is public.
+fn snake(name: &str) -> String {
+    Module::from_protobuf_package_name(name).parts().collect()
+}
+
+fn capitalized(word: &str) -> String {
+    word.char_indices().map(|(at, letter)| if at == 0 { letter.to_ascii_uppercase() } else { letter }).collect()
+}
