@@ -168,6 +168,11 @@ alerts-check: setup setup-prometheus announce ## Test the alert rules with promt
 	$(CARGO) build --release --workspace --bin telegraft --example system_preload
 	PATH="$(PROMETHEUS_DIR)/usr/bin:$$PATH" $(CARGO) test --release --workspace --test monitoring -- --ignored
 
+.PHONY: audit
+audit: setup-audit ## Check Cargo.lock against RustSec's advisories, and the licenses: make audit [DB=DIR, a copy of the database]
+	$(CARGO) audit --deny warnings $(if $(DB),--db "$(DB)" --no-fetch)
+	$(CARGO) deny --locked check licenses
+
 .PHONY: lint
 lint: setup announce ## Clippy; every warning is an error
 	$(CARGO) clippy --release --workspace --all-targets -- -D warnings
@@ -314,6 +319,15 @@ setup-web: setup-node
 	@if ! command -v $(CHROMIUM) >/dev/null || ! command -v curl >/dev/null; then \
 	  $(call install,Chromium or curl,chromium curl,or name your browser in CHROMIUM.); \
 	fi
+
+.PHONY: setup-audit
+setup-audit: setup-rust
+	@for tool in audit deny; do \
+	  if ! $(CARGO) $$tool --version >/dev/null 2>&1; then \
+	    echo "Installing cargo-$$tool. That takes minutes; conda-forge has it compiled."; \
+	    $(CARGO) install cargo-$$tool --locked; \
+	  fi; \
+	done
 
 .PHONY: setup-fuzz
 setup-fuzz: setup-rust
