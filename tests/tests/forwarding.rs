@@ -4,15 +4,18 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use prost::Message;
+use telegraft_modules::KV;
 use telegraft_proto::{
     chat::{GetMessagesRequest, SendMessageReply},
-    v1::{CallReply, Consistency, ReadCall, WriteCall},
+    kv::{GetReply, GetRequest, PutRequest},
+    v1::{CallReply, Consistency, ReadCall, WriteCall, stream_call::Call},
 };
 use telegraft_tests::{
     chat::{self, Member},
     client::{decoded, may_try_again, reason},
-    cluster::Cluster,
-    polling::until,
+    cluster::{Cluster, Plan},
+    polling::{PATIENCE, until},
+    stream::CallStream,
 };
 use tonic::Code;
 
@@ -188,5 +191,96 @@ async fn a_rejection_by_the_module_has_its_code_and_message_on_every_host() -> R
     ensure!(chat::read_all(cluster.client(1)?, &alice.user, 0).await?.is_empty());
     ensure!(chat::join(hosts, 0, &outsider).await?.message.joined);
     ensure!(!chat::join(hosts, 1, &outsider).await?.message.joined, "joined twice");
+    cluster.passed()
+}
+
+/// A write of `key`, in a session of the same name.
+fn put_of(key: &str, expires_index: u64) -> WriteCall {
+    WriteCall {
+        method: "kv.v1.Kv/Put".to_owned(),
+        payload: PutRequest { key: key.to_owned(), ..Default::default() }.encode_to_vec().into(),
+        client_id: key.to_owned(),
+        request_id: 1,
+        expires_index,
+        ..Default::default()
+    }
+}
+
+/// How often `key` was written, according to host `id`.
+async fn version_of(cluster: &Cluster, id: u64, key: &str) -> Result<u64> {
+    let call = ReadCall {
+        method: "kv.v1.Kv/Get".to_owned(),
+        payload: GetRequest { key: key.to_owned() }.encode_to_vec().into(),
+        consistency: Consistency::Linearizable.into(),
+        ..Default::default()
+    };
+    Ok(decoded::<GetReply>(cluster.client(id)?.query(call, SHORT).await?)?.message.version)
+}
+
+/// Writes through host `id` until the machine has forgotten all sessions.
+async fn outlast_sessions(cluster: &Cluster, id: u64) -> Result<()> {
+    let end = cluster.machine(id).await?.commit_index + 66_000;
+    let mut stream = CallStream::open(cluster.client(id)?).await?;
+    // The module rejects it at once, but it has an entry.
+    let filler = WriteCall { method: "no.Such/Method".to_owned(), ..Default::default() };
+    while cluster.machine(id).await?.applied_index < end {
+        for _ in 0..1_000 {
+            stream.send(Call::Write(filler.clone()), PATIENCE);
+        }
+        for _ in 0..1_000 {
+            let _rejected = stream.reply().await?.context("the stream has ended")?;
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_host_that_was_cut_off_does_not_retry_a_write_whose_session_is_forgotten() -> Result<()> {
+    const LONG: Duration = Duration::from_secs(600);
+    // The follower must forward the writes before it gives up its leader.
+    let tables = "[raft]\nelection_min = \"1500ms\"\nelection_max = \"3s\"\n[requests]\ntimeout_max = \"10m\"\n";
+    let mut cluster = Cluster::start_with(Plan { network: true, tables: tables.to_owned(), ..Plan::default() }).await?;
+    cluster.install(KV).await?;
+    let leader = cluster.wait_for_leader().await?.id;
+    let (follower, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let host = cluster.client(follower)?.clone();
+    let mut stream = CallStream::open(&host).await?;
+    answered(&cluster, follower, &put_of("first", 0)).await?;
+
+    // The leader applies the writes, and its answers are lost.
+    cluster.cut([(leader, follower), (third, follower)])?;
+    let send = |call| {
+        let host = host.clone();
+        tokio::spawn(async move { host.request(call, LONG).await })
+    };
+    let (unary, lasting) = (send(put_of("unary", 0)), send(put_of("lasting", u64::MAX)));
+    stream.send(Call::Write(put_of("streamed", 0)), LONG);
+    let keys = ["unary", "lasting", "streamed"];
+    for key in keys {
+        until("the leader to apply a write", PATIENCE, async || version_of(&cluster, leader, key).await).await?;
+    }
+    cluster.cut([(follower, leader), (follower, third)])?;
+    // This one waits for a leader meanwhile, and is in no doubt.
+    until("the follower to give up its connections", PATIENCE, async || {
+        let status = cluster.machine(follower).await?;
+        ensure!(status.leader_id == 0 && status.peers.iter().all(|peer| !peer.connected || peer.host_id == follower));
+        Ok(())
+    })
+    .await?;
+    let unsent = send(put_of("unsent", 0));
+    outlast_sessions(&cluster, leader).await?;
+    cluster.heal()?;
+
+    let streamed = stream.reply().await?.context("the stream has ended")?.1;
+    for (key, answer) in keys.into_iter().zip([unary.await?, lasting.await?, streamed]) {
+        ensure!(version_of(&cluster, leader, key).await? == 1, "{key} was applied twice");
+        // The first answer may still have arrived.
+        if let Err(status) = answer {
+            let (why, metadata) = reason(&status).context("no ErrorInfo")?;
+            ensure!(why == "WRITE_EXPIRED" && metadata["applied"] == "unknown", "{key}: {status:?}");
+        }
+    }
+    unsent.await??;
+    ensure!(version_of(&cluster, leader, "unsent").await? == 1);
     cluster.passed()
 }

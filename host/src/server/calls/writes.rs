@@ -34,9 +34,9 @@ use crate::server::{
     },
 };
 
-/// Maximum number of entries applied since a write began, after which this host no longer retries it: half of the
-/// sessions that the machine remembers.
-const RETRY_ENTRIES_MAX: u64 = telegraft_machine::REMEMBERED / 2;
+/// Number of entries after which a write with a session expires: half of those for which the machine remembers it. The
+/// other half is the margin for the leader's inbox.
+const EXPIRY_ENTRIES: u64 = telegraft_machine::REMEMBERED / 2;
 /// How long a write waits for a leader with a halted machine to transfer leadership, in election timeouts. Then the
 /// write is refused.
 const HALTED_PATIENCE_TIMEOUTS: u32 = 4;
@@ -83,32 +83,55 @@ struct Attempts {
     has_session: bool,
     /// Whether an earlier attempt may have applied the write; never `Yes`.
     perhaps_applied: Applied,
-    /// The index that this host had applied when the write began.
-    begun_at: Index,
+    /// The client's `expires_index`; 0 if it has set none.
+    clients_expiry: Index,
+    /// An index that was committed before any attempt that may have been applied.
+    committed_before: Index,
     /// How long to wait for a leader with a halted machine to transfer leadership.
     halted_patience: Instant,
 }
 
 impl Attempts {
+    /// The `expires_index` of the next attempt. The leader enforces it: this host may be cut off, and any attempt may be
+    /// delayed on its way, while the machine forgets the session.
+    fn expires_index(&self) -> Index {
+        let own = self.committed_before.saturating_add(EXPIRY_ENTRIES);
+        match (self.has_session, self.clients_expiry) {
+            (false, clients) => clients,
+            (true, 0) => own,
+            (true, clients) => clients.min(own),
+        }
+    }
+
+    /// Whether a refusal is for the expiry that this host has chosen.
+    fn is_own_expiry(&self, refusal: &Refusal) -> bool {
+        refusal.cause == Cause::WriteExpired && self.expires_index() != self.clients_expiry
+    }
+
     /// Takes the newest attempt into account. Returns `None` if the write should be retried.
-    fn judge(
-        &mut self,
-        attempt: Attempt,
-        applied_index: Index,
-        deadline: Instant,
-    ) -> Option<Result<(Index, Bytes), Refusal>> {
+    fn judge(&mut self, attempt: Attempt, deadline: Instant) -> Option<Result<(Index, Bytes), Refusal>> {
         let in_doubt = self.perhaps_applied == Applied::Unknown;
         match attempt {
+            Attempt::Answered(Err(refusal)) if self.is_own_expiry(&refusal) && in_doubt => {
+                let message = "the leader's answer was lost, and so many entries have followed that a retry could apply the \
+                               write twice: read the state to find out whether it was applied";
+                Some(Err(Refusal { message: message.to_owned(), ..refusal }.in_doubt()))
+            }
+            // This host was behind. Nothing is applied, so the write may expire later.
+            Attempt::Answered(Err(refusal)) if self.is_own_expiry(&refusal) => {
+                let committed = refusal.metadata.get(INDEX_KEY).and_then(|index| index.parse().ok());
+                self.committed_before = self.committed_before.max(committed.unwrap_or_default());
+                None
+            }
             Attempt::Answered(answer) if in_doubt => Some(answer.map_err(Refusal::in_doubt)),
             Attempt::Answered(answer) => Some(answer),
             Attempt::Halted(refusal) if self.halted_patience.min(deadline) <= Instant::now() => {
                 Some(Err(if in_doubt { refusal.in_doubt() } else { refusal }))
             }
             Attempt::NotApplied | Attempt::Halted(_) => None,
-            Attempt::Unknown(refusal) if self.has_session => {
+            Attempt::Unknown(_) if self.has_session => {
                 self.perhaps_applied = Applied::Unknown;
-                // The machine may have forgotten the session, and would apply a retry as a second write.
-                (applied_index.saturating_sub(self.begun_at) > RETRY_ENTRIES_MAX).then_some(Err(refusal))
+                None
             }
             Attempt::Unknown(refusal) => Some(Err(refusal)),
         }
@@ -131,11 +154,12 @@ impl Writes {
     /// # Errors
     ///
     /// Returns the refusal to send to the client.
-    pub async fn submit(&self, command: Command, deadline: Instant) -> Result<(Index, Bytes), Refusal> {
+    pub async fn submit(&self, mut command: Command, deadline: Instant) -> Result<(Index, Bytes), Refusal> {
         let mut attempts = Attempts {
             has_session: !command.client_id.is_empty(),
             perhaps_applied: Applied::No,
-            begun_at: self.group.applied_index(),
+            clients_expiry: command.expires_index,
+            committed_before: self.group.positions.commit.load(Relaxed),
             halted_patience: Instant::now() + self.host.settings.raft.election_max * HALTED_PATIENCE_TIMEOUTS,
         };
         let mut leadership = self.group.leadership.subscribe();
@@ -153,6 +177,7 @@ impl Writes {
                 };
                 return Err(refusal.with_applied(attempts.perhaps_applied));
             }
+            command.expires_index = attempts.expires_index();
             let attempt = match now {
                 Leadership { role: Role::Leader, .. } => self.propose(command.clone(), deadline).await,
                 Leadership { leader: 0, .. } => Attempt::NotApplied,
@@ -163,7 +188,7 @@ impl Writes {
                     self.attempted(forwarded)
                 }
             };
-            if let Some(answer) = attempts.judge(attempt, self.group.applied_index(), deadline) {
+            if let Some(answer) = attempts.judge(attempt, deadline) {
                 return answer;
             }
             // Retry when the leader changes, or after a pause, because forwarding may fail without a change of leader.
@@ -267,8 +292,8 @@ impl Writes {
     }
 
     /// Refuses a write that expires at an index which the log has reached. The writes in the node's inbox still come
-    /// before this one. They are fewer than half of the entries for which sessions are remembered, and clients
-    /// leave that half as a margin.
+    /// before this one. They are fewer than half of the entries for which sessions are remembered, and an
+    /// `expires_index` leaves that half as a margin.
     fn check_not_expired(&self, expires_index: Index) -> Result<(), Refusal> {
         if expires_index == 0 || self.group.positions.last.load(Relaxed) < expires_index {
             return Ok(());
@@ -443,7 +468,7 @@ mod tests {
 
     fn attempts(has_session: bool) -> Attempts {
         let halted_patience = Instant::now() + Duration::from_secs(60);
-        Attempts { has_session, perhaps_applied: Applied::No, begun_at: 7, halted_patience }
+        Attempts { has_session, perhaps_applied: Applied::No, clients_expiry: 0, committed_before: 7, halted_patience }
     }
 
     fn later() -> Instant {
@@ -473,22 +498,47 @@ mod tests {
     #[test]
     fn only_a_write_with_a_session_is_tried_again_when_it_may_have_been_applied() {
         let unknown = || Attempt::Unknown(Refusal::new(Cause::LeaderChanged, "lost").with_applied(Applied::Unknown));
-        assert!(matches!(attempts(false).judge(unknown(), 7, later()), Some(Err(_))));
+        assert!(matches!(attempts(false).judge(unknown(), later()), Some(Err(_))));
         let mut session = attempts(true);
-        assert_eq!(session.judge(unknown(), 7, later()), None);
+        assert_eq!(session.judge(unknown(), later()), None);
         let overloaded = Attempt::Answered(Err(Refusal::new(Cause::Overloaded, "too much")));
-        let refused = session.judge(overloaded, 7, later()).and_then(Result::err).map(|refusal| refusal.applied);
+        let refused = session.judge(overloaded, later()).and_then(Result::err).map(|refusal| refusal.applied);
         assert_eq!(refused, Some(Applied::Unknown), "an earlier attempt is in doubt");
-        assert!(
-            session.judge(unknown(), 8 + RETRY_ENTRIES_MAX, later()).is_some(),
-            "the machine may have forgotten it"
-        );
+    }
+
+    /// The answer of a leader that has committed `index`.
+    fn expired(index: Index) -> Attempt {
+        Attempt::Answered(Err(Refusal::new(Cause::WriteExpired, "late").with_metadata(INDEX_KEY, index)))
+    }
+
+    #[test]
+    fn a_write_with_a_session_expires_later_only_while_it_is_not_in_doubt() {
+        assert_eq!(attempts(false).expires_index(), 0);
+        for clients_expiry in [0, u64::MAX] {
+            let mut session = Attempts { clients_expiry, ..attempts(true) };
+            assert_eq!(session.expires_index(), 7 + 32_768);
+            assert_eq!(session.judge(expired(100_000), later()), None);
+            assert_eq!(session.judge(Attempt::Unknown(Refusal::new(Cause::LeaderChanged, "lost")), later()), None);
+            assert_eq!(session.judge(Attempt::NotApplied, later()), None);
+            assert_eq!(session.expires_index(), 132_768);
+            let refusal = session.judge(expired(200_000), later()).unwrap().unwrap_err();
+            assert_eq!((refusal.cause, refusal.applied), (Cause::WriteExpired, Applied::Unknown));
+        }
+    }
+
+    #[test]
+    fn the_expiry_of_a_client_is_never_extended() {
+        let mut session = Attempts { clients_expiry: 50_000, ..attempts(true) };
+        assert_eq!(session.judge(expired(60_000), later()), None, "this host's own came first");
+        assert_eq!(session.expires_index(), 50_000);
+        let refusal = session.judge(expired(60_000), later()).unwrap().unwrap_err();
+        assert_eq!((refusal.cause, refusal.applied), (Cause::WriteExpired, Applied::No));
     }
 
     #[test]
     fn a_halted_leader_is_waited_for_no_longer_than_to_the_deadline() {
         let halted = || Attempt::Halted(Refusal::halted("another engine"));
-        assert_eq!(attempts(false).judge(halted(), 7, later()), None);
-        assert!(matches!(attempts(false).judge(halted(), 7, Instant::now()), Some(Err(_))));
+        assert_eq!(attempts(false).judge(halted(), later()), None);
+        assert!(matches!(attempts(false).judge(halted(), Instant::now()), Some(Err(_))));
     }
 }
