@@ -1,5 +1,6 @@
 //! Whole-cluster tests of the client port's protocols: Connect and gRPC-Web over both versions of HTTP here, hostile pages
-//! and clients in `hostile`, what gRPC clients expect in `grpc`, and what the console needs in `console`.
+//! and clients in `hostile`, what gRPC clients expect in `grpc`, what the console needs in `console`, which machine a call
+//! reaches in `naming`, replicas that are `behind`, and `proxies`.
 
 #[path = "../access/closed.rs"]
 #[expect(dead_code, reason = "the tests of access use the rest")]
@@ -7,6 +8,7 @@ mod closed;
 mod console;
 mod grpc;
 mod hostile;
+mod naming;
 mod wire;
 
 use anyhow::{Context, Result, ensure};

@@ -18,6 +18,7 @@
 //! | `monitor`, `entries`, `observed` | guests' lines, activity and debug bundles; log entries for people; the request id, metrics and span of each call |
 //! | `own` | descriptors of the services that every host has |
 //! | `peer`, `peer_certificate`, `forwarded`, `snapshot` | calls from other hosts |
+//! | `naming` | which machine a call is for |
 //! | `relay`, `relayed`, `for_others` | calls to machines that have no replica on this host; their replies; such calls from other hosts |
 //! | `request`, `record` | code that several services share to read requests and to write replies |
 //! | `limits`, `template` | limits as clients see them; what a new machine begins with |
@@ -46,6 +47,7 @@ mod limits;
 mod machines;
 mod modules;
 mod monitor;
+mod naming;
 mod native;
 mod observed;
 pub mod own;

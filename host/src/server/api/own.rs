@@ -25,6 +25,9 @@ const SETS: [&[u8]; 5] = [
 pub static POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::from_file_descriptor_set(FileDescriptorSet { file: files() }).unwrap_or_default());
 
+/// Maximum size of a message to the host's own services, in bytes, unless it has a payload: the transport's.
+pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
+
 /// Maximum size of a request to the health service, in bytes. It has only a name, and anyone may send it.
 pub const HEALTH_MESSAGE_BYTES_MAX: usize = 1 << 10;
 

@@ -3,6 +3,11 @@
 
 use std::time::Duration;
 
+use bytes::{Buf as _, Bytes};
+use prost::{
+    DecodeError,
+    encoding::{self, DecodeContext},
+};
 use telegraft_ports::MachineFault;
 use tonic::{Code, Status, metadata::MetadataMap};
 
@@ -62,6 +67,28 @@ pub fn oversize(status: &Status) -> Option<Status> {
 /// Returns the refusal to send to the client if the database cannot be read.
 pub fn read_blocking<T>(read: impl FnOnce() -> Result<T, MachineFault>) -> Result<T, Refusal> {
     tokio::task::block_in_place(read).map_err(Refusal::unread)
+}
+
+/// The value of a text field in an encoded message. If it occurs twice, the last counts.
+///
+/// # Errors
+///
+/// Fails if the bytes are not a message.
+pub fn text_field(mut message: Bytes, number: u32) -> Result<String, Refusal> {
+    let mut text = String::new();
+    let mut read = || -> Result<(), DecodeError> {
+        while message.has_remaining() {
+            match encoding::decode_key(&mut message)? {
+                (found, kind) if found == number => {
+                    encoding::string::merge(kind, &mut text, &mut message, DecodeContext::default())?;
+                }
+                (other, kind) => encoding::skip_field(kind, other, &mut message, DecodeContext::default())?,
+            }
+        }
+        Ok(())
+    };
+    read().map_err(|error| Refusal::bad_call("the request is not a protobuf message").caused_by(error))?;
+    Ok(text)
 }
 
 /// The client's `grpc-timeout` (gRPC over HTTP/2, "Timeout"): up to eight digits and a unit. `None` if it is absent or

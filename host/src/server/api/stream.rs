@@ -32,7 +32,7 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status, Streaming};
 
-use super::{admission::Held, client::Calls, guard::Renewal, relay, request::oversize};
+use super::{admission::Held, client::Calls, guard::Renewal, naming, relay, request::oversize};
 use crate::server::{
     access::who::Who,
     listen::Stopped,
@@ -63,9 +63,10 @@ pub type Replies = BoxStream<'static, Result<StreamReply, Status>>;
 /// Replies that were ready together. The transport sends them in one frame.
 type Batch = Vec<Result<StreamReply, Status>>;
 
-/// Serves a stream until the client ends it or the host stops. Without a `renewal`, the client is anonymous.
+/// Serves a stream until the client ends it or the host stops. Without a `renewal`, the client is anonymous. `named` is
+/// the machine in the stream's metadata, or empty.
 pub fn serve(
-    machines: Arc<Machines>,
+    (machines, named): (Arc<Machines>, String),
     renewal: Option<Renewal>,
     held: Held,
     calls: Streaming<StreamCall>,
@@ -76,7 +77,7 @@ pub fn serve(
         Outbox::new(ReceiverStream::new(batches).flat_map(stream::iter).boxed(), held.account().empty_charge());
     let (filled, watched, mut tasks) = (outbox.clone(), outbox.clone(), JoinSet::new());
     tasks.spawn(Context::current().around(async move {
-        let answer = |call| answer(&machines, renewal.as_ref(), &held, call).map(|reply| filled.add(reply));
+        let answer = |call| answer((&machines, &named), renewal.as_ref(), &held, call).map(|reply| filled.add(reply));
         run(calls, answer, replies, stopped, TURN_MAX).await;
     }));
     tasks.spawn(async move {
@@ -211,13 +212,13 @@ fn counted_bytes(call: &StreamCall) -> usize {
 }
 
 async fn answer(
-    machines: &Machines,
+    (machines, named): (&Machines, &str),
     renewal: Option<&Renewal>,
     held: &Held,
     StreamCall { id, timeout_ms, call }: StreamCall,
 ) -> StreamReply {
     let timeout = (timeout_ms > 0).then(|| Duration::from_millis(timeout_ms.into()));
-    let outcome = match carry_out(machines, renewal, held, call, timeout).await {
+    let outcome = match carry_out((machines, named), renewal, held, call, timeout).await {
         Ok(reply) => Outcome::Reply(reply),
         Err(status) => failure(&status),
     };
@@ -230,7 +231,7 @@ fn failure(status: &Status) -> Outcome {
 }
 
 async fn carry_out(
-    machines: &Machines,
+    (machines, named): (&Machines, &str),
     renewal: Option<&Renewal>,
     held: &Held,
     call: Option<Call>,
@@ -238,7 +239,10 @@ async fn carry_out(
 ) -> Result<CallReply, Status> {
     let mut call = call.ok_or_else(|| Refusal::bad_call("a call of a stream needs `write` or `read`"))?;
     let _charge = held.account().charge(CALL_BYTES + call.encoded_len() as u64)?;
-    let (Call::Write(WriteCall { payload, .. }) | Call::Read(ReadCall { payload, .. })) = &mut call;
+    let (Call::Write(WriteCall { machine, payload, .. }) | Call::Read(ReadCall { machine, payload, .. })) = &mut call;
+    if naming::agreed(named, machine)? != machine {
+        named.clone_into(machine);
+    }
     held.detach(payload);
     let weight = held.account().weight();
     let (Call::Write(WriteCall { machine, .. }) | Call::Read(ReadCall { machine, .. })) = &call;

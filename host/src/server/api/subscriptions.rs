@@ -11,15 +11,12 @@ use std::{
 };
 
 use axum::body::Body;
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, stream};
 use http::HeaderMap;
 use http_body::Frame;
 use http_body_util::StreamBody;
-use prost::{
-    DecodeError, Message as _,
-    encoding::{self, DecodeContext},
-};
+use prost::{Message as _, encoding};
 use telegraft_machine::{Position, Subscription};
 use telegraft_proto::{
     internal::Caller,
@@ -31,6 +28,7 @@ use tonic::{Response, Status};
 use super::{
     client::Calls,
     frames::{PLAIN, framed},
+    request::text_field,
 };
 use crate::server::{
     events::{Event, Subscriber},
@@ -131,24 +129,6 @@ fn stream_fields(calls: &Calls, method: &str) -> Result<(StreamFields, u64), Ref
         Some(None) => Err(Refusal::bad_call(format!("`{method}` does not stream, so it is not a subscription"))),
         None => Err(Refusal::new(Cause::NotServed, format!("the active module `{name}` has no method `{method}`"))),
     }
-}
-
-/// The value of a text field in an encoded message.
-fn text_field(mut message: Bytes, number: u32) -> Result<String, Refusal> {
-    let mut text = String::new();
-    let mut read = || -> Result<(), DecodeError> {
-        while message.has_remaining() {
-            match encoding::decode_key(&mut message)? {
-                (found, kind) if found == number => {
-                    encoding::string::merge(kind, &mut text, &mut message, DecodeContext::default())?;
-                }
-                (other, kind) => encoding::skip_field(kind, other, &mut message, DecodeContext::default())?,
-            }
-        }
-        Ok(())
-    };
-    read().map_err(|error| Refusal::bad_call("the request is not a protobuf message").caused_by(error))?;
-    Ok(text)
 }
 
 /// The body of a subscription, in the extensions of its response.

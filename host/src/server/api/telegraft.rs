@@ -11,6 +11,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{
     admission::{Held, arrived},
     client::Calls,
+    naming,
     request::timeout,
     stream::{self, Replies},
 };
@@ -58,8 +59,9 @@ impl Telegraft for ClientService {
 
     async fn client_stream(&self, request: Request<Streaming<StreamCall>>) -> Result<Response<Replies>, Status> {
         let (renewal, held) = (request.extensions().get().cloned(), Held::of(&request)?);
+        let named = naming::in_metadata(request.metadata().as_ref())?.to_owned();
         Ok(Response::new(stream::serve(
-            self.machines.clone(),
+            (self.machines.clone(), named),
             renewal,
             held,
             request.into_inner(),

@@ -1,4 +1,5 @@
-//! The one message of a call of a module's method, and the one of its reply, as bytes: the host does not decode them.
+//! Messages as bytes, which the host does not decode: the one of a call of a module's method, the one of its reply, and those
+//! of a call that is passed on.
 
 use std::{convert::Infallible, future::ready};
 
@@ -9,7 +10,7 @@ use http::{HeaderMap, HeaderValue, header::CONTENT_TYPE};
 use http_body::{Body as _, Frame};
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
 use tonic::{
-    Request, Response, Status,
+    Request, Response, Status, Streaming,
     codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
     metadata::GRPC_CONTENT_TYPE,
     server::Grpc,
@@ -66,6 +67,29 @@ async fn decode(request: http::Request<Body>, bytes_max: usize) -> Result<Reques
     let response =
         taking_compressed!(Grpc::new(BytesCodec)).max_decoding_message_size(bytes_max).unary(take, request).await;
     decoded.ok_or_else(|| response.map(Body::new))
+}
+
+/// The messages in a request's body, decompressed. `encoding` is the request's `grpc-encoding`.
+///
+/// # Errors
+///
+/// Returns the response to a request whose compression this host does not have.
+pub async fn messages(
+    encoding: Option<HeaderValue>,
+    body: Body,
+    bytes_max: usize,
+) -> Result<Streaming<Bytes>, http::Response<Body>> {
+    let (mut request, mut messages) = (http::Request::new(body), None);
+    if let Some(encoding) = encoding {
+        request.headers_mut().insert(GRPC_ENCODING, encoding);
+    }
+    let take = tower::service_fn(|request: Request<Streaming<Bytes>>| {
+        messages = Some(request.into_inner());
+        ready(Ok(Response::new(Bytes::new())))
+    });
+    let mut server = taking_compressed!(Grpc::new(BytesCodec)).max_decoding_message_size(bytes_max);
+    let response = server.client_streaming(take, request).await;
+    messages.ok_or_else(|| response.map(Body::new))
 }
 
 /// The response to a call that has succeeded.

@@ -4,28 +4,40 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::{Bytes, BytesMut};
+use telegraft_directory::MAIN_NAME;
 use telegraft_machine::trial::Candidate;
 use telegraft_proto::v1::{TryModule, UploadModule};
 use tonic::{Status, Streaming};
 
-use super::client::Calls;
+use super::{client::Calls, naming};
 use crate::server::state::refusal::{Cause, Refusal};
 
 /// One message of a stream that uploads a module. The first one also has the parameters of the call.
 pub trait UploadMessage: Default {
     /// Takes the module's bytes out of this message.
     fn take(&mut self) -> Bytes;
+
+    /// The machine that this message names; empty if none.
+    fn machine(&self) -> &str;
 }
 
 impl UploadMessage for UploadModule {
     fn take(&mut self) -> Bytes {
         std::mem::take(&mut self.data)
     }
+
+    fn machine(&self) -> &str {
+        &self.machine
+    }
 }
 
 impl UploadMessage for TryModule {
     fn take(&mut self) -> Bytes {
         std::mem::take(&mut self.data)
+    }
+
+    fn machine(&self) -> &str {
+        &self.machine
     }
 }
 
@@ -44,7 +56,7 @@ pub async fn first<P: UploadMessage>(stream: &mut Streaming<P>) -> Result<P, Sta
 ///
 /// Returns the refusal to send to the client, or the status with which its stream failed.
 pub async fn module(calls: &Calls, mut first: UploadModule, stream: Streaming<UploadModule>) -> Result<Bytes, Status> {
-    receive(calls, first.take(), stream).await
+    receive(calls, &mut first, stream).await
 }
 
 /// Receives a module to rehearse, and the number of writes to replay.
@@ -57,7 +69,7 @@ pub async fn candidate(
     mut head: TryModule,
     stream: Streaming<TryModule>,
 ) -> Result<(Candidate, u64), Status> {
-    let bytes = receive(calls, head.take(), stream).await?;
+    let bytes = receive(calls, &mut head, stream).await?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let candidate = Candidate {
         bytes,
@@ -70,17 +82,17 @@ pub async fn candidate(
 }
 
 /// Concatenates the bytes of all messages.
-async fn receive<P: UploadMessage>(calls: &Calls, first: Bytes, mut stream: Streaming<P>) -> Result<Bytes, Status> {
+async fn receive<P: UploadMessage>(calls: &Calls, first: &mut P, mut stream: Streaming<P>) -> Result<Bytes, Status> {
     let limit = calls.host.settings.machine.module_bytes_max;
-    let mut bytes = BytesMut::from(first);
+    let mut bytes = BytesMut::from(first.take());
+    let machine = if first.machine().is_empty() { MAIN_NAME } else { first.machine() }.to_owned();
     loop {
         if bytes.len() as u64 > limit {
             let message = format!("the module is larger than {limit} bytes (machine.module_bytes_max)");
             return Err(Refusal::new(Cause::ModuleTooLarge, message).into());
         }
-        match stream.message().await? {
-            Some(mut part) => bytes.extend_from_slice(&part.take()),
-            None => return Ok(bytes.freeze()),
-        }
+        let Some(mut part) = stream.message().await? else { return Ok(bytes.freeze()) };
+        naming::agreed(&machine, part.machine())?;
+        bytes.extend_from_slice(&part.take());
     }
 }

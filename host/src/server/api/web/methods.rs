@@ -33,8 +33,6 @@ use crate::server::{
 
 /// Maximum number of modules whose descriptors are kept.
 const KEPT_MAX: usize = 64;
-/// Maximum size of a message to the host's own services, in bytes, unless payloads may be larger: the transport's.
-const OWN_MESSAGE_BYTES_MAX: usize = 4 << 20;
 const DESCRIBE: &str = "/telegraft.v1.Modules/Describe";
 
 /// What is known of a request's method before the call is made.
@@ -68,7 +66,7 @@ impl Methods {
         }
         let is_own =
             method.split_once('/').is_some_and(|(service, _)| own::POOL.get_service_by_name(service).is_some());
-        if is_own { self.message_bytes_max.max(OWN_MESSAGE_BYTES_MAX) } else { self.message_bytes_max }
+        if is_own { self.message_bytes_max.max(own::MESSAGE_BYTES_MAX) } else { self.message_bytes_max }
     }
 
     /// Looks for the method of a request.
@@ -157,7 +155,7 @@ async fn describe(machine: &str, mut request: Parts, inside: Inside) -> Result<M
             .with_leader(&refusal.leader)
             .into());
     }
-    let mut frames = Frames::new(body, OWN_MESSAGE_BYTES_MAX);
+    let mut frames = Frames::new(body, own::MESSAGE_BYTES_MAX);
     let described = frames.next().await.ok().flatten().and_then(|(_, reply)| prost::Message::decode(reply).ok());
     // Read the trailers too, or the call would count as canceled.
     let _ = frames.next().await;
