@@ -2,6 +2,7 @@
 //! and clients in `hostile`, what gRPC clients expect in `grpc`, what the console needs in `console`, which machine a call
 //! reaches in `naming`, replicas that are `behind`, and `proxies`.
 
+mod behind;
 #[path = "../access/closed.rs"]
 #[expect(dead_code, reason = "the tests of access use the rest")]
 mod closed;

@@ -6,17 +6,20 @@ use std::{
     time::{Duration, Instant},
 };
 
+use telegraft_ports::Cause as Rejected;
 use telegraft_proto::{
     internal::{Call, Caller, Command, command::Body},
     v1::{CallReply, Consistency, ReadCall, WriteCall},
 };
 use telegraft_raft::Index;
+use tonic::Code;
 
 use crate::server::{
+    calls::reads::until_linearizable,
     machines::Machine,
     state::{
         memory::Weight,
-        refusal::Refusal,
+        refusal::{CAUSE_KEY, Cause, Refusal},
         telemetry::calls::{Kind, Recording},
     },
 };
@@ -25,6 +28,8 @@ use crate::server::{
 const CLIENT_ID_BYTES_MAX: usize = 64;
 /// Maximum length of a method name, in bytes.
 const METHOD_BYTES_MAX: usize = 256;
+/// Time limit for confirming that a module or a method which this replica does not know does not exist.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The calls of one machine.
 pub struct Calls(pub Arc<Machine>);
@@ -93,7 +98,48 @@ impl Calls {
         weight: Weight,
     ) -> Result<CallReply, Refusal> {
         self.check_unary(&call.method)?;
-        self.query(call, caller, timeout, weight).await
+        let (generation, is_current) = (self.reader.generation(), call.consistency() == Consistency::Linearizable);
+        let answer = self.query(call, caller, timeout, weight).await;
+        // If this host waits for another engine, the answer is that of another host.
+        if !is_current && answer.as_ref().is_err_and(lacks_method) && self.group.waits_for().is_none() {
+            self.catch_up(timeout).await?;
+            if self.reader.generation() != generation {
+                return Err(other_module());
+            }
+        }
+        answer
+    }
+
+    /// Looks for a module or a method in this replica. If it is missing, catches up and looks again: clients do not retry
+    /// such a refusal, and this replica may not have applied the newest upload or activation yet.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal of `look`, or that of [`Self::catch_up`].
+    pub async fn find<T>(
+        &self,
+        timeout: Option<Duration>,
+        look: impl Fn() -> Result<T, Refusal>,
+    ) -> Result<T, Refusal> {
+        match look() {
+            Err(Refusal { cause: Cause::NotServed | Cause::NoModule | Cause::NoSuchModule, .. }) => {}
+            found => return found,
+        }
+        self.catch_up(timeout).await?;
+        look()
+    }
+
+    /// Waits until this replica has applied everything that was committed before.
+    ///
+    /// # Errors
+    ///
+    /// Returns a refusal that clients retry if that cannot be confirmed soon.
+    pub async fn catch_up(&self, timeout: Option<Duration>) -> Result<(), Refusal> {
+        let deadline = self.writes.deadline(timeout).min(Instant::now() + CATCH_UP_TIMEOUT);
+        Box::pin(until_linearizable(&self.host, &self.group, &self.node, deadline)).await.map_err(|refusal| {
+            let message = "this host has no method or module that fits the call, but may be behind: ask another host";
+            Refusal::new(Cause::NotCaughtUp, message).with_leader(&refusal.leader)
+        })
     }
 
     fn check_unary(&self, method: &str) -> Result<(), Refusal> {
@@ -183,4 +229,15 @@ impl Calls {
         }
         Ok(())
     }
+}
+
+/// Whether a read was rejected because there is no module, or because the module does not have the method.
+fn lacks_method(refusal: &Refusal) -> bool {
+    refusal.cause == Cause::Rejected(Code::Unimplemented)
+        || refusal.metadata.get(CAUSE_KEY).is_some_and(|cause| cause == Rejected::NoModuleActive.name())
+}
+
+/// The refusal of a call that was checked against a module which is no longer active.
+pub fn other_module() -> Refusal {
+    Refusal::new(Cause::Resume, "another module was activated during the call: try again")
 }

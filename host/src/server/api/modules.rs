@@ -30,6 +30,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{
     access::check_signature,
+    admission::early::CONSISTENCY,
     audit::Action,
     client::Calls,
     record::module_info,
@@ -128,7 +129,7 @@ impl Modules for ModulesService {
         let ActivateModule { machine, digest, reuse } = request.into_inner();
         let of = self.of(&who, Permission::Modules, &machine).await?;
         of.check_not_halted()?;
-        let digest = of.resolve(&digest, "digest")?;
+        let digest = of.find(timeout, || of.resolve(&digest, "digest")).await?;
         let action = Action { who: &who, name: "module.activate", machine: &machine, detail: of.label(digest)? };
         let activated = of.activate_module(digest, reuse, of.host.initial_limits(), timeout);
         let index = action.audited((&of.host, &self.directory), timeout, activated).await?;
@@ -143,11 +144,14 @@ impl Modules for ModulesService {
         of.check_not_halted()?;
         // Read the active module before the one below it. If a change comes between, at least one of the two is not
         // what the machine finds, and it refuses.
-        let from = match from_digest.as_str() {
-            "" => of.reader.active().map(|active| active.record.digest),
-            digest => Some(of.resolve(digest, "from_digest")?),
+        let look = || {
+            let from = match from_digest.as_str() {
+                "" => of.reader.active().map(|active| active.record.digest),
+                digest => Some(of.resolve(digest, "from_digest")?),
+            };
+            Ok((from, of.module_before(from)?))
         };
-        let to = of.module_before(from)?;
+        let (from, to) = of.find(timeout, look).await?;
         // Each replica that lacks the state would halt at the entry.
         if discard_since_activation && read_blocking(|| of.reader.lacks_kept_state())? {
             let message = "the state from before the activation is damaged or lost on this host, so nothing was changed: ask \
@@ -180,7 +184,7 @@ impl Modules for ModulesService {
         let RemoveModule { machine, module } = request.into_inner();
         let of = self.of(&who, Permission::Modules, &machine).await?;
         of.check_not_halted()?;
-        let digest = of.choose(&module)?;
+        let digest = of.find(timeout, || of.choose(&module)).await?;
         let remove = Remove { digest: Bytes::copy_from_slice(&digest.0), ..Remove::default() };
         let action = Action { who: &who, name: "module.remove", machine: &machine, detail: of.label(digest)? };
         let removed = of.submit_removal(remove, of.writes.deadline(timeout));
@@ -226,6 +230,9 @@ impl Modules for ModulesService {
         let (who, mut stream) = (Who::of(request.extensions()), request.into_inner());
         let first = upload::first(&mut stream).await?;
         let of = self.of(&who, Permission::Modules, &first.machine).await?;
+        if of.reader.active().is_none() {
+            of.catch_up(None).await?;
+        }
         let asked = async {
             let (candidate, last) = upload::candidate(&of, first, stream).await?;
             if last == 0 {
@@ -249,10 +256,13 @@ impl Modules for ModulesService {
 
     async fn describe(&self, request: Request<DescribeModule>) -> Result<Response<ModuleDescription>, Status> {
         let of = self.of(&Who::of(request.extensions()), Permission::Describe, &request.get_ref().machine).await?;
-        of.group.until_first_state(of.writes.deadline(timeout(request.metadata()))).await?;
-        let Some(active) = of.reader.active() else {
-            return Err(Refusal::new(Cause::NoModule, "no module is active: upload and activate one").into());
-        };
+        let timeout = timeout(request.metadata());
+        of.group.until_first_state(of.writes.deadline(timeout)).await?;
+        if request.metadata().get(CONSISTENCY).is_some_and(|asked| asked == "linearizable") {
+            of.catch_up(timeout).await?;
+        }
+        let none = || Refusal::new(Cause::NoModule, "no module is active: upload and activate one");
+        let active = of.find(timeout, || of.reader.active().ok_or_else(none)).await?;
         Ok(Response::new(ModuleDescription {
             module: Some(of.info(&active.record)),
             service: Bytes::copy_from_slice(&active.service.bytes),

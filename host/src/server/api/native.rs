@@ -31,7 +31,6 @@ use super::{
 };
 use crate::server::{
     access::who::Who,
-    calls::{deadline::deadline, reads::until_linearizable},
     machines::Machines,
     state::refusal::{Cause, Refusal},
 };
@@ -44,9 +43,6 @@ const REQUEST_ID: &str = "telegraft-request-id";
 const EXPIRES_INDEX: &str = "telegraft-expires-index";
 /// Metadata of a reply: the log index at which the call was applied or read.
 const INDEX: &str = "telegraft-index";
-
-/// Time limit for confirming that a method which this replica does not know does not exist.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The gRPC services of all active modules. Gets every call whose service is not one of the host's own.
 #[derive(Clone)]
@@ -123,20 +119,7 @@ impl NativeService {
 ///
 /// Fails if there is no such method, or if this host cannot tell within `timeout`.
 pub async fn is_query(calls: &Calls, method: &str, timeout: Option<Duration>) -> Result<bool, Refusal> {
-    match is_query_here(calls, method) {
-        // Clients do not retry this refusal, and this replica may not have applied the newest activation yet.
-        Err(refusal) if refusal.cause == Cause::NotServed => {
-            let deadline = deadline(&calls.host.settings, timeout).min(Instant::now() + CATCH_UP_TIMEOUT);
-            Box::pin(until_linearizable(&calls.host, &calls.group, &calls.node, deadline)).await.map_err(
-                |refusal| {
-                    let message = format!("this host has no method `{method}`, but may be behind: ask another host");
-                    Refusal::new(Cause::NotCaughtUp, message).with_leader(&refusal.leader)
-                },
-            )?;
-            is_query_here(calls, method)
-        }
-        known => known,
-    }
+    calls.find(timeout, || is_query_here(calls, method)).await
 }
 
 fn is_query_here(calls: &Calls, method: &str) -> Result<bool, Refusal> {

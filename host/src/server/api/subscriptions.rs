@@ -26,7 +26,7 @@ use telegraft_wasm::StreamFields;
 use tonic::{Response, Status};
 
 use super::{
-    client::Calls,
+    client::{Calls, other_module},
     frames::{PLAIN, framed},
     request::text_field,
 };
@@ -83,10 +83,11 @@ impl OfMethod {
     ) -> Result<(Subscriber, Form), Refusal> {
         let (Self { method, request, after, caller }, deadline) = (self, calls.writes.deadline(timeout));
         calls.check_not_halted()?;
+        let (fields, _) = calls.find(timeout, || stream_fields(calls, &method)).await?;
         let after = match after {
             Some(after) => Some(after),
             None => {
-                let after = text_field(request.clone(), stream_fields(calls, &method)?.0.after)?;
+                let after = text_field(request.clone(), fields.after)?;
                 calls.events.position(&after, deadline).await?
             }
         };
@@ -102,7 +103,7 @@ impl OfMethod {
             ReadCall { machine: String::new(), method: method.clone(), payload: request, consistency, min_index };
         let reply = calls.query(call, caller, timeout, weight).await?;
         if stream_fields(calls, &method)?.1 != activated {
-            return Err(Refusal::new(Cause::Resume, "another module was activated during the call: try again"));
+            return Err(other_module());
         }
         let selection = TopicSelection::decode(reply.payload).map_err(|error| {
             Refusal::new(Cause::BadModule, format!("the module's answer to `{method}` is not a selection of topics"))

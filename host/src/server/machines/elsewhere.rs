@@ -23,6 +23,8 @@ use crate::server::{
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for learning whether a machine that this host does not know exists.
 const DIRECTORY_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time limit for confirming that it does not exist.
+const UNKNOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Machines {
     /// The directory's state. If this host knows no machine of this name, first asks a majority for a moment: the machine may have
@@ -34,6 +36,22 @@ impl Machines {
         };
         let _ = Box::pin(directory.until_current(&self.shared.host, Instant::now() + DIRECTORY_TIMEOUT)).await;
         self.shared.host.directory.current()
+    }
+
+    /// The refusal of a call to a machine that this host does not know. It is final only if this host is not behind.
+    pub(super) async fn refuse_unknown(&self, name: &str) -> Refusal {
+        let (host, unknown) = (&self.shared.host, self.shared.host.unknown_machine(name));
+        let Some(directory) = self.replica(DIRECTORY_GROUP).filter(|_| unknown.cause == Cause::NoSuchTarget) else {
+            return unknown;
+        };
+        let is_current = directory.until_current(host, Instant::now() + UNKNOWN_TIMEOUT).await.is_ok();
+        if is_current && host.directory.current().machine(name).is_none() {
+            return unknown;
+        }
+        Refusal::new(
+            Cause::NotCaughtUp,
+            format!("this host knows no machine {name}, but may be behind: ask another host"),
+        )
     }
 
     /// Whether some machines have no replica on this host.

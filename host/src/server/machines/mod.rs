@@ -475,7 +475,7 @@ impl Machines {
     pub async fn named_for_calls(&self, name: &str) -> Result<Arc<Machine>, Refusal> {
         let state = self.directory_with(name).await;
         let Some(record) = state.machine(name) else {
-            return Err(self.shared.host.unknown_machine(name));
+            return Err(Box::pin(self.refuse_unknown(name)).await);
         };
         if !has_replica(record, self.shared.host.id()) && self.replica(record.group).is_none() {
             return Err(self.refuse_elsewhere(record));

@@ -20,12 +20,13 @@ use super::{
     head::Head,
     inside::{Inside, until},
     json,
-    methods::{Found, Methods},
+    methods::{Found, Methods, Module},
 };
 use crate::server::{
     api::{
         admission::account_of,
         aside,
+        client::other_module,
         frames::{COMPRESSED, END_OF_STREAM, Frames, PLAIN, framed, too_long},
         subscriptions::POSITION_METADATA,
     },
@@ -52,16 +53,15 @@ pub async fn answer(inside: Inside, methods: Arc<Methods>, request: Request<Body
     let call = Arc::new(Call { head, account, bytes_max, method: OnceLock::new(), failure: OnceLock::new() });
     let (deadline, is_stream) = (inside.deadline(), call.head.form.is_stream);
     let answered = match found {
-        Err(status) => status.into_http(),
+        Err(refusal) => Status::from(refusal).into_http(),
         Ok(found) => {
-            let machine = match call.take(found) {
-                Ok(machine) => machine,
+            let module = match call.take(found) {
+                Ok(module) => module,
                 Err(failure) => return failure.into_response(),
             };
             // A stream may be idle for long, if HTTP/2 probes its connection.
             let body = if is_stream && request.version == Version::HTTP_2 { body } else { inside.timed(body) };
-            let body =
-                if is_stream { call.requests(body, methods, machine) } else { call.request(body, methods, machine) };
+            let body = if is_stream { call.requests(body, module) } else { call.request(body, module) };
             inside.call(request, body).await
         }
     };
@@ -106,12 +106,21 @@ struct Call {
 }
 
 impl Call {
-    /// Takes what is known of the method. Returns the name of the machine on which it is still to be found.
-    fn take(&self, found: Found) -> Result<Option<String>, Failure> {
-        match found {
-            Found::Method(method) => self.set_method(method).map(|()| None),
-            Found::Here(machine) => Ok(Some(machine)),
-            Found::NotNeeded => self.check_form(false).map(|()| None),
+    /// Takes what is known of the method. Returns its module, if the messages need that.
+    fn take(&self, found: Found) -> Result<Option<Module>, Failure> {
+        match (found.method, &found.module) {
+            (Some(method), _) => self.set_method(method)?,
+            (None, None) => self.check_form(false)?,
+            (None, Some(_)) => {}
+        }
+        Ok(found.module)
+    }
+
+    /// Finds the method in its module, unless it is known.
+    async fn find_method(&self, module: Option<&Module>) -> Result<(), Failure> {
+        match module.filter(|_| self.method.get().is_none()) {
+            Some(module) => self.set_method(module.method(&self.head.method).await?),
+            None => Ok(()),
         }
     }
 
@@ -143,37 +152,31 @@ impl Call {
     }
 
     /// The gRPC body for a unary request.
-    fn request(self: &Arc<Self>, mut body: Body, methods: Arc<Methods>, machine: Option<String>) -> Body {
+    fn request(self: &Arc<Self>, mut body: Body, module: Option<Module>) -> Body {
         let call = self.clone();
         self.body(stream::once(async move {
             let message = match &call.head.in_url {
                 Some(message) => message.clone(),
                 None => read_whole(&mut body, call.bytes_max).await?,
             };
-            if let Some(machine) = machine {
-                call.set_method(methods.here(&machine, &call.head.method).await?)?;
-            }
-            call.for_grpc(message, call.head.compression.is_some()).await
+            call.find_method(module.as_ref()).await?;
+            call.for_grpc(message, call.head.compression.is_some(), module.as_ref()).await
         }))
     }
 
     /// The gRPC body for a stream of requests.
-    fn requests(self: &Arc<Self>, body: Body, methods: Arc<Methods>, machine: Option<String>) -> Body {
-        type Unfound = Option<(String, Arc<Methods>)>;
-        let next = |(call, mut frames, unfound): (Arc<Self>, Frames, Unfound)| async move {
-            if let Some((machine, methods)) = unfound {
-                call.set_method(methods.here(&machine, &call.head.method).await?)?;
-            }
+    fn requests(self: &Arc<Self>, body: Body, module: Option<Module>) -> Body {
+        let next = |(call, mut frames, module): (Arc<Self>, Frames, Option<Module>)| async move {
+            call.find_method(module.as_ref()).await?;
             let Some((flags, message)) = frames.next().await? else { return Ok(None) };
             if flags != PLAIN && (flags != COMPRESSED || call.head.compression.is_none()) {
                 let message = format!("a message has the flags {flags}: use 0, or 1 with `connect-content-encoding`");
                 return Err(Failure::from(Refusal::bad_call(message)));
             }
-            let message = call.for_grpc(message, flags == COMPRESSED).await?;
-            Ok(Some((message, (call, frames, None))))
+            let message = call.for_grpc(message, flags == COMPRESSED, module.as_ref()).await?;
+            Ok(Some((message, (call, frames, module))))
         };
-        let unfound = machine.map(|machine| (machine, methods));
-        self.body(stream::try_unfold((self.clone(), Frames::new(body, self.bytes_max), unfound), next))
+        self.body(stream::try_unfold((self.clone(), Frames::new(body, self.bytes_max), module), next))
     }
 
     fn body(self: &Arc<Self>, messages: impl Stream<Item = Result<Bytes, Failure>> + Send + 'static) -> Body {
@@ -184,7 +187,12 @@ impl Call {
 
     /// A request's message as gRPC has it. It is decompressed and converted in one piece of work, so that only what the
     /// client has sent waits for a turn.
-    async fn for_grpc(&self, mut message: Bytes, is_compressed: bool) -> Result<Bytes, Failure> {
+    async fn for_grpc(
+        &self,
+        mut message: Bytes,
+        is_compressed: bool,
+        module: Option<&Module>,
+    ) -> Result<Bytes, Failure> {
         let (compression, bytes_max) = (self.head.compression.filter(|_| is_compressed), self.bytes_max);
         let input = self.for_json().map(MethodDescriptor::input);
         let bytes = match (compression, &input) {
@@ -196,12 +204,20 @@ impl Call {
             if let Some(compression) = compression {
                 message = compression.expand(message, bytes_max)?;
             }
-            if let Some(input) = input {
-                message = json::to_binary(input, message)?;
-            }
-            Ok(framed(PLAIN, &message))
+            let binary = match input {
+                Some(input) => json::to_binary(input, message),
+                None => Ok(message),
+            };
+            Ok(binary.map(|message| framed(PLAIN, &message)))
         };
-        Ok(aside::run(bytes, convert).await?)
+        let converted = aside::run(bytes, convert).await?;
+        // The JSON may fit a module that the replica does not have yet.
+        if let (Err(_), Some(module)) = (&converted, module)
+            && self.method.get() != Some(&module.newest(&self.head.method).await?)
+        {
+            return Err(other_module().into());
+        }
+        Ok(converted?)
     }
 
     /// A reply as the client wants it, with the flags of its frame.
