@@ -33,7 +33,7 @@ demo-check: programs ## The same, stops by itself; fails unless everything worke
 	@$(BIN)/demo --check
 
 .PHONY: test
-test: setup fmt-check lint build ## Formatting, lints, all tests (unit, scripts, whole clusters, documentation)
+test: setup setup-nginx fmt-check lint build ## Formatting, lints, all tests (unit, scripts, whole clusters, documentation)
 	$(CARGO) test --release --workspace --no-fail-fast
 
 CHROMIUM ?= chromium
@@ -281,6 +281,17 @@ setup-prometheus:
 	  mkdir -p "$(PROMETHEUS_DIR)"; cd "$(PROMETHEUS_DIR)"; \
 	  apt-get download prometheus || { apt-get update && apt-get download prometheus; }; \
 	  if apt-cache show promtool 2>/dev/null | grep '^Package:' >/dev/null; then apt-get download promtool; fi; \
+	  for package in *.deb; do dpkg-deb --extract "$$package" .; rm "$$package"; done; \
+	fi
+
+# Like Prometheus. The tests look for it in the build folder.
+.PHONY: setup-nginx
+setup-nginx:
+	@if ! command -v nginx >/dev/null && ! test -x "$(TARGET_DIR)/nginx/usr/sbin/nginx"; then \
+	  command -v apt-get >/dev/null || { echo "Put nginx on the PATH: https://nginx.org" >&2; exit 1; }; \
+	  echo "Unpacking nginx into $(TARGET_DIR)/nginx."; \
+	  mkdir -p "$(TARGET_DIR)/nginx"; cd "$(TARGET_DIR)/nginx"; \
+	  apt-get download nginx || { apt-get update && apt-get download nginx; }; \
 	  for package in *.deb; do dpkg-deb --extract "$$package" .; rm "$$package"; done; \
 	fi
 

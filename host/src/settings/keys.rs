@@ -112,6 +112,7 @@ keys! {
     "overload.metadata_bytes_max", overload.metadata_bytes_max, size, "SIZE", "Bytes of one call's metadata";
     "overload.uploads_max", overload.uploads_max, small, "N", "Modules and backups that this host receives at a time";
     "overload.transfer_time", overload.transfer_time, duration, "TIME", "Time for a client to send a request or to read a reply, plus 1s for each 64KiB";
+    "overload.idle_time", overload.idle_time, duration, "TIME", "Time after which an idle HTTP/1.1 connection is closed; keep it above that of a load balancer";
     "overload.queue_time_max", overload.queue_time_max, duration, "TIME", "Expected time in a machine's queue above which calls of busy connections are refused";
     "overload.urgent_threads", overload.urgent_threads, boolean, "BOOL", "The threads of consensus ask for a short time slice, and for normal priority if the host's is lower; those of reads interrupt no others";
     "events.subscribers_max", events.subscribers_max, count, "N", "Subscribers of all machines on this host";

@@ -28,6 +28,9 @@ pub struct OverloadSettings {
     /// Time within which a client must send a request or read a reply. Large ones get more.
     #[serde(serialize_with = "units::serialize_duration")]
     pub transfer_time: Duration,
+    /// Time after which an HTTP/1.1 connection is closed if the head of its next request has not arrived.
+    #[serde(serialize_with = "units::serialize_duration")]
+    pub idle_time: Duration,
     /// Expected time in a machine's queue above which calls of busy connections are refused.
     #[serde(serialize_with = "units::serialize_duration")]
     pub queue_time_max: Duration,
@@ -45,6 +48,8 @@ impl Default for OverloadSettings {
             metadata_bytes_max: 16 << 10,
             uploads_max: 8,
             transfer_time: Duration::from_secs(60),
+            // Load balancers usually keep an idle connection for 60 s, and must be the ones to close it.
+            idle_time: Duration::from_secs(75),
             queue_time_max: Duration::from_millis(500),
             urgent_threads: true,
         }
@@ -66,9 +71,11 @@ impl OverloadSettings {
         let mut mistakes: Vec<_> = wrong
             .map(|(key, value, least, most)| (vec![key], format!("must be {least} to {most}, but is {value}")))
             .collect();
-        for (key, time) in
-            [("overload.transfer_time", self.transfer_time), ("overload.queue_time_max", self.queue_time_max)]
-        {
+        for (key, time) in [
+            ("overload.transfer_time", self.transfer_time),
+            ("overload.idle_time", self.idle_time),
+            ("overload.queue_time_max", self.queue_time_max),
+        ] {
             if time < Duration::from_millis(10) || time > Duration::from_secs(86_400) {
                 mistakes.push((vec![key], "must be 10ms to 24h".to_owned()));
             }

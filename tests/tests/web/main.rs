@@ -10,6 +10,7 @@ mod console;
 mod grpc;
 mod hostile;
 mod naming;
+mod proxies;
 mod wire;
 
 use anyhow::{Context, Result, ensure};

@@ -7,9 +7,12 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use http::{HeaderMap, Method, Request, Version};
+use http::{HeaderMap, Method, Request, Response, Version};
 use http_body_util::{BodyExt as _, Full};
-use hyper::client::conn::{http1, http2};
+use hyper::{
+    body::Incoming,
+    client::conn::{http1, http2},
+};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::Value;
 use telegraft_tests::{
@@ -72,7 +75,13 @@ impl Call {
             .with_context(|| format!("{path}, {version:?}"))
     }
 
-    async fn exchange(mut self, version: Version, to: SocketAddr) -> Result<Answer> {
+    async fn exchange(self, version: Version, to: SocketAddr) -> Result<Answer> {
+        let (head, body) = self.begin(version, to).await?.into_parts();
+        Ok(Answer { status: head.status.as_u16(), headers: head.headers, body: body.collect().await?.to_bytes() })
+    }
+
+    /// Sends the request, and waits only for the head of the response.
+    pub async fn begin(mut self, version: Version, to: SocketAddr) -> Result<Response<Incoming>> {
         let named = self.headers.iter().position(|(name, _)| *name == "host");
         let host = named.map_or_else(|| to.to_string(), |place| self.headers.remove(place).1);
         let mut request = Request::builder().method(self.method);
@@ -80,7 +89,7 @@ impl Call {
             request = request.header(name, value);
         }
         let (stream, body) = (TokioIo::new(TcpStream::connect(to).await?), Full::new(self.body));
-        let response = if version == Version::HTTP_2 {
+        Ok(if version == Version::HTTP_2 {
             let (mut sender, connection) = http2::handshake(TokioExecutor::new(), stream).await?;
             tokio::spawn(connection);
             sender.send_request(request.uri(format!("http://{host}{}", self.path)).body(body)?).await?
@@ -89,9 +98,7 @@ impl Call {
             tokio::spawn(connection);
             let request = request.uri(self.path).header("host", host).header("connection", "keep-alive");
             sender.send_request(request.body(body)?).await?
-        };
-        let (head, body) = response.into_parts();
-        Ok(Answer { status: head.status.as_u16(), headers: head.headers, body: body.collect().await?.to_bytes() })
+        })
     }
 }
 

@@ -1,10 +1,12 @@
 //! Converts refusals to gRPC statuses; no other file creates one. A status has the refusal's code and message, and a
 //! `google.rpc.ErrorInfo` with the reason, the leader, and whether a write was applied. That of an overload also
-//! says when to try again. Every status is short enough for all clients.
+//! says when to try again. Every status is short enough for all clients, and is cut further for proxies if it leaves in
+//! headers.
 
 use std::{collections::HashMap, time::Duration};
 
 use http::HeaderMap;
+use prost::Message as _;
 use telegraft_ports::cut;
 use tonic::Status;
 use tonic_types::{ErrorDetails, StatusExt as _};
@@ -15,8 +17,12 @@ use crate::server::state::refusal::{APPLIED_KEY, Applied, Cause, DOMAIN, LEADER_
 /// RESOURCE_EXHAUSTED instead of a longer status; the rest is for the transport's own headers.
 const HEADER_BYTES_MAX: usize = 7 << 10;
 
-/// Size of a message and details together that fits however they are encoded, in bytes.
-const SHORT_BYTES_MAX: usize = 2 << 10;
+/// Maximum size of a status' headers on the way to a client, in bytes. nginx has 4 KiB for all headers of a response, and
+/// answers 502 if they need more; the rest is for the others, such as those of CORS.
+const PROXIED_BYTES_MAX: usize = 3_328;
+
+/// Size of a message and details together that fits both limits however they are encoded, in bytes.
+const SHORT_BYTES_MAX: usize = 768;
 
 /// Number of bytes that HTTP/2 counts for a header in addition to its name and value (RFC 9113, section 6.5.2).
 pub const HEADER_BYTES_EACH: usize = 32;
@@ -42,7 +48,7 @@ impl From<Refusal> for Status {
             }
             details
         });
-        let mut status = fitting(&message, |message| match &details {
+        let mut status = fitting(&message, HEADER_BYTES_MAX, |message| match &details {
             Some(details) => Self::with_error_details(cause.code(), message, details.clone()),
             None => Self::new(cause.code(), message),
         });
@@ -57,12 +63,26 @@ impl From<Refusal> for Status {
     }
 }
 
-/// Creates a status with the message, shortened if the headers would exceed [`HEADER_BYTES_MAX`]. The headers contain
+/// Shortens the message of the status in the headers or trailers of a response, so that they pass through a proxy.
+pub fn fit_for_proxies(headers: &mut HeaderMap) {
+    let bytes = |name| headers.get(name).map_or(0, |value: &http::HeaderValue| value.len());
+    let is_long = bytes(Status::GRPC_MESSAGE) + bytes(Status::GRPC_STATUS_DETAILS) > SHORT_BYTES_MAX;
+    let Some(long) = is_long.then(|| Status::from_header_map(headers)).flatten() else { return };
+    let details = tonic_types::pb::Status::decode(long.details()).ok().filter(|_| !long.details().is_empty());
+    let short = fitting(long.message(), PROXIED_BYTES_MAX, |message| {
+        let details = details.clone().map(|details| tonic_types::pb::Status { message: message.clone(), ..details });
+        Status::with_details(long.code(), message, details.map(|all| all.encode_to_vec()).unwrap_or_default().into())
+    });
+    // Only metadata could fail, and this status has none.
+    let _ = short.add_header(headers);
+}
+
+/// Creates a status with the message, shortened if the headers would exceed `bytes_max`. The headers contain
 /// the message twice, percent-encoded and in the details, and clients expect both to be equal, so one character takes
 /// up to 13 bytes.
-fn fitting(message: &str, status: impl Fn(String) -> Status) -> Status {
-    let fits = |status: &Status| header_bytes(status) <= HEADER_BYTES_MAX;
-    if message.len() <= HEADER_BYTES_MAX {
+fn fitting(message: &str, bytes_max: usize, status: impl Fn(String) -> Status) -> Status {
+    let fits = |status: &Status| header_bytes(status) <= bytes_max;
+    if message.len() <= bytes_max {
         let whole = status(message.to_owned());
         let is_short = message.len() + whole.details().len() <= SHORT_BYTES_MAX;
         if is_short || fits(&whole) {
@@ -70,7 +90,7 @@ fn fitting(message: &str, status: impl Fn(String) -> Status) -> Status {
         }
     }
     let beginning = |bytes: usize| status(format!("{}…", cut(message, bytes)));
-    let (mut short, mut long) = (0, message.len().min(HEADER_BYTES_MAX));
+    let (mut short, mut long) = (0, message.len().min(bytes_max));
     while long - short > 1 {
         let middle = short.midpoint(long);
         if fits(&beginning(middle)) {
@@ -82,20 +102,32 @@ fn fitting(message: &str, status: impl Fn(String) -> Status) -> Status {
     beginning(short)
 }
 
-/// The size of a status' headers, in bytes, as HTTP/2 counts it.
+/// The size of a status' headers, in bytes: at least what HTTP/2 counts, and what it sends.
 fn header_bytes(status: &Status) -> usize {
     let mut headers = HeaderMap::new();
     match status.add_header(&mut headers) {
-        Ok(()) => headers.iter().map(|(name, value)| name.as_str().len() + value.len() + HEADER_BYTES_EACH).sum(),
+        Ok(()) => headers
+            .iter()
+            .map(|(name, value)| name.as_str().len() + sent_bytes(value.as_bytes()) + HEADER_BYTES_EACH)
+            .sum(),
         Err(_) => usize::MAX,
     }
+}
+
+/// An upper bound of a value's size in HTTP/2. Its Huffman code (RFC 7541, appendix B) makes rare characters longer.
+fn sent_bytes(value: &[u8]) -> usize {
+    let bits = |byte: &u8| match byte {
+        b'\\' => 19,
+        _ if byte.is_ascii_alphanumeric() || b" %&*,-./:;=_".contains(byte) => 8,
+        _ => 15,
+    };
+    value.iter().map(bits).sum::<usize>().div_ceil(8)
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
 
-    use prost::Message as _;
     use tonic::Code;
 
     use super::*;

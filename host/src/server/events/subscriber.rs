@@ -1,7 +1,12 @@
 //! [`Subscriber`]: one subscription on this host. It reads the database up to the index from which the hub has its entries, and
 //! then takes them from the hub. Where both overlap, its position drops the duplicates.
 
-use std::{future::poll_fn, mem, sync::Arc, time::Instant};
+use std::{
+    future::poll_fn,
+    mem,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use telegraft_machine::{Position, Subscription};
 use telegraft_raft::Index;
@@ -15,6 +20,10 @@ use crate::server::state::{
     refusal::{Cause, POSITION_KEY, Refusal},
     subscribers::Seat,
 };
+
+/// Time without events or progress after which the position is reported again. Proxies end a stream that is silent for long,
+/// most of them after 60 s.
+const SILENCE_MAX: Duration = Duration::from_secs(12);
 
 /// A subscription that has begun. It ends when this is dropped.
 pub struct Subscriber {
@@ -65,20 +74,21 @@ impl Subscriber {
         self.hub.stored.origin()
     }
 
-    /// Waits for the next events. If there are none, returns an empty list about every eight seconds, provided that
-    /// [`Self::position`] has moved. Dropping the future loses no event.
+    /// Waits for the next events. If there are none, returns an empty list about every eight seconds if
+    /// [`Self::position`] has moved, and half as often otherwise. Dropping the future loses no event.
     ///
     /// # Errors
     ///
     /// Returns the refusal that ends the subscription. It can be resumed after [`Self::position`], unless the cause is
     /// [`Cause::PositionTooOld`]. A caller that lets events wait for `events.slow_time` gets [`Cause::SubscriberTooSlow`].
     pub async fn next(&mut self) -> Result<Vec<Event>, Refusal> {
+        let begun = Instant::now();
         loop {
             if !self.ready.is_empty() {
                 break;
             }
             match self.step().await {
-                Ok(true) if self.subscription.position() > self.position => break,
+                Ok(true) if self.subscription.position() > self.position || begun.elapsed() >= SILENCE_MAX => break,
                 Ok(_) if self.ready.is_empty() => tokio::task::yield_now().await,
                 Ok(_) => {}
                 Err(refusal) => return Err(refusal.with_metadata(POSITION_KEY, self.position)),

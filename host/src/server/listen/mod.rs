@@ -7,7 +7,7 @@ mod handshakes;
 mod incoming;
 mod remote;
 
-use std::{convert::Infallible, net::SocketAddr, os::fd::AsFd as _, time::Duration};
+use std::{convert::Infallible, net::SocketAddr, os::fd::AsFd as _, pin::pin, time::Duration};
 
 use anyhow::Context as _;
 use axum::{
@@ -15,14 +15,25 @@ use axum::{
     middleware::{Next, from_fn},
     response::IntoResponse as _,
 };
+use futures::StreamExt as _;
 use http::{Request, Response, StatusCode, Version};
+use hyper::service::service_fn;
+use hyper_util::{
+    rt::{TokioExecutor, TokioIo, TokioTimer},
+    server::conn::auto::Builder,
+};
 use tokio::{
     net::{TcpListener, TcpSocket},
     sync::watch,
 };
-use tonic::{body::Body, service::Routes, transport::Server};
-use tower::Service;
+use tonic::{
+    body::Body,
+    service::Routes,
+    transport::{Server, server::Connected as _},
+};
+use tower::{Service, ServiceExt as _};
 
+use self::incoming::Connection;
 pub use self::{
     incoming::{Incoming, Silence},
     remote::Remote,
@@ -71,7 +82,8 @@ pub async fn bind(address: SocketAddr, key: &str) -> anyhow::Result<TcpListener>
     Ok(listener)
 }
 
-/// Serves clients until the host stops.
+/// Serves clients until the host stops, and then until their calls have ended. Uses hyper directly: tonic's server has a
+/// fixed idle time for HTTP/1.1, which is shorter than that of load balancers.
 ///
 /// # Errors
 ///
@@ -80,21 +92,62 @@ pub async fn serve_clients<S>(incoming: Incoming, routes: S, stopped: Stopped) -
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send> + Clone + Send + 'static,
 {
-    Server::builder()
-        // For Connect and gRPC-Web. The transport closes a connection on which the head of a request takes 30 s to arrive.
-        .accept_http1(!incoming.is_for_peers())
+    let (builder, closing) = (client_transport(&incoming), watch::Sender::new(()));
+    // The port is closed at the end of this block.
+    {
+        let mut connections = pin!(incoming.into_stream().take_until(until(stopped)));
+        while let Some(connection) = connections.next().await {
+            let connection = connection.context("the client API failed")?;
+            tokio::spawn(serve_client(builder.clone(), connection, routes.clone(), closing.subscribe()));
+        }
+    }
+    closing.send_replace(());
+    closing.closed().await;
+    Ok(())
+}
+
+fn client_transport(incoming: &Incoming) -> Builder<TokioExecutor> {
+    let (mut builder, settings) = (Builder::new(TokioExecutor::new()), &incoming.bounds().settings);
+    // This time begins when the previous response has been sent.
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(settings.idle_time);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
         // Far more than the window of one stream. A stream that is not read for a while must neither block the other calls
         // of its connection, nor exceed the transport's limit of small unread frames, which grows with this window.
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_concurrent_streams(u32::try_from(incoming.bounds().settings.streams_max).unwrap_or(u32::MAX))
-        .http2_max_header_list_size(header_bytes_max(&incoming))
+        .max_concurrent_streams(u32::try_from(settings.streams_max).unwrap_or(u32::MAX))
+        .max_header_list_size(header_bytes_max(incoming))
         // A client that vanished without closing its connection must not hold it forever.
-        .http2_keepalive_interval(Some(CLIENT_KEEP_ALIVE))
-        .http2_keepalive_timeout(Some(CLIENT_KEEP_ALIVE))
-        .http2_max_pending_accept_reset_streams(Some(CANCELED_CALLS_MAX))
-        .serve_with_incoming_shutdown(routes, incoming.into_stream(), until(stopped))
-        .await
-        .context("the client API failed")
+        .keep_alive_interval(CLIENT_KEEP_ALIVE)
+        .keep_alive_timeout(CLIENT_KEEP_ALIVE)
+        .max_pending_accept_reset_streams(CANCELED_CALLS_MAX)
+        // A connection may last for months, so the streams that the host resets on it are not counted.
+        .max_local_error_reset_streams(None);
+    if incoming.is_for_peers() { builder.http2_only() } else { builder }
+}
+
+/// Serves one connection. After a change of `closing`, it takes no new calls.
+async fn serve_client<S>(builder: Builder<TokioExecutor>, connection: Connection, routes: S, mut closing: Stopped)
+where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send> + Clone + Send + 'static,
+{
+    let remote = connection.connect_info();
+    let answer = service_fn(move |mut request: Request<hyper::body::Incoming>| {
+        request.extensions_mut().insert(remote.clone());
+        routes.clone().oneshot(request.map(Body::new))
+    });
+    let mut served = pin!(builder.serve_connection(TokioIo::new(connection), answer));
+    let ended = tokio::select! {
+        ended = &mut served => ended,
+        _ = closing.changed() => {
+            served.as_mut().graceful_shutdown();
+            served.await
+        }
+    };
+    if let Err(error) = ended {
+        tracing::debug!(%error, "a client's connection has failed");
+    }
 }
 
 /// Serves the other hosts. Runs until the future is dropped.

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status, body::Body};
 
 use super::{
-    failure::{Failure, response},
+    failure::{Failure, response, unbuffered},
     head::Head,
     inside::{Inside, until},
     json,
@@ -306,7 +306,7 @@ impl Replies {
             Some((framed(END_OF_STREAM, end.to_string().as_bytes()), None))
         };
         let frames = stream::unfold(Some(self), next).fuse().map(|frame| Ok::<_, Status>(Frame::data(frame)));
-        let mut response = response(form.content_type, Body::new(StreamBody::new(frames)));
+        let mut response = unbuffered(response(form.content_type, Body::new(StreamBody::new(frames))));
         if let Some(accepted) = accepted {
             response.headers_mut().insert(form.encoding_header(), HeaderValue::from_static(accepted.name()));
         }

@@ -109,3 +109,9 @@ pub fn response(content_type: &'static str, body: Body) -> Response<Body> {
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
 }
+
+/// Tells nginx to pass on each part of a response at once. By default it collects them, so that no event would arrive.
+pub fn unbuffered(mut response: Response<Body>) -> Response<Body> {
+    response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
+    response
+}

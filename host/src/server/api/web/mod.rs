@@ -28,18 +28,25 @@ use std::{
     time::Duration,
 };
 
-use futures::FutureExt as _;
+use futures::{FutureExt as _, TryFutureExt as _};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
+use http_body_util::BodyExt as _;
 use tokio::time::Instant;
-use tonic::{body::Body, metadata::MetadataMap};
+use tonic::{Status, body::Body, metadata::MetadataMap};
 use tonic_web::GrpcWebLayer;
 use tower::{Layer as _, Service, service_fn};
 
-use self::{browsers::Browsers, failure::Failure, inside::Inside, methods::Methods};
+use self::{
+    browsers::Browsers,
+    failure::{Failure, unbuffered},
+    inside::{Inside, until},
+    methods::Methods,
+};
 use super::{
     admission::{self, account_of, header_bytes},
     front::{Answer, Front},
-    request::{message_bytes_max, timeout},
+    request::{message_bytes_max, timeout, timeout_in},
+    status::fit_for_proxies,
 };
 use crate::{
     server::{machines::Machines, state::bounds::Bound},
@@ -115,10 +122,33 @@ impl Web {
         let inside = Inside { timeout: timeout(&MetadataMap::from_headers(request.headers().clone())), ..inside };
         let grpc = service_fn(|request: Request<Body>| -> Answer {
             let (head, body) = request.into_parts();
-            inside.clone().call(head, inside.timed(body)).map(Ok).boxed()
+            inside.clone().call(head, inside.timed(body)).map(for_proxies).map(Ok).boxed()
         });
-        GrpcWebLayer::new().layer(grpc).call(request).boxed()
+        GrpcWebLayer::new().layer(grpc).call(request).map_ok(unbuffered).boxed()
     }
+
+    /// Answers a gRPC request.
+    fn pass_on(&self, request: Request<Body>) -> Answer {
+        let deadline = timeout_in(request.headers()).and_then(|time| Instant::now().checked_add(time));
+        let answer = until(deadline, self.front.call(request));
+        answer.map(|answer| answer.unwrap_or_else(|late| Ok(late.into_http())).map(for_proxies)).boxed()
+    }
+}
+
+/// Makes the status of a response short enough for proxies, in its headers or its trailers.
+fn for_proxies(mut response: Response<Body>) -> Response<Body> {
+    if response.headers().contains_key(Status::GRPC_STATUS) {
+        fit_for_proxies(response.headers_mut());
+        return response;
+    }
+    response.map(|body| {
+        Body::new(body.map_frame(|mut frame| {
+            if let Some(trailers) = frame.trailers_mut() {
+                fit_for_proxies(trailers);
+            }
+            frame
+        }))
+    })
 }
 
 impl Service<Request<Body>> for Web {
@@ -132,7 +162,7 @@ impl Service<Request<Body>> for Web {
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         if is_grpc(&request) {
-            admission::early::refuse(&mut request).unwrap_or_else(|| self.front.call(request))
+            admission::early::refuse(&mut request).unwrap_or_else(|| self.pass_on(request))
         } else {
             admission::translated(request, |request| self.answer(request))
         }
