@@ -107,6 +107,14 @@ async fn a_wrong_request_is_told_what_is_wrong() -> Result<()> {
             ensure!(info["metadata"]["applied"] == "no", "{words}: {info}");
         }
     }
+    for (name, value, code, words) in [
+        ("connect-content-encoding", "br", unimplemented, "use gzip, zstd or identity"),
+        ("connect-timeout-ms", "-1", invalid, "connect-timeout-ms"),
+        ("connect-protocol-version", "2", invalid, "must be 1"),
+    ] {
+        let watch = Call::post("/telegraft.v1.Events/Watch", STREAM, stream_of([json!({})]));
+        checked(&watch.with(name, value).send(host).await?.streamed()?.1["error"], code, words)?;
+    }
     ensure!(valid.send(host).await?.reply()? == json!({"version": "1"}), "one of them was applied");
     cluster.passed()
 }

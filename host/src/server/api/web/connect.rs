@@ -17,7 +17,7 @@ use tonic::{Code, Status, body::Body};
 
 use super::{
     failure::{Failure, response, unbuffered},
-    head::Head,
+    head::{Form, Head},
     inside::{Inside, until},
     json,
     methods::{Found, Methods, Module},
@@ -42,7 +42,7 @@ pub async fn answer(inside: Inside, methods: Arc<Methods>, request: Request<Body
     let read = Head::read(&request).and_then(|head| Ok((head, account_of(&request.extensions)?.clone())));
     let (head, account) = match read {
         Ok(read) => read,
-        Err(failure) => return failure.into_response(),
+        Err(failure) => return unread(failure, Form::of_stream(&request)),
     };
     for of_grpc in ["grpc-encoding", "grpc-accept-encoding", "grpc-timeout"] {
         request.headers.remove(of_grpc);
@@ -81,6 +81,15 @@ pub async fn answer(inside: Inside, methods: Arc<Methods>, request: Request<Body
     }
     let mut response = if is_stream { replies.stream() } else { replies.single().await };
     pass_metadata(&answered.headers, response.headers_mut());
+    response
+}
+
+/// The response to a request whose head is wrong. If that is a `stream`, its client looks for the error in the last message.
+fn unread(failure: Failure, stream: Option<Form>) -> Response<Body> {
+    let Some(form) = stream else { return failure.into_response() };
+    let end = framed(END_OF_STREAM, json!({"error": failure.to_json()}).to_string().as_bytes());
+    let mut response = response(form.content_type, Body::new(Full::new(end)));
+    response.headers_mut().insert(form.accept_header(), HeaderValue::from_static("zstd, gzip"));
     response
 }
 

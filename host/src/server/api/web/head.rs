@@ -33,13 +33,19 @@ const FORMS: [Form; 4] = [
 ];
 
 impl Form {
+    /// The form of a request that is a stream, whatever is wrong with its other headers.
+    pub fn of_stream(request: &Parts) -> Option<Self> {
+        let form = form_of(request.headers.get("content-type")?.to_str().ok()?).ok()?;
+        (form.is_stream && request.method == Method::POST && method_in(request.uri.path()).is_ok()).then_some(form)
+    }
+
     /// The header that names the compression of messages.
     pub fn encoding_header(self) -> &'static str {
         if self.is_stream { "connect-content-encoding" } else { "content-encoding" }
     }
 
     /// The header that lists the compressions that the client accepts.
-    fn accept_header(self) -> &'static str {
+    pub fn accept_header(self) -> &'static str {
         if self.is_stream { "connect-accept-encoding" } else { "accept-encoding" }
     }
 }
