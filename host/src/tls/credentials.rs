@@ -7,7 +7,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, anyhow, ensure};
 use rustls::{
     ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig, SignatureScheme,
     client::{
@@ -169,7 +169,14 @@ fn for_grpc(mut config: ClientConfig) -> Arc<ClientConfig> {
 
 fn presented(cert: &Pem, key: &Pem) -> anyhow::Result<Arc<SingleCertAndKey>> {
     let (cert_path, key_path) = (cert.path.display(), key.path.display());
-    match CertifiedKey::from_der(cert.certificates()?, key.key()?, &provider()) {
+    let (certificates, provider) = (cert.certificates()?, provider());
+    // The library's error names ECDSA as a whole, also for a curve that it lacks.
+    ensure!(
+        provider.key_provider.load_private_key(key.key()?).is_ok(),
+        "the key {key_path} is damaged, or of a kind that cannot be used: use ECDSA with P-256 or P-384, Ed25519, or RSA with \
+         2048 to 4096 bits"
+    );
+    match CertifiedKey::from_der(certificates, key.key()?, &provider) {
         Ok(certified) => Ok(Arc::new(certified.into())),
         Err(Error::InconsistentKeys(_)) => Err(anyhow!("{key_path} is not the key of the certificate {cert_path}")),
         Err(error) => Err(error).with_context(|| format!("{cert_path} with the key {key_path} cannot be used")),

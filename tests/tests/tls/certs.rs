@@ -7,6 +7,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde_json::Value;
 use telegraft_tests::{
     command::telegraft,
@@ -53,7 +54,16 @@ async fn a_host_does_not_start_with_files_that_are_wrong_or_unsafe() -> Result<(
     let (folder, ports) = (tempfile::tempdir()?, PortBlock::reserve()?);
     let (root, data, at) = (folder.path().join("certs"), folder.path().join("data"), ports.addresses(1));
     certs(&root, &["create"]).await?.json()?;
+    // SEC 1: the version, a private key of 66 bytes, and the name of the curve P-521.
+    let p521 =
+        STANDARD.encode([&[0x30, 80, 2, 1, 1, 4, 66][..], &[1; 66], &[0xa0, 7, 6, 5, 0x2b, 0x81, 4, 0, 0x23]].concat());
+    fs::write(
+        root.join("p521.key"),
+        format!("-----BEGIN EC PRIVATE KEY-----\n{p521}\n-----END EC PRIVATE KEY-----\n"),
+    )?;
+    fs::set_permissions(root.join("p521.key"), fs::Permissions::from_mode(0o600))?;
     for (flag, file, why) in [
+        ("--tls-client-key", "p521.key", "P-256 or P-384"),
         ("--tls-peer-ca", "client-ca.pem", "do not accept"),
         ("--tls-client-ca", "peer-ca.pem", "a client could join the cluster"),
         ("--tls-client-ca", "client-ca.key", "has no certificate"),
