@@ -20,8 +20,10 @@ pub struct AccessSettings {
     pub jwt_keys_file: PathBuf,
     /// The claim `iss` that a JWT must have.
     pub jwt_issuer: String,
-    /// The claim `aud` that a JWT must have.
+    /// The audience that a JWT must have.
     pub jwt_audience: String,
+    /// Name of the claim with the audience. Empty: `aud`.
+    pub jwt_audience_claim: String,
     /// Grants of every valid JWT.
     pub jwt_grants: Vec<String>,
     /// Name of the claim with further grants. Empty: a JWT has no grants of its own.

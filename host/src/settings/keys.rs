@@ -85,7 +85,8 @@ keys! {
     "access.admin_certificates", access.admin_certificates, texts, "NAME,…", "Common names of client certificates that have the role admin";
     "access.jwt_keys_file", access.jwt_keys_file, path, "FILE", "File with the public keys that may sign JWTs (JWKS); empty: JWTs are not accepted";
     "access.jwt_issuer", access.jwt_issuer, text, "TEXT", "The claim iss that a JWT must have";
-    "access.jwt_audience", access.jwt_audience, text, "TEXT", "The claim aud that a JWT must have";
+    "access.jwt_audience", access.jwt_audience, text, "TEXT", "The audience that a JWT must have";
+    "access.jwt_audience_claim", access.jwt_audience_claim, text, "NAME", "The claim of a JWT that has the audience, such as client_id; empty: aud";
     "access.jwt_grants", access.jwt_grants, texts, "GRANT,…", "Grants of every valid JWT";
     "access.jwt_grants_claim", access.jwt_grants_claim, text, "NAME", "The claim of a JWT that has further grants; empty: none";
     "access.jwt_claims", access.jwt_claims, texts, "NAME,…", "The claims of a JWT that modules see";

@@ -111,12 +111,26 @@ impl Keys {
             _ => return Err("several keys of this host fit it: each key and each JWT needs a `kid`".into()),
         };
         let mut validation = Validation::new(header.alg);
-        validation.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
+        validation.set_required_spec_claims(&["exp", "iss", "sub"]);
         validation.set_issuer(&[&settings.jwt_issuer]);
-        validation.set_audience(&[&settings.jwt_audience]);
-        (validation.validate_nbf, validation.leeway) = (true, LEEWAY_S);
+        (validation.validate_aud, validation.validate_nbf, validation.leeway) = (false, true, LEEWAY_S);
         let verified = jsonwebtoken::decode(jwt, &key.public, &validation);
-        verified.map(|verified| verified.claims).map_err(|error| explain(&error, settings))
+        let claims = verified.map_err(|error| explain(&error, settings))?.claims;
+        check_audience(&claims, settings).map(|()| claims)
+    }
+}
+
+/// Checks that a JWT is meant for this cluster. The library could look only at `aud`.
+fn check_audience(claims: &Map<String, Value>, settings: &AccessSettings) -> Result<(), String> {
+    let name = if settings.jwt_audience_claim.is_empty() { "aud" } else { &settings.jwt_audience_claim };
+    let named = match claims.get(name) {
+        Some(Value::Array(list)) if list.iter().all(Value::is_string) => list.as_slice(),
+        Some(one @ Value::String(_)) => std::slice::from_ref(one),
+        _ => return Err(format!("its `{name}` is missing or malformed (access.jwt_audience_claim)")),
+    };
+    match named.iter().any(|one| *one == settings.jwt_audience) {
+        true => Ok(()),
+        false => Err(format!("its `{name}` is not {:?}", settings.jwt_audience)),
     }
 }
 
@@ -126,7 +140,6 @@ fn explain(error: &Error, settings: &AccessSettings) -> String {
         ErrorKind::ExpiredSignature => "it has expired".into(),
         ErrorKind::ImmatureSignature => "it is not valid yet (`nbf`)".into(),
         ErrorKind::InvalidIssuer => format!("its `iss` is not {:?}", settings.jwt_issuer),
-        ErrorKind::InvalidAudience => format!("its `aud` is not {:?}", settings.jwt_audience),
         ErrorKind::MissingRequiredClaim(claim) | ErrorKind::InvalidClaimFormat(claim) => {
             format!("its `{claim}` is missing or malformed")
         }
@@ -167,4 +180,45 @@ fn identity_of(claims: &Map<String, Value>, settings: &AccessSettings) -> Result
         claims: passed,
         expires_us: expires_s.saturating_add(LEEWAY_S).saturating_mul(1_000_000),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
+    use ring::signature::{Ed25519KeyPair, KeyPair as _};
+    use serde_json::json;
+
+    use super::*;
+
+    /// Verifies a JWT with these further claims, for the audience `app` in `claim`.
+    fn verify(claim: &str, mut claims: Value) -> Result<(), String> {
+        let pair = Ed25519KeyPair::from_seed_unchecked(&[7; 32]).unwrap();
+        let set = json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": BASE64.encode(pair.public_key())}]});
+        (claims["iss"], claims["sub"], claims["exp"]) = ("issuer".into(), "ada".into(), u32::MAX.into());
+        let signed = [json!({"alg": "EdDSA"}), claims].map(|part| BASE64.encode(part.to_string())).join(".");
+        let jwt = format!("{signed}.{}", BASE64.encode(pair.sign(signed.as_bytes())));
+        let settings = AccessSettings {
+            jwt_issuer: "issuer".into(),
+            jwt_audience: "app".into(),
+            jwt_audience_claim: claim.into(),
+            ..AccessSettings::default()
+        };
+        Keys::parse(&set.to_string()).unwrap().verify(&jwt, &settings).map(drop)
+    }
+
+    #[test]
+    fn the_audience_counts_only_in_the_claim_that_is_set() {
+        assert_eq!(verify("", json!({"aud": ["other", "app"]})), Ok(()));
+        assert_eq!(verify("client_id", json!({"client_id": "app"})), Ok(()));
+        assert_eq!(verify("client_id", json!({"client_id": "app", "aud": "an API"})), Ok(()));
+        for (claim, claims, words) in [
+            ("", json!({"client_id": "app"}), "`aud` is missing"),
+            ("", json!({"aud": []}), "`aud` is not"),
+            ("client_id", json!({"aud": "app"}), "`client_id` is missing"),
+            ("client_id", json!({"client_id": "other", "aud": "app"}), "`client_id` is not"),
+        ] {
+            let why = verify(claim, claims).unwrap_err();
+            assert!(why.contains(words), "{why}");
+        }
+    }
 }
