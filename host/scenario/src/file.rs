@@ -554,7 +554,7 @@ fn json(value: Option<&toml::Value>) -> anyhow::Result<Option<Value>> {
     match value {
         None => Ok(None),
         Some(toml::Value::String(text)) => {
-            serde_json::from_str(text).map(Some).with_context(|| format!("{text:?} is not JSON"))
+            telegraft_json::to_value(text).map(Some).with_context(|| format!("{text:?} is not JSON"))
         }
         Some(value) => Ok(Some(plain(value))),
     }
@@ -564,6 +564,10 @@ fn plain(value: &toml::Value) -> Value {
     match value {
         toml::Value::String(text) => Value::String(text.clone()),
         toml::Value::Integer(number) => Value::from(*number),
+        // JSON has no such numbers, so protobuf has them as texts.
+        toml::Value::Float(number) if number.is_nan() => "NaN".into(),
+        toml::Value::Float(f64::INFINITY) => "Infinity".into(),
+        toml::Value::Float(f64::NEG_INFINITY) => "-Infinity".into(),
         toml::Value::Float(number) => Value::from(*number),
         toml::Value::Boolean(truth) => Value::Bool(*truth),
         toml::Value::Datetime(time) => Value::String(time.to_string()),

@@ -1,7 +1,6 @@
 //! A module and its service. Converts between JSON and protobuf with the descriptors that the module contains.
 
 use bytes::Bytes;
-use prost::Message as _;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, SerializeOptions};
 use serde_json::Value;
 use telegraft_ports::{Advised, Digest};
@@ -111,8 +110,8 @@ impl Method {
     /// # Errors
     /// Fails if the JSON does not match the message. The error's advice lists the message's fields.
     pub fn encode(&self, request: &Value) -> Result<Bytes, Failure> {
-        match DynamicMessage::deserialize(self.input.clone(), request) {
-            Ok(message) => Ok(message.encode_to_vec().into()),
+        match telegraft_json::to_binary(&self.input, request.to_string().as_bytes()) {
+            Ok(message) => Ok(message.into()),
             Err(error) => {
                 let fields: Vec<String> = self.input.fields().map(|field| field.json_name().to_owned()).collect();
                 let advice = if fields.is_empty() {

@@ -296,5 +296,19 @@ async fn every_form_of_message_has_its_json() -> Result<()> {
     });
     let mirrored = Call::json("/Odd_Names.V1.Users/Create", &shapes).send(host).await?.reply()?;
     ensure!(mirrored == shapes, "{mirrored}");
+
+    let extremes = r#"{"float": 3.4028235e38, "int64": "1e3", "uint64": 1.8446744073709551615e19}"#;
+    let mirrored = Call::post("/Odd_Names.V1.Users/Create", "application/json", extremes).send(host).await?.reply()?;
+    let printed = at(cluster.client(1)?, &["--json", "call", "Odd_Names.V1.Users/Create", extremes]).await?.json()?;
+    for reply in [&mirrored, &printed["reply"]] {
+        ensure!(reply["float"].as_f64().map(|float| float as f32) == Some(f32::MAX), "{reply}");
+        ensure!(reply["int64"] == "1000" && reply["uint64"] == "18446744073709551615", "{reply}");
+    }
+
+    // A retry is recognized by its bytes, whose order a map does not prescribe.
+    let numbers: serde_json::Map<_, _> = (0..20).map(|key| (key.to_string(), json!("1"))).collect();
+    let write = Call::json("/Odd_Names.V1.Users/Create", &json!({"numbers": numbers}));
+    let write = write.with("telegraft-client-id", "a").with("telegraft-request-id", "1");
+    ensure!(write.clone().send(host).await?.reply()? == write.send(host).await?.reply()?);
     cluster.passed()
 }

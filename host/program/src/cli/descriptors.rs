@@ -1,7 +1,6 @@
 //! Converts between JSON and protobuf with the descriptors that a module contains.
 
 use bytes::Bytes;
-use prost::Message;
 use prost_reflect::{
     DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, MethodDescriptor, SerializeOptions,
 };
@@ -157,7 +156,7 @@ impl Method {
     ///
     /// Fails if the JSON does not match the message. The error lists the message's fields.
     pub fn encode(&self, json: &str) -> Result<Bytes, Failure> {
-        let wrong = |error: serde_json::Error| {
+        let wrong = |error: telegraft_json::Mismatch| {
             let fields: Vec<String> = self.input.fields().map(|field| field.json_name().to_owned()).collect();
             let fields = if fields.is_empty() { "none".to_owned() } else { fields.join(", ") };
             Failure::usage(format!(
@@ -165,10 +164,7 @@ impl Method {
                 self.input.full_name()
             ))
         };
-        let mut reader = serde_json::Deserializer::from_str(json);
-        let message = DynamicMessage::deserialize(self.input.clone(), &mut reader).map_err(wrong)?;
-        reader.end().map_err(wrong)?;
-        Ok(message.encode_to_vec().into())
+        telegraft_json::to_binary(&self.input, json.as_bytes()).map(Bytes::from).map_err(wrong)
     }
 
     /// Decodes a reply to JSON, including fields with default values.
@@ -205,6 +201,7 @@ impl Method {
 
 #[cfg(test)]
 mod tests {
+    use prost::Message as _;
     use prost_reflect::prost_types::{FileDescriptorSet, ServiceDescriptorProto};
     use telegraft_proto::chat::{FILE_DESCRIPTOR_SET, GetMessagesReply, SendMessageReply, SendMessageRequest};
 

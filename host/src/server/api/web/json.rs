@@ -4,7 +4,6 @@
 use std::io::{self, Write};
 
 use bytes::Bytes;
-use prost::Message as _;
 use prost_reflect::{Cardinality, DescriptorPool, DynamicMessage, Kind, MessageDescriptor};
 use serde::Serialize as _;
 use serde_json::ser::Formatter;
@@ -12,7 +11,7 @@ use serde_json::ser::Formatter;
 use crate::server::state::refusal::{Cause, Refusal};
 
 /// Maximum number of objects inside each other in a reply. The decoder has the same limit, but begins to count again inside
-/// each `google.protobuf.Any`, so it does not protect the stack. `serde_json` limits the depth of requests.
+/// each `google.protobuf.Any`, so it does not protect the stack. `telegraft_json` limits the depth of requests.
 const DEPTH_MAX: usize = 100;
 /// Maximum size of a reply as JSON, in bytes. JSON repeats the names of fields, which a module chooses.
 const REPLY_BYTES_MAX: usize = 64 << 20;
@@ -53,16 +52,14 @@ pub fn to_binary(message: MessageDescriptor, json: Bytes) -> Result<Bytes, Refus
     if json.is_empty() {
         return Ok(json);
     }
-    let mut reader = serde_json::Deserializer::from_slice(&json);
-    let read = DynamicMessage::deserialize(message.clone(), &mut reader);
-    let read = read.and_then(|read| reader.end().map(|()| read)).map_err(|error| {
+    let read = telegraft_json::to_binary(&message, &json).map_err(|error| {
         let fields = message.fields().take(FIELDS_LISTED_MAX);
         let mut fields: Vec<String> = fields.map(|field| field.json_name().to_owned()).collect();
         fields.extend((message.fields().len() > FIELDS_LISTED_MAX).then(|| "…".to_owned()));
         let what = format!("the JSON does not match {} {{{}}}", message.full_name(), fields.join(", "));
         Refusal::bad_call(what).caused_by(error)
     })?;
-    Ok(read.encode_to_vec().into())
+    Ok(read.into())
 }
 
 /// Converts a reply to JSON. Fields with default values are left out.
@@ -121,6 +118,7 @@ impl Formatter for Depth {
 
 #[cfg(test)]
 mod tests {
+    use prost::Message as _;
     use prost_reflect::prost_types::{
         Any, DescriptorProto, FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet, MessageOptions,
         field_descriptor_proto::{Label, Type},

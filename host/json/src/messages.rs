@@ -1,0 +1,254 @@
+//! Messages with their lists and maps, and the well-known types, whose JSON has other forms.
+
+use std::collections::BTreeMap;
+
+use prost::{
+    Message as _,
+    encoding::{WireType, encode_key, encode_varint},
+};
+use prost_reflect::{DescriptorPool, DynamicMessage, Kind, MessageDescriptor};
+
+use crate::{
+    mismatch::{Mismatch, shown},
+    scalars::{self, Encoded, NULL_VALUE},
+    tree::{self, Json, Members},
+};
+
+/// Maximum number of messages inside each other. A level of JSON may be two, such as a `Value` and its `Struct`. A module
+/// can also define a well-known type that contains itself.
+const DEPTH_MAX: usize = 2 * tree::DEPTH_MAX + 2;
+/// The message that stands for any JSON.
+const VALUE: &str = "google.protobuf.Value";
+
+/// The form of a message's JSON.
+#[derive(PartialEq, Eq)]
+enum Form {
+    /// An object with its fields.
+    Fields,
+    /// That of its first field.
+    Wrapper,
+    /// A text.
+    Text,
+    /// That of one of its fields.
+    Value,
+    /// An object with `@type`.
+    Any,
+}
+
+fn form_of(message: &MessageDescriptor) -> Form {
+    match message.full_name().strip_prefix("google.protobuf.").unwrap_or_default() {
+        "BoolValue" | "BytesValue" | "DoubleValue" | "FloatValue" | "Int32Value" | "Int64Value" | "ListValue"
+        | "StringValue" | "Struct" | "UInt32Value" | "UInt64Value" => Form::Wrapper,
+        "Duration" | "FieldMask" | "Timestamp" => Form::Text,
+        "Value" => Form::Value,
+        "Any" => Form::Any,
+        _ => Form::Fields,
+    }
+}
+
+/// A field or an extension.
+struct Field {
+    number: u32,
+    kind: Kind,
+    is_list: bool,
+    is_map: bool,
+    is_packed: bool,
+    is_group: bool,
+    /// Whether its default value is written too.
+    has_presence: bool,
+}
+
+/// The library's descriptors of fields and of extensions have these methods, but no public trait.
+macro_rules! field {
+    ($of:expr) => {
+        Field {
+            number: $of.number(),
+            kind: $of.kind(),
+            is_list: $of.is_list(),
+            is_map: $of.is_map(),
+            is_packed: $of.is_packed(),
+            is_group: $of.is_group(),
+            has_presence: $of.supports_presence(),
+        }
+    };
+}
+
+/// Encodes a message that is within `depth` others.
+pub(crate) fn encode(message: &MessageDescriptor, json: &Json<'_>, depth: usize) -> Result<Vec<u8>, Mismatch> {
+    if depth > DEPTH_MAX {
+        return Err(Mismatch::new(format_args!("recursion limit exceeded: there are more than {DEPTH_MAX} messages")));
+    }
+    let number = match (form_of(message), json) {
+        (Form::Fields, Json::Object(members)) => return encode_fields(message, members.iter(), depth),
+        (Form::Any, Json::Object(members)) => return encode_any(message, members, depth),
+        (Form::Fields | Form::Any, _) => return Err(json.is_not("an object")),
+        (Form::Text, Json::Text(text)) => return encode_text(message, text),
+        (Form::Text, _) => return Err(json.is_not("a string")),
+        (Form::Wrapper, _) | (Form::Value, Json::Null) => 1,
+        (Form::Value, Json::Number(_)) => 2,
+        (Form::Value, Json::Text(_)) => 3,
+        (Form::Value, Json::Bool(_)) => 4,
+        (Form::Value, Json::Object(_)) => 5,
+        (Form::Value, Json::List(_)) => 6,
+    };
+    let mut out = Vec::new();
+    Field::numbered(message, number)?.write(json, depth, &mut out)?;
+    Ok(out)
+}
+
+fn encode_text(message: &MessageDescriptor, text: &str) -> Result<Vec<u8>, Mismatch> {
+    let read = DynamicMessage::deserialize(message.clone(), serde_json::Value::from(text));
+    read.map(|read| read.encode_to_vec()).map_err(Mismatch::new)
+}
+
+/// Of a field that occurs twice, the last counts.
+fn encode_fields<'m, 'j: 'm>(
+    message: &MessageDescriptor,
+    members: impl Iterator<Item = &'m (std::borrow::Cow<'j, str>, Json<'j>)>,
+    depth: usize,
+) -> Result<Vec<u8>, Mismatch> {
+    let (mut given, mut oneofs) = (BTreeMap::new(), BTreeMap::new());
+    for (name, json) in members {
+        let (field, oneof) = match message.get_field_by_json_name(name).or_else(|| message.get_field_by_name(name)) {
+            Some(field) => (field!(field), field.containing_oneof()),
+            None => match message.get_extension_by_json_name(name) {
+                Some(extension) => (field!(extension), None),
+                None => return Err(unrecognized(name)),
+            },
+        };
+        if matches!(json, Json::Null) && !field.takes_null() {
+            continue;
+        }
+        if let Some(oneof) = oneof
+            && oneofs.insert(oneof.name().to_owned(), field.number).is_some_and(|other| other != field.number)
+        {
+            return Err(Mismatch::new(format_args!("multiple fields provided for oneof '{}'", shown(oneof.name()))));
+        }
+        given.insert(field.number, (field, name, json));
+    }
+    let mut out = Vec::new();
+    for (field, name, json) in given.into_values() {
+        field.write(json, depth, &mut out).map_err(|mismatch| mismatch.within(name))?;
+    }
+    Ok(out)
+}
+
+fn unrecognized(name: &str) -> Mismatch {
+    Mismatch::new(format_args!("unrecognized field name '{}'", shown(name)))
+}
+
+fn encode_any(any: &MessageDescriptor, members: &Members<'_>, depth: usize) -> Result<Vec<u8>, Mismatch> {
+    let url = match members.iter().find(|(name, _)| name == "@type") {
+        Some((_, Json::Text(url))) => url,
+        Some((_, other)) => return Err(other.is_not("a string").within("@type")),
+        None if members.is_empty() => return Ok(Vec::new()),
+        None => return Err(Mismatch::new("expected the field '@type'")),
+    };
+    let named = |name| {
+        any.parent_pool().get_message_by_name(name).or_else(|| DescriptorPool::global().get_message_by_name(name))
+    };
+    let unknown = || Mismatch::new(format_args!("the type '{}' is not known", shown(url)));
+    let message = url.rsplit_once('/').and_then(|(_, name)| named(name)).ok_or_else(unknown)?;
+    let rest = members.iter().filter(|(name, _)| name != "@type");
+    // Implementations differ on whether `Empty` is written with `value`.
+    let is_empty_with_value = message.full_name() == "google.protobuf.Empty" && rest.clone().next().is_some();
+    let value = if form_of(&message) == Form::Fields && !is_empty_with_value {
+        encode_fields(&message, rest, depth + 1)?
+    } else if let Some((other, _)) = rest.clone().find(|(name, _)| name != "value") {
+        return Err(unrecognized(other));
+    } else {
+        let (name, json) = rest.clone().next_back().ok_or_else(|| Mismatch::new("expected the field 'value'"))?;
+        encode(&message, json, depth + 1).map_err(|mismatch| mismatch.within(name))?
+    };
+    Ok(prost_reflect::prost_types::Any { type_url: url.to_string(), value }.encode_to_vec())
+}
+
+impl Field {
+    fn numbered(message: &MessageDescriptor, number: u32) -> Result<Self, Mismatch> {
+        let lacking = || Mismatch::new(format_args!("{} lacks its field {number}", shown(message.full_name())));
+        message.get_field(number).map(|field| field!(field)).ok_or_else(lacking)
+    }
+
+    /// Whether `null` is a value of the field. Otherwise it stands for none.
+    fn takes_null(&self) -> bool {
+        match &self.kind {
+            Kind::Message(message) => !self.is_list && message.full_name() == VALUE,
+            Kind::Enum(values) => !self.is_list && values.full_name() == NULL_VALUE,
+            _ => false,
+        }
+    }
+
+    fn write(&self, json: &Json<'_>, depth: usize, out: &mut Vec<u8>) -> Result<(), Mismatch> {
+        match (json, &self.kind) {
+            (Json::Object(members), Kind::Message(entry)) if self.is_map => self.write_map(entry, members, depth, out),
+            _ if self.is_map => Err(json.is_not("an object")),
+            (Json::List(elements), _) if self.is_list => self.write_list(elements, depth, out),
+            _ if self.is_list => Err(json.is_not("a list")),
+            _ => {
+                let value = self.encode(json, depth)?;
+                if self.has_presence || !value.is_default() {
+                    self.put(value, out);
+                }
+                Ok(())
+            }
+        }
+    }
+
+    fn write_list(&self, elements: &[Json<'_>], depth: usize, out: &mut Vec<u8>) -> Result<(), Mismatch> {
+        let mut packed = Vec::new();
+        for (position, json) in elements.iter().enumerate() {
+            let value = self.encode(json, depth).map_err(|mismatch| mismatch.within(&position.to_string()))?;
+            if self.is_packed { packed.extend(value.1) } else { self.put(value, out) }
+        }
+        if !packed.is_empty() {
+            self.put(Encoded(WireType::LengthDelimited, packed), out);
+        }
+        Ok(())
+    }
+
+    fn write_map(
+        &self,
+        entry: &MessageDescriptor,
+        members: &Members<'_>,
+        depth: usize,
+        out: &mut Vec<u8>,
+    ) -> Result<(), Mismatch> {
+        let (keys, values) = (Self::numbered(entry, 1)?, Self::numbered(entry, 2)?);
+        let mut entries = BTreeMap::new();
+        for (name, json) in members {
+            let key = match (&keys.kind, name.parse()) {
+                (Kind::Bool, Ok(truth)) => Json::Bool(truth),
+                _ => Json::Text(name.as_ref().into()),
+            };
+            let (mut of_key, mut of_value) = (Vec::new(), Vec::new());
+            let written = keys.write(&key, depth, &mut of_key).and_then(|()| values.write(json, depth, &mut of_value));
+            written.map_err(|mismatch| mismatch.within(name))?;
+            entries.insert(of_key, of_value);
+        }
+        for (key, value) in entries {
+            self.put(Encoded(WireType::LengthDelimited, [key, value].concat()), out);
+        }
+        Ok(())
+    }
+
+    /// Encodes one value of the field.
+    fn encode(&self, json: &Json<'_>, depth: usize) -> Result<Encoded, Mismatch> {
+        let wire_type = if self.is_group { WireType::StartGroup } else { WireType::LengthDelimited };
+        match &self.kind {
+            Kind::Message(message) => Ok(Encoded(wire_type, encode(message, json, depth + 1)?)),
+            scalar => scalars::encode(scalar, json),
+        }
+    }
+
+    /// Writes one value with the field's key.
+    fn put(&self, Encoded(wire_type, bytes): Encoded, out: &mut Vec<u8>) {
+        encode_key(self.number, wire_type, out);
+        if wire_type == WireType::LengthDelimited {
+            encode_varint(bytes.len() as u64, out);
+        }
+        out.extend(bytes);
+        if wire_type == WireType::StartGroup {
+            encode_key(self.number, WireType::EndGroup, out);
+        }
+    }
+}

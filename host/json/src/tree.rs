@@ -1,0 +1,111 @@
+//! JSON as a tree in which each number is still its text: only a field's type says how to read that.
+
+use std::borrow::Cow;
+
+use serde::de::IgnoredAny;
+
+use crate::mismatch::{Mismatch, shown};
+
+/// Maximum number of lists and objects inside each other. It protects the stack.
+pub(crate) const DEPTH_MAX: usize = 128;
+
+/// The members of an object, in the order of the text.
+pub(crate) type Members<'j> = [(Cow<'j, str>, Json<'j>)];
+
+/// A value.
+pub(crate) enum Json<'j> {
+    Null,
+    Bool(bool),
+    Number(&'j str),
+    Text(Cow<'j, str>),
+    List(Vec<Json<'j>>),
+    Object(Vec<(Cow<'j, str>, Json<'j>)>),
+}
+
+impl Json<'_> {
+    /// The mistake that this value is in place of what is `expected`.
+    pub(crate) fn is_not(&self, expected: &str) -> Mismatch {
+        let found = match self {
+            Self::Null => "null".to_owned(),
+            Self::Bool(truth) => truth.to_string(),
+            Self::Number(number) => shown(number),
+            Self::Text(text) => format!("\"{}\"", shown(text)),
+            Self::List(_) => "a list".to_owned(),
+            Self::Object(_) => "an object".to_owned(),
+        };
+        Mismatch::new(format_args!("expected {expected}, but found {found}"))
+    }
+}
+
+/// Parses a whole text.
+pub(crate) fn parse(json: &[u8]) -> Result<Json<'_>, Mismatch> {
+    let text = str::from_utf8(json).map_err(Mismatch::new)?;
+    // This checks the syntax, so that the reader need only find the tokens.
+    serde_json::from_str::<IgnoredAny>(text).map_err(Mismatch::new)?;
+    Reader(text).value(0)
+}
+
+/// The rest of a text that is valid JSON.
+struct Reader<'j>(&'j str);
+
+impl<'j> Reader<'j> {
+    /// Skips spaces and separators. Then takes `token`, if it is next.
+    fn takes(&mut self, token: &str) -> bool {
+        self.0 = self.0.trim_start_matches([' ', '\t', '\n', '\r', ',', ':']);
+        self.0.strip_prefix(token).map(|rest| self.0 = rest).is_some()
+    }
+
+    fn take(&mut self, bytes: usize) -> Result<&'j str, Mismatch> {
+        let split = self.0.split_at_checked(bytes).filter(|_| bytes > 0);
+        let (token, rest) = split.ok_or_else(|| Mismatch::new("the JSON is incomplete"))?;
+        self.0 = rest;
+        Ok(token)
+    }
+
+    fn value(&mut self, depth: usize) -> Result<Json<'j>, Mismatch> {
+        let is_list = self.takes("[");
+        if !is_list && !self.takes("{") {
+            return self.scalar();
+        }
+        if depth >= DEPTH_MAX {
+            return Err(Mismatch::new(format_args!(
+                "recursion limit exceeded: there are more than {DEPTH_MAX} levels"
+            )));
+        }
+        let (mut elements, mut members) = (Vec::new(), Vec::new());
+        while !self.takes(if is_list { "]" } else { "}" }) {
+            match is_list {
+                true => elements.push(self.value(depth + 1)?),
+                false => members.push((self.text()?, self.value(depth + 1)?)),
+            }
+        }
+        Ok(if is_list { Json::List(elements) } else { Json::Object(members) })
+    }
+
+    fn scalar(&mut self) -> Result<Json<'j>, Mismatch> {
+        if self.0.starts_with('"') {
+            return self.text().map(Json::Text);
+        }
+        let end = self.0.find([' ', '\t', '\n', '\r', ',', ']', '}']).unwrap_or(self.0.len());
+        Ok(match self.take(end)? {
+            "null" => Json::Null,
+            "true" => Json::Bool(true),
+            "false" => Json::Bool(false),
+            number => Json::Number(number),
+        })
+    }
+
+    fn text(&mut self) -> Result<Cow<'j, str>, Mismatch> {
+        let (bytes, mut end, mut has_escapes) = (self.0.as_bytes(), 1, false);
+        while let Some(byte) = bytes.get(end).filter(|byte| **byte != b'"') {
+            has_escapes |= *byte == b'\\';
+            end += if *byte == b'\\' { 2 } else { 1 };
+        }
+        let token = self.take(end + 1)?;
+        if !has_escapes {
+            return Ok(token.trim_matches('"').into());
+        }
+        let unpaired = |_| Mismatch::new(format_args!("the text {} has half of a surrogate pair", shown(token)));
+        serde_json::from_str::<String>(token).map(Cow::Owned).map_err(unpaired)
+    }
+}
