@@ -17,7 +17,8 @@ use rocksdb::{ColumnFamily, ColumnFamilyDescriptor, DB, ErrorKind, IteratorMode,
 use super::{
     Options,
     options::{self, Merges},
-    wal,
+    synced::Recorder,
+    torn::{self, TornEnd},
 };
 use crate::{
     OpenError,
@@ -70,6 +71,11 @@ impl Database {
         }
         database.check_format()?;
         Ok(database)
+    }
+
+    /// Begins to record how far the log is synced. Must be called after each opening, before the first write.
+    pub(super) fn record_syncs(&self) -> Result<Recorder, OpenError> {
+        Recorder::begin(&self.path).map_err(io_error(&self.path, "recording how far it is synced"))
     }
 
     /// Closes the database, and opens it with the checks of a start. Readers wait meanwhile. All earlier writes must be durable.
@@ -202,11 +208,19 @@ fn lock(path: &Path) -> Result<File, OpenError> {
 
 /// Opens the database. `exists` says whether the folder already contains one.
 fn open_database(path: &Path, sizes: &Options, exists: bool, merges: Merges) -> Result<DB, OpenError> {
+    let torn = if exists { torn::find(path)? } else { Vec::new() };
+    torn.iter().try_for_each(TornEnd::cut_off).map_err(io_error(path, "dropping an incomplete write"))?;
+    let opened = open_rocksdb(path, sizes, exists, merges);
+    if matches!(opened, Err(OpenError::Corrupt { .. } | OpenError::Foreign { .. })) {
+        // What looked torn may be a part of the damage.
+        torn.iter().rev().try_for_each(TornEnd::put_back).map_err(io_error(path, "restoring a damaged file"))?;
+    }
+    opened
+}
+
+fn open_rocksdb(path: &Path, sizes: &Options, exists: bool, merges: Merges) -> Result<DB, OpenError> {
     let settings = options::database(sizes);
     if exists {
-        if let Some(damage) = wal::find_damage(path).map_err(io_error(path, "reading the write-ahead files"))? {
-            return Err(OpenError::corrupt(path, damage));
-        }
         let found = DB::list_cf(&settings, path).map_err(store_error(path))?;
         let ours = |name: &String| [rocksdb::DEFAULT_COLUMN_FAMILY_NAME, STATE_FAMILY].contains(&name.as_str());
         if let Some(foreign) = found.into_iter().find(|name| !ours(name)) {

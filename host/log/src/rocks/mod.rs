@@ -2,6 +2,8 @@
 //! `plan.rs`.
 //!
 //! * `database.rs` opens the database, and checks the parts that all groups share.
+//! * `torn.rs` first cuts off what a power loss has torn. `wal.rs` and `manifest.rs` tell that from damage, by the files'
+//!   records (`records.rs`) and by what is known to be synced (`synced.rs`).
 //! * `load.rs` reads and checks one group's log when it is opened, `store.rs` has the open ones.
 //! * `writer.rs` writes, for all groups in one batch, with one sync; `reader.rs` reads, for one group.
 //!
@@ -16,9 +18,13 @@ mod cache;
 mod database;
 mod entries;
 mod load;
+mod manifest;
 mod options;
 mod reader;
+mod records;
 mod store;
+mod synced;
+mod torn;
 mod wal;
 mod writer;
 
@@ -31,6 +37,8 @@ use crate::OpenError;
 /// Opens the logs in the folder `path`, and creates it if it does not exist; its parent must exist. No entries are
 /// read: [`Store::group`] opens the log of one group.
 ///
+/// Writes that a power loss has torn before they were synced are dropped.
+///
 /// The database is closed when the writer, all readers and all clones of the store are dropped.
 ///
 /// # Errors
@@ -38,6 +46,6 @@ use crate::OpenError;
 /// See [`OpenError`]. A damaged database is left unchanged.
 pub fn open(path: &Path, options: Options) -> Result<(Store, RocksWriter), OpenError> {
     let store = Store::new(Arc::new(Database::open(path, &options)?));
-    let writer = RocksWriter::new(store.clone(), options.tail_cache_bytes);
+    let writer = RocksWriter::new(store.clone(), store.database.record_syncs()?, options.tail_cache_bytes);
     Ok((store, writer))
 }

@@ -1,38 +1,31 @@
-//! Checks RocksDB's write-ahead files before RocksDB reads them. It decides whether the bytes after the last intact
-//! record are the torn end of a write that was never acknowledged, or damage to acknowledged records. It never writes.
+//! Decides whether the bytes after the last intact record of RocksDB's write-ahead files are the torn end of writes that were
+//! never synced, or damage to acknowledged ones.
 //!
-//! RocksDB (11.8, in the mode that tolerates a torn tail) detects most damage by checksum and refuses to open. But it
-//! mistakes for a torn tail, and silently drops everything after it, a record in the file's last block whose *length*
-//! field is damaged so that it reaches beyond the file's end, and a record whose *type* is damaged into one of a
-//! recycled log. One flipped bit is enough for either. (The second kind even makes it read in an endless loop in its
-//! default mode.) It also skips the rest of a block that reads as zeros. This check detects these cases.
+//! RocksDB (11.8, in the mode that tolerates a torn tail) gets both wrong. It refuses a torn record of full length. And it
+//! silently drops everything after a record in the last block whose *length* is damaged, or whose *type* is damaged into one
+//! of a recycled log; one flipped bit is enough for either. It also skips the rest of a block that reads as zeros.
 //!
-//! Layout of the file (RocksDB wiki, "Write Ahead Log File Format"): blocks of 32 KiB; in each, records of
+//! A flawed record is damage if something shows that it was synced:
 //!
-//! ```text
-//! crc u32 | length u16 | type u8 | payload                  little-endian; crc is CRC-32C of type and payload, masked
-//! ```
-//!
-//! and fewer than 7 bytes left in a block are padding. The records end where the file does, or where a write was torn:
-//! a record that is truncated by the end of the file, or zeros up to it. Anything else is damage, and so is a torn
-//! record followed by intact ones: a disk that lost an *acknowledged* record must never look like a clean restart. The
-//! drawback: a record of full length with a bad checksum at the very end is refused too, although a power loss may have
-//! torn it.
+//! * the file of `synced.rs`;
+//! * a later intact write. The writer begins one only when all earlier ones are synced, unless it says [`AFTER_UNSYNCED`];
+//! * its bytes: all have arrived. If the log's last writer did not record its syncs, wrong bytes suffice. Otherwise one flipped
+//!   bit in its last record, which is nearly always synced, would lose that record.
 
-use std::{
-    collections::BTreeMap,
-    fmt, fs, io,
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeMap, fmt, path::PathBuf};
 
 use telegraft_raft::Index;
 
+use super::{
+    records::{self, Flaw, Look},
+    synced::Synced,
+};
 use crate::codec;
 
-const BLOCK_BYTES: usize = 32 * 1024;
-const HEADER_BYTES: usize = 7;
-/// Added to the rotated checksum (RocksDB stores checksums masked, since data may itself contain them).
-const CRC_MASK_DELTA: u32 = 0xa282_ead8;
+/// The first item of a batch that is written before the previous one is synced. It is log data, which RocksDB passes over.
+pub(super) const AFTER_UNSYNCED: &[u8] = b"after unsynced";
+/// The byte that RocksDB writes before the length of log data.
+const LOG_DATA: u8 = 3;
 
 /// The bytes that RocksDB writes before the key of an entry. They mean that a value follows, with a key of 17 bytes.
 const ENTRY_MARK: [u8; 2] = [1, 17];
@@ -74,25 +67,80 @@ impl fmt::Display for Damage {
     }
 }
 
-/// Checks all write-ahead files in a database's folder, oldest first.
-pub(super) fn find_damage(folder: &Path) -> io::Result<Option<Damage>> {
-    let mut files = Vec::new();
-    for item in fs::read_dir(folder)? {
-        let path = item?.path();
-        if path.extension().is_some_and(|extension| extension == "log") {
-            files.push(path);
-        }
+/// A write-ahead file.
+pub(super) struct File {
+    pub(super) number: u64,
+    pub(super) path: PathBuf,
+    pub(super) bytes: Vec<u8>,
+}
+
+impl File {
+    fn damage(&self, offset: usize, reason: &'static str) -> Damage {
+        Damage { file: self.path.clone(), offset, reason, lost: lost_entries(&self.bytes, offset) }
     }
-    files.sort();
-    for file in files {
-        // The size is limited by `Options::wal_bytes_max`, in practice to a few memtables.
-        let bytes = fs::read(&file)?;
-        if let Err((offset, reason)) = check(&bytes) {
-            let lost = lost_entries(&bytes, offset);
-            return Ok(Some(Damage { file, offset, reason, lost }));
-        }
+}
+
+/// The beginning of a write: `sequence u64 | count u32 | items`, little-endian.
+struct Batch<'a> {
+    /// The number of its first item. RocksDB numbers the items of all batches consecutively.
+    sequence: u64,
+    count: u32,
+    items: &'a [u8],
+}
+
+impl<'a> Batch<'a> {
+    /// `None` if the record has too little of it.
+    fn of(payload: &'a [u8]) -> Option<Self> {
+        let (sequence, rest) = payload.split_first_chunk()?;
+        let (count, items) = rest.split_first_chunk()?;
+        Some(Self { sequence: u64::from_le_bytes(*sequence), count: u32::from_le_bytes(*count), items })
     }
-    Ok(None)
+
+    fn follows_a_sync(&self) -> bool {
+        self.items.first().is_some_and(|kind| *kind != LOG_DATA)
+    }
+}
+
+/// The lengths of all write-ahead files, the oldest first, without the torn end. `records_syncs` says whether their writer has
+/// kept `synced` up to date.
+pub(super) fn lengths_to_keep(files: &[File], synced: Synced, records_syncs: bool) -> Result<Vec<usize>, Damage> {
+    // RocksDB removes a file only when there is a newer one.
+    if synced.length > 0 && files.last().is_none_or(|newest| newest.number < synced.file) {
+        let file = format!("{:06}.log", synced.file).into();
+        return Err(Damage { file, offset: 0, reason: "the file is missing", lost: BTreeMap::new() });
+    }
+    let (mut lengths, mut next_sequence) = (vec![0; files.len()], None);
+    for (at, file) in files.iter().enumerate() {
+        let intact = records::read(&file.bytes);
+        lengths[at] = intact.end;
+        let last = intact.writes.iter().rev().find_map(|payload| Batch::of(payload));
+        next_sequence = last.map(|last| last.sequence.saturating_add(last.count.into())).or(next_sequence);
+        let is_short = file.number == synced.file && (intact.end as u64) < synced.length;
+        let Some(Flaw { offset, reason, look }) = intact.flaw else {
+            if is_short {
+                return Err(file.damage(intact.end, "the file ends before the records that were synced"));
+            }
+            continue;
+        };
+        let looks_torn = look == Look::Incomplete || (look == Look::Wrong && records_syncs);
+        if is_short || file.number < synced.file || !looks_torn || has_later_write(&files[at..], offset, next_sequence)
+        {
+            return Err(file.damage(offset, reason));
+        }
+        break;
+    }
+    Ok(lengths)
+}
+
+/// Whether a write was begun after the record at `offset` of the first file had been synced. `next_sequence` follows the last
+/// write before that record, if there is one.
+fn has_later_write(files: &[File], offset: usize, next_sequence: Option<u64>) -> bool {
+    // The data of a torn entry may itself contain records, but hardly with the numbers that come next.
+    let items_max: u64 = files.iter().map(|file| file.bytes.len() as u64).sum();
+    let possible = next_sequence.map_or(1..=u64::MAX, |next| next..=next.saturating_add(items_max));
+    let starts = std::iter::once(offset + 1).chain(std::iter::repeat(0));
+    let beginnings = files.iter().zip(starts).flat_map(|(file, from)| records::beginnings(&file.bytes, from));
+    beginnings.filter_map(Batch::of).any(|batch| batch.follows_a_sync() && possible.contains(&batch.sequence))
 }
 
 /// The groups that have lost entries because of damage at `offset`, each with the first lost index. Only for an error
@@ -118,163 +166,54 @@ fn entries_in(bytes: &[u8]) -> impl Iterator<Item = (u64, Index)> {
     marked.filter_map(codec::parse_entry_key).filter(|(_, index)| *index < INDEX_MAX)
 }
 
-/// The result of parsing a physical record.
-enum Parsed {
-    /// An intact record with this length, including its header.
-    Record(usize),
-    /// The rest of the block is padding of this many bytes.
-    Padding(usize),
-    /// The record reaches beyond the end of the file.
-    CutShort,
-    Bad(&'static str),
-}
-
-fn check(bytes: &[u8]) -> Result<(), (usize, &'static str)> {
-    let mut offset = 0;
-    while offset < bytes.len() {
-        let rest = &bytes[offset..];
-        match parse(bytes, offset) {
-            Parsed::Record(len) | Parsed::Padding(len) => offset += len,
-            // Zeros are preallocated space, or pages that never reached the disk.
-            _ if rest.iter().all(|byte| *byte == 0) => return Ok(()),
-            Parsed::Bad(reason) => return Err((offset, reason)),
-            Parsed::CutShort => {
-                if has_intact_record(bytes, offset + 1) {
-                    return Err((offset, "a record reaches beyond the end of the file, but intact records follow it"));
-                }
-                if let Some(header) = rest.first_chunk::<HEADER_BYTES>()
-                    && crc_fits(header, &rest[HEADER_BYTES..])
-                {
-                    return Err((offset, "a record's length is wrong: its bytes are complete"));
-                }
-                return Ok(());
-            }
-        }
-    }
-    Ok(())
-}
-
-fn parse(bytes: &[u8], offset: usize) -> Parsed {
-    let block_left = BLOCK_BYTES - offset % BLOCK_BYTES;
-    let rest = &bytes[offset..];
-    if block_left < HEADER_BYTES {
-        return Parsed::Padding(block_left.min(rest.len()));
-    }
-    let Some(header) = rest.first_chunk::<HEADER_BYTES>() else { return Parsed::CutShort };
-    let len = HEADER_BYTES + usize::from(u16::from_le_bytes([header[4], header[5]]));
-    if len > block_left && rest.len() >= block_left {
-        return Parsed::Bad("a record's length reaches beyond its block");
-    }
-    let Some(payload) = rest.get(HEADER_BYTES..len) else { return Parsed::CutShort };
-    if !crc_fits(header, payload) {
-        return Parsed::Bad("a record's checksum does not fit its bytes");
-    }
-    if !is_written_by_us(header[6]) {
-        return Parsed::Bad("a record has an unknown type");
-    }
-    Parsed::Record(len)
-}
-
-/// Whether RocksDB writes records of this type with our options: whole records, their first, middle and last fragments,
-/// settings of compression and timestamps, and predecessor information. Records of recycled files have other types.
-fn is_written_by_us(kind: u8) -> bool {
-    matches!(kind, 1..=4 | 9 | 10 | 130)
-}
-
-fn crc_fits(header: &[u8; HEADER_BYTES], payload: &[u8]) -> bool {
-    let stored = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
-    let crc = crc32c::crc32c_append(crc32c::crc32c(&header[6..]), payload);
-    stored == crc.rotate_right(15).wrapping_add(CRC_MASK_DELTA)
-}
-
-/// Whether an intact record begins at or after `from`. After a truncated record at most one block is left, so the
-/// search is short. A match by chance needs 32 equal bits of checksum.
-fn has_intact_record(bytes: &[u8], from: usize) -> bool {
-    (from..bytes.len()).any(|offset| {
-        bytes.get(offset + 6).is_some_and(|kind| is_written_by_us(*kind))
-            && matches!(parse(bytes, offset), Parsed::Record(_))
-    })
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{
+        records::{HEADER_BYTES, file},
+        *,
+    };
 
-    /// Payloads in RocksDB's file format, split at block ends. Also returns their offsets.
-    fn file(payloads: &[Vec<u8>]) -> (Vec<u8>, Vec<usize>) {
-        let (mut bytes, mut starts) = (Vec::new(), Vec::new());
-        for payload in payloads {
-            let mut left = payload.as_slice();
-            let mut begun = false;
-            loop {
-                let room = BLOCK_BYTES - bytes.len() % BLOCK_BYTES;
-                if room < HEADER_BYTES {
-                    bytes.resize(bytes.len() + room, 0);
-                    continue;
-                }
-                let take = left.len().min(room - HEADER_BYTES);
-                let ends = take == left.len();
-                let kind: u8 = match (begun, ends) {
-                    (false, true) => 1,
-                    (false, false) => 2,
-                    (true, false) => 3,
-                    (true, true) => 4,
-                };
-                starts.push(bytes.len());
-                let crc = crc32c::crc32c_append(crc32c::crc32c(&[kind]), &left[..take]);
-                bytes.extend(crc.rotate_right(15).wrapping_add(CRC_MASK_DELTA).to_le_bytes());
-                bytes.extend(u16::try_from(take).unwrap().to_le_bytes());
-                bytes.push(kind);
-                bytes.extend(&left[..take]);
-                left = &left[take..];
-                begun = true;
-                if ends {
-                    break;
-                }
-            }
-        }
-        (bytes, starts)
+    /// A batch of one item, which begins with `kind`.
+    fn batch(sequence: u64, kind: u8, data: &[u8]) -> Vec<u8> {
+        [&sequence.to_le_bytes()[..], &1_u32.to_le_bytes(), &[kind], data].concat()
     }
 
-    fn sample() -> (Vec<u8>, Vec<usize>) {
-        file(&[vec![1; 100], vec![2; 70_000], vec![3; 40], vec![4; 90]])
+    /// What is kept of files with the numbers 1, 2 and so on.
+    fn kept(contents: &[&[u8]], synced: Synced, records_syncs: bool) -> Option<Vec<usize>> {
+        let file = |(number, bytes): (u64, &&[u8])| File { number, path: PathBuf::new(), bytes: bytes.to_vec() };
+        lengths_to_keep(&(1..).zip(contents).map(file).collect::<Vec<_>>(), synced, records_syncs).ok()
     }
 
     #[test]
-    fn an_intact_file_is_accepted_with_or_without_preallocated_space() {
-        let (mut bytes, _) = sample();
-        assert_eq!(check(&bytes), Ok(()));
-        bytes.resize(bytes.len() + 100_000, 0);
-        assert_eq!(check(&bytes), Ok(()));
-        assert_eq!(check(&[]), Ok(()));
-    }
-
-    #[test]
-    fn a_file_truncated_anywhere_is_a_torn_write() {
-        let (bytes, _) = sample();
-        for cut in (0..bytes.len()).rev().step_by(97).chain(bytes.len() - 200..bytes.len()) {
-            assert_eq!(check(&bytes[..cut]), Ok(()), "truncated at {cut}");
-        }
-    }
-
-    #[test]
-    fn every_flipped_bit_in_the_records_is_damage() {
-        let (bytes, starts) = sample();
-        let headers = starts.iter().flat_map(|start| *start..*start + HEADER_BYTES + 3);
-        for position in headers {
+    fn every_flipped_bit_is_damage_although_no_sync_was_recorded() {
+        let (bytes, starts) = file(&[100, 70_000, 40, 90].map(|bytes| batch(7, 1, &vec![9; bytes])));
+        assert_eq!(kept(&[&bytes], Synced::default(), false), Some(vec![bytes.len()]));
+        for position in starts.iter().flat_map(|start| *start..*start + HEADER_BYTES + 3) {
             for bit in 0..8 {
                 let mut damaged = bytes.clone();
                 damaged[position] ^= 1 << bit;
-                assert!(check(&damaged).is_err(), "bit {bit} of byte {position} was overlooked");
+                assert_eq!(kept(&[&damaged], Synced::default(), false), None, "bit {bit} of byte {position}");
             }
         }
     }
 
     #[test]
-    fn zeros_before_intact_records_are_damage() {
-        let (mut bytes, starts) = sample();
-        bytes[starts[0]..starts[1]].fill(0);
-        assert_eq!(check(&bytes), Err((0, "a record's checksum does not fit its bytes")));
+    fn a_torn_end_takes_the_unsynced_writes_of_later_files_with_it() {
+        let (mut first, starts) = file(&[batch(1, 1, &[9; 100]), batch(2, 1, &[9; 2_000])]);
+        first[512..1_024].fill(0);
+        let [unsynced, after_sync] = [LOG_DATA, 1].map(|kind| file(&[batch(3, kind, &[9; 100])]).0);
+        let synced = Synced { manifest: 1, file: 1, length: starts[1] as u64 };
+        assert_eq!(kept(&[&first, &unsynced], synced, true), Some(vec![starts[1], 0]));
+        assert_eq!(kept(&[&first, &after_sync], synced, true), None);
+        assert_eq!(kept(&[&first, &[]], Synced { file: 2, length: 0, ..synced }, true), None);
+    }
+
+    #[test]
+    fn records_in_the_data_of_a_torn_write_are_no_later_writes() {
+        let copied = file(&[batch(5, 1, &[9; 100]), batch(1 << 40, 1, &[9; 100])]).0;
+        let (mut bytes, starts) = file(&[batch(5, 1, &[9; 100]), batch(6, 1, &[&[9; 600][..], &copied].concat())]);
+        bytes[starts[1]..512].fill(0);
+        assert_eq!(kept(&[&bytes], Synced::default(), false), Some(vec![starts[1]]));
     }
 
     #[test]

@@ -10,6 +10,8 @@ use super::{
     cache::Cached,
     reader::{Log, View},
     store::Store,
+    synced::Recorder,
+    wal::AFTER_UNSYNCED,
 };
 use crate::{
     codec::{self, StateRecord},
@@ -25,6 +27,7 @@ pub struct RocksWriter {
     poison: Option<LogFault>,
     /// Whether anything was written since the last sync.
     unsynced: bool,
+    recorder: Recorder,
     /// A buffer for encoding, kept for its capacity.
     value: Vec<u8>,
     tables: Tables,
@@ -51,9 +54,9 @@ struct Change {
 }
 
 impl RocksWriter {
-    pub(super) fn new(store: Store, tail_cache_bytes: usize) -> Self {
-        let cached = Cached::new(tail_cache_bytes);
-        Self { store, cached, poison: None, unsynced: false, value: Vec::new(), tables: Tables::Merged, report: None }
+    pub(super) fn new(store: Store, recorder: Recorder, tail_cache_bytes: usize) -> Self {
+        let (cached, tables) = (Cached::new(tail_cache_bytes), Tables::Merged);
+        Self { store, cached, poison: None, unsynced: false, recorder, value: Vec::new(), tables, report: None }
     }
 
     /// Has `report` called with RocksDB's description if a damaged table cannot be merged. The logs then continue, but until
@@ -62,9 +65,18 @@ impl RocksWriter {
         self.report = Some(Box::new(report));
     }
 
+    /// Begins a batch with room for this many bytes of entries.
+    fn new_batch(&self, data_bytes: usize) -> WriteBatch {
+        let mut batch = WriteBatch::with_capacity_bytes(data_bytes + 256);
+        if self.unsynced {
+            batch.put_log_data(AFTER_UNSYNCED);
+        }
+        batch
+    }
+
     fn try_write(&mut self, writes: &[LogWrite]) -> Result<(), LogFault> {
         let data_bytes: usize = writes.iter().flat_map(|write| &write.entries).map(|entry| entry.data.len() + 64).sum();
-        let mut batch = WriteBatch::with_capacity_bytes(data_bytes + 256);
+        let mut batch = self.new_batch(data_bytes);
         let (mut changes, mut must_sync) = (Vec::new(), false);
         each_group(writes, |group, part| {
             let log = self.store.opened(group).ok_or_else(not_open)?;
@@ -121,9 +133,21 @@ impl RocksWriter {
             }
             return Err(not_durable(&what(), error));
         }
-        // RocksDB syncs the whole write-ahead log, so earlier writes are durable now as well.
-        self.unsynced = !sync;
+        self.unsynced = true;
+        if sync {
+            // RocksDB syncs the whole write-ahead log, so earlier writes are durable now as well.
+            self.note_sync();
+        }
         Ok(())
+    }
+
+    /// Notes that all writes are durable.
+    fn note_sync(&mut self) {
+        self.unsynced = false;
+        // The writes are durable all the same. The file may be behind, as after a power loss.
+        if let Err(error) = self.recorder.record() {
+            tracing::debug!(%error, "how far the log is synced cannot be recorded");
+        }
     }
 
     /// Syncs earlier writes. A write that changes nothing may repeat unsynced ones.
@@ -131,7 +155,8 @@ impl RocksWriter {
         if self.unsynced {
             let held = self.store.database.hold();
             held.db().map_err(LogFault::new)?.flush_wal(true).map_err(|error| not_durable("earlier writes", error))?;
-            self.unsynced = false;
+            drop(held);
+            self.note_sync();
         }
         Ok(())
     }
@@ -154,7 +179,7 @@ impl RocksWriter {
             (view.meta.start.index.saturating_add(1), Position { index: through, term })
         };
         let after = through.saturating_add(1);
-        let mut batch = WriteBatch::default();
+        let mut batch = self.new_batch(0);
         batch.delete_range(codec::entry_key(group, first).as_slice(), codec::entry_key(group, after).as_slice());
         let key = StateRecord::Start.key(group);
         let held = self.store.database.hold();
@@ -174,7 +199,7 @@ impl RocksWriter {
     }
 
     fn try_remove(&mut self, group: u64, log: Option<&Log>) -> Result<(), LogFault> {
-        let mut batch = WriteBatch::default();
+        let mut batch = self.new_batch(0);
         batch.delete_range(codec::entry_key(group, 0).as_slice(), codec::entries_end_key(group).as_slice());
         let held = self.store.database.hold();
         let (_, state) = held.with_state().map_err(LogFault::new)?;
@@ -211,8 +236,10 @@ impl RocksWriter {
         tracing::error!(%found, "a table of the log is damaged: the log continues, but its tables are not merged any more");
         // Readers have seen the earlier writes, so those must not get lost. This fails if a sync has failed before.
         self.sync_pending()?;
-        let reopened = self.store.database.reopen_without_merges();
-        reopened.map_err(|error| LogFault::new("the log cannot continue with its damaged table").caused_by(error))?;
+        let database = &self.store.database;
+        let reopened = database.reopen_without_merges().and_then(|()| database.record_syncs());
+        self.recorder = reopened
+            .map_err(|error| LogFault::new("the log cannot continue with its damaged table").caused_by(error))?;
         if let Some(report) = self.report.take() {
             report(found);
         }

@@ -1,7 +1,9 @@
 //! Damage on the disk: the log reports which entry is damaged and where, and is never silently shorter. Damage to one
 //! group's log does not affect the others.
 
+#[path = "../support/mod.rs"]
 mod support;
+mod torn;
 
 use std::{
     fs,
@@ -126,31 +128,6 @@ fn a_flipped_bit_in_a_record_header_is_not_mistaken_for_a_torn_end() {
         fs::write(&file, &bytes).unwrap();
         let said = corrupt(&path);
         assert!(said.contains("write-ahead file") && said.contains("from index"), "{what}: {said}");
-    }
-}
-
-#[test]
-fn a_torn_end_loses_only_the_torn_write() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = written(folder.path());
-    let file = files(&path, "log").pop().unwrap();
-    let bytes = fs::read(&file).unwrap();
-    let cut = find(&bytes, LAST) + 50;
-    for (tail, name) in [(&[][..], "truncated"), (&[0; 5000][..], "followed by preallocated space")] {
-        let copy = folder.path().join(name);
-        fs::create_dir(&copy).unwrap();
-        for item in fs::read_dir(&path).unwrap() {
-            let item = item.unwrap();
-            fs::copy(item.path(), copy.join(item.file_name())).unwrap();
-        }
-        let kept = if tail.is_empty() { cut } else { bytes.len() };
-        fs::write(copy.join(file.file_name().unwrap()), [&bytes[..kept], tail].concat()).unwrap();
-        let (reader, mut writer) = open(&copy);
-        let last = if tail.is_empty() { LAST - 1 } else { LAST };
-        assert_eq!((reader.last_index(), reader.initial_state().unwrap().0), (last, hard(1, 2, last - 1)), "{name}");
-        writer.write(&[write(entries(last + 1..=last + 2, 1), hard(1, 2, last + 1))]).unwrap();
-        drop((reader, writer));
-        assert_eq!(open(&copy).0.last_index(), last + 2, "{name}");
     }
 }
 

@@ -1,0 +1,230 @@
+//! Reads the records of RocksDB's write-ahead files and of its manifest, and finds where the intact ones end.
+//!
+//! Layout of both (RocksDB wiki, "Write Ahead Log File Format"): blocks of 32 KiB; in each, records of
+//!
+//! ```text
+//! crc u32 | length u16 | type u8 | payload                  little-endian; crc is CRC-32C of type and payload, masked
+//! ```
+//!
+//! and fewer than 7 bytes left in a block are padding. A write is one whole record, or its fragments in several blocks.
+
+const BLOCK_BYTES: usize = 32 * 1024;
+pub(super) const HEADER_BYTES: usize = 7;
+/// Added to the rotated checksum (RocksDB stores checksums masked, since data may itself contain them).
+const CRC_MASK_DELTA: u32 = 0xa282_ead8;
+/// The most that a disk writes completely or not at all.
+const SECTOR_BYTES: usize = 512;
+/// Number of zeros at the end of a file that show bytes which did not arrive. Most writes end with a checksum of this size.
+const ZEROS_AT_END_MIN: usize = 4;
+
+/// The types of the records of a write.
+const WHOLE: u8 = 1;
+const FIRST: u8 = 2;
+const MIDDLE: u8 = 3;
+const LAST: u8 = 4;
+
+/// The intact beginning of a file.
+pub(super) struct Intact<'a> {
+    /// The payload of the first record of each complete write.
+    pub(super) writes: Vec<&'a [u8]>,
+    /// Where the last complete write ends.
+    pub(super) end: usize,
+    /// What is wrong with the rest; `None` if there is none.
+    pub(super) flaw: Option<Flaw>,
+}
+
+/// The first record that is not intact.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Flaw {
+    pub(super) offset: usize,
+    pub(super) reason: &'static str,
+    pub(super) look: Look,
+}
+
+/// What the bytes of a flawed record suggest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Look {
+    /// Some have not arrived: the file ends before them, or they are zeros.
+    Incomplete,
+    /// Some are wrong. A power loss leaves that only on a file system that shows old data in new blocks.
+    Wrong,
+    /// All have arrived, and the record was changed later.
+    Changed,
+}
+
+/// The result of parsing a record.
+enum Parsed<'a> {
+    /// An intact record: its type and its payload.
+    Record(u8, &'a [u8]),
+    /// The rest of the block is padding of this many bytes.
+    Padding(usize),
+    /// The record reaches beyond the end of the file.
+    CutShort,
+    Bad(&'static str),
+}
+
+/// Reads a file up to its first flaw.
+pub(super) fn read(bytes: &[u8]) -> Intact<'_> {
+    let (mut writes, mut first, mut end, mut offset) = (Vec::new(), None, 0, 0);
+    while end < bytes.len() {
+        let (reason, look) = match parse(bytes, offset) {
+            Parsed::Padding(len) => {
+                offset += len;
+                continue;
+            }
+            Parsed::Record(kind, payload) => {
+                offset += HEADER_BYTES + payload.len();
+                if matches!(kind, WHOLE | FIRST) {
+                    first = Some(payload);
+                }
+                if !matches!(kind, FIRST | MIDDLE) {
+                    writes.extend(first.take());
+                    end = offset;
+                }
+                continue;
+            }
+            Parsed::CutShort if is_complete(&bytes[offset..]) => {
+                ("a record's length is wrong: its bytes are complete", Look::Changed)
+            }
+            Parsed::CutShort => ("a record reaches beyond the end of the file", Look::Incomplete),
+            Parsed::Bad(reason) if has_hole(bytes, offset) => (reason, Look::Incomplete),
+            Parsed::Bad(reason) => (reason, Look::Wrong),
+        };
+        return Intact { writes, end, flaw: Some(Flaw { offset, reason, look }) };
+    }
+    Intact { writes, end, flaw: None }
+}
+
+/// The payloads of the intact records that begin a write, at any offset from `from` on. A match by chance needs 32 equal bits
+/// of checksum.
+pub(super) fn beginnings(bytes: &[u8], from: usize) -> impl Iterator<Item = &[u8]> {
+    let candidates = (from..bytes.len()).filter(|offset| matches!(bytes.get(offset + 6), Some(&(WHOLE | FIRST))));
+    candidates.filter_map(|offset| match parse(bytes, offset) {
+        Parsed::Record(_, payload) => Some(payload),
+        _ => None,
+    })
+}
+
+fn parse(bytes: &[u8], offset: usize) -> Parsed<'_> {
+    let block_left = BLOCK_BYTES - offset % BLOCK_BYTES;
+    let rest = &bytes[offset..];
+    if block_left < HEADER_BYTES && rest.len() >= block_left {
+        return Parsed::Padding(block_left);
+    }
+    let Some(header) = rest.first_chunk::<HEADER_BYTES>() else { return Parsed::CutShort };
+    let len = length(header);
+    if len > block_left && rest.len() >= block_left {
+        return Parsed::Bad("a record's length reaches beyond its block");
+    }
+    let Some(payload) = rest.get(HEADER_BYTES..len) else { return Parsed::CutShort };
+    if !crc_fits(header, payload) {
+        return Parsed::Bad("a record's checksum does not fit its bytes");
+    }
+    // Besides writes, our options give settings of compression and timestamps, and predecessor information. Records of
+    // recycled files have other types.
+    if !matches!(header[6], WHOLE..=LAST | 9 | 10 | 130) {
+        return Parsed::Bad("a record has an unknown type");
+    }
+    Parsed::Record(header[6], payload)
+}
+
+/// The length of a record, with its header.
+fn length(header: &[u8; HEADER_BYTES]) -> usize {
+    HEADER_BYTES + usize::from(u16::from_le_bytes([header[4], header[5]]))
+}
+
+fn crc_fits(header: &[u8; HEADER_BYTES], payload: &[u8]) -> bool {
+    let stored = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);
+    let crc = crc32c::crc32c_append(crc32c::crc32c(&header[6..]), payload);
+    stored == crc.rotate_right(15).wrapping_add(CRC_MASK_DELTA)
+}
+
+/// Whether these bytes are one intact record, apart from its length.
+fn is_complete(record: &[u8]) -> bool {
+    record.split_first_chunk().is_some_and(|(header, payload)| crc_fits(header, payload))
+}
+
+/// Whether there are only zeros from a place in the record at `offset` to the end of the file, or in one of its sectors.
+fn has_hole(bytes: &[u8], offset: usize) -> bool {
+    let len = bytes[offset..].first_chunk().map_or(HEADER_BYTES, length);
+    let end = (offset + len).min((offset + 1).next_multiple_of(BLOCK_BYTES)).min(bytes.len());
+    let zeros_at_end = bytes.iter().rev().take_while(|byte| **byte == 0).count();
+    let is_missing = |sector: usize| {
+        let (from, to) = (offset.max(sector * SECTOR_BYTES), bytes.len().min((sector + 1) * SECTOR_BYTES));
+        bytes[from..to].iter().all(|byte| *byte == 0)
+    };
+    (zeros_at_end >= ZEROS_AT_END_MIN && bytes.len() - zeros_at_end < end)
+        || (offset / SECTOR_BYTES..end.div_ceil(SECTOR_BYTES)).any(is_missing)
+}
+
+/// A file with these writes, and the offsets of its records.
+#[cfg(test)]
+pub(super) fn file(writes: &[Vec<u8>]) -> (Vec<u8>, Vec<usize>) {
+    let (mut bytes, mut starts) = (Vec::new(), Vec::new());
+    for write in writes {
+        let (mut left, mut begun) = (write.as_slice(), false);
+        while !left.is_empty() {
+            let room = BLOCK_BYTES - bytes.len() % BLOCK_BYTES;
+            if room < HEADER_BYTES {
+                bytes.resize(bytes.len() + room, 0);
+                continue;
+            }
+            let payload = left.split_off(..left.len().min(room - HEADER_BYTES)).unwrap();
+            let kind = match (begun, left.is_empty()) {
+                (false, true) => WHOLE,
+                (false, false) => FIRST,
+                (true, false) => MIDDLE,
+                (true, true) => LAST,
+            };
+            starts.push(bytes.len());
+            let crc = crc32c::crc32c_append(crc32c::crc32c(&[kind]), payload);
+            bytes.extend(crc.rotate_right(15).wrapping_add(CRC_MASK_DELTA).to_le_bytes());
+            bytes.extend(u16::try_from(payload.len()).unwrap().to_le_bytes());
+            bytes.push(kind);
+            bytes.extend(payload);
+            begun = true;
+        }
+    }
+    (bytes, starts)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The first write leaves padding in its block, and the second has three fragments.
+    fn sample() -> (Vec<u8>, Vec<usize>) {
+        file(&[vec![1; BLOCK_BYTES - 10], vec![2; 70_000], vec![3; 40], vec![4; 90]])
+    }
+
+    fn look(bytes: &[u8]) -> Option<Look> {
+        read(bytes).flaw.map(|flaw| flaw.look)
+    }
+
+    #[test]
+    fn a_truncated_file_is_intact_up_to_its_last_complete_write() {
+        let (bytes, starts) = sample();
+        let ends = [0, BLOCK_BYTES - 3, starts[4], starts[5], bytes.len()];
+        let near_starts = starts.iter().flat_map(|start| start.saturating_sub(5)..start + 10);
+        for cut in (0..bytes.len()).step_by(997).chain(near_starts).chain([bytes.len()]) {
+            let (intact, writes) = (read(&bytes[..cut]), ends.iter().rposition(|end| *end <= cut).unwrap());
+            assert_eq!((intact.writes.len(), intact.end), (writes, ends[writes]), "truncated at {cut}");
+            assert_eq!(look(&bytes[..cut]), (cut > intact.end).then_some(Look::Incomplete), "truncated at {cut}");
+        }
+    }
+
+    #[test]
+    fn a_missing_sector_looks_incomplete_and_a_flipped_bit_does_not() {
+        let (bytes, starts) = sample();
+        for sector in 0..bytes.len().div_ceil(SECTOR_BYTES) {
+            let mut torn = bytes.clone();
+            torn.chunks_mut(SECTOR_BYTES).nth(sector).unwrap().fill(0);
+            assert_eq!(look(&torn), Some(Look::Incomplete), "sector {sector}");
+        }
+        for bit in starts[5] * 8..bytes.len() * 8 {
+            let mut damaged = bytes.clone();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            assert!(matches!(look(&damaged), Some(Look::Wrong | Look::Changed)), "bit {bit}");
+        }
+    }
+}

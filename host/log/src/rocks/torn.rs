@@ -1,0 +1,71 @@
+//! Cuts off what a power loss has left of unsynced writes, before RocksDB reads its files. Damage is refused instead.
+
+use std::{
+    fs::{self, File},
+    io,
+    os::unix::fs::FileExt as _,
+    path::{Path, PathBuf},
+};
+
+use super::{
+    manifest,
+    records::Flaw,
+    synced::{Synced, write_ahead_files},
+    wal,
+};
+use crate::OpenError;
+
+/// The torn end of a file.
+pub(super) struct TornEnd {
+    file: PathBuf,
+    offset: u64,
+    bytes: Vec<u8>,
+}
+
+impl TornEnd {
+    fn of(file: PathBuf, mut bytes: Vec<u8>, offset: usize) -> Option<Self> {
+        (offset < bytes.len()).then(|| Self { file, offset: offset as u64, bytes: bytes.split_off(offset) })
+    }
+
+    /// Removes the end from its file, durably.
+    pub(super) fn cut_off(&self) -> io::Result<()> {
+        let (offset, bytes) = (self.offset, self.bytes.len());
+        tracing::warn!(file = %self.file.display(), offset, bytes, "an incomplete write at the end of the log is dropped");
+        let file = File::options().write(true).open(&self.file)?;
+        file.set_len(offset)?;
+        file.sync_all()
+    }
+
+    /// Undoes [`Self::cut_off`].
+    pub(super) fn put_back(&self) -> io::Result<()> {
+        File::options().write(true).open(&self.file)?.write_all_at(&self.bytes, self.offset)
+    }
+}
+
+/// The torn ends in a database's folder. They must be cut off in this order, so that an interruption leaves no write without
+/// those before it. Changes nothing.
+pub(super) fn find(folder: &Path) -> Result<Vec<TornEnd>, OpenError> {
+    let unreadable = |source| OpenError::Io { path: folder.into(), action: "reading its files", source };
+    // Their size is limited by `Options::wal_bytes_max`, in practice to a few memtables.
+    let read = |(number, path): (u64, PathBuf)| fs::read(&path).map(|bytes| wal::File { number, path, bytes });
+    let files = write_ahead_files(folder).and_then(|files| files.into_iter().map(read).collect::<io::Result<Vec<_>>>());
+    let (files, synced) = (files.map_err(unreadable)?, Synced::read(folder).map_err(unreadable)?);
+    let (manifest, oldest) = (manifest::current(folder), files.first().map(|file| file.number));
+
+    let lengths = wal::lengths_to_keep(&files, synced, manifest == Some(synced.manifest));
+    let lengths = lengths.map_err(|damage| OpenError::corrupt(folder, damage))?;
+    let newest_first = files.into_iter().zip(lengths).rev();
+    let mut ends: Vec<_> = newest_first.filter_map(|(file, kept)| TornEnd::of(file.path, file.bytes, kept)).collect();
+
+    // RocksDB reports a manifest that cannot be read.
+    if let Some(path) = manifest.map(|number| manifest::path(folder, number))
+        && let Ok(bytes) = fs::read(&path)
+    {
+        let kept = manifest::length_to_keep(&bytes, oldest).map_err(|Flaw { offset, reason, .. }| {
+            let name = path.file_name().unwrap_or_default().display();
+            OpenError::corrupt(folder, format!("the list of files, {name}, at byte {offset}: {reason}"))
+        })?;
+        ends.extend(TornEnd::of(path, bytes, kept));
+    }
+    Ok(ends)
+}
