@@ -16,7 +16,10 @@ use telegraft_raft::{
     defects::{self, Defect},
 };
 
-use record::{End, Record};
+use record::Record;
+
+/// The bytes that reach the disk together. Fewer than on a real one, because the simulator's entries are small.
+const PAGE_BYTES: usize = 32;
 
 /// How the next operation on a disk fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +56,10 @@ struct Disk {
     file: Vec<u8>,
     /// Number of bytes of `file` that survive a power loss.
     synced: usize,
+    /// What a new process knows of `synced`. As in the real log, a flaw before it is damage, and one after it a torn write.
+    recorded: usize,
+    /// The least that a power loss leaves of `recorded`: the record of the last sync is not synced itself.
+    recorded_durably: usize,
     /// Writes that have not been reported as durable yet.
     pending: Vec<LogWrite>,
     view: View,
@@ -77,6 +84,8 @@ impl LogDisk {
         let disk = LogDisk(Rc::new(RefCell::new(Disk {
             file: Vec::new(),
             synced: 0,
+            recorded: 0,
+            recorded_durably: 0,
             pending: Vec::new(),
             view: View::default(),
             offered: None,
@@ -101,7 +110,7 @@ impl LogDisk {
         let mut disk = self.0.borrow_mut();
         let mut view = View::default();
         let mut problem = None;
-        let (intact, end) = record::read(&disk.file, |record| {
+        let intact = record::read(&disk.file, |record| {
             if problem.is_none() {
                 problem = view.take(&record).err();
             }
@@ -109,15 +118,15 @@ impl LogDisk {
         if let Some(problem) = problem {
             return Err(OpenError::Contradiction(problem));
         }
-        if end == End::Damaged && !defects::active(Defect::CorruptionTakenForTornTail) {
+        if intact < disk.recorded && !defects::active(Defect::CorruptionTakenForTornTail) {
             return Err(OpenError::Damaged { at: intact });
         }
-        if end == End::Torn && defects::active(Defect::TornWriteAccepted) {
+        if intact >= disk.recorded && defects::active(Defect::TornWriteAccepted) {
             let _ = record::read_leniently(&disk.file[intact..]).map(|record| view.take(&record));
         }
         disk.file.truncate(intact);
         // Without this sync, data that a previous process wrote but never synced would be trusted now and lost later.
-        disk.synced = intact;
+        (disk.synced, disk.recorded, disk.recorded_durably) = (intact, intact, intact);
         disk.pending.clear();
         disk.poisoned = false;
         disk.next_error = None;
@@ -166,7 +175,7 @@ impl LogDisk {
             }
         }
         if !defects::active(Defect::AcknowledgedBeforeSync) {
-            disk.synced = disk.file.len();
+            (disk.recorded_durably, disk.synced, disk.recorded) = (disk.synced, disk.file.len(), disk.file.len());
         }
         disk.syncs += 1;
         for write in std::mem::take(&mut disk.pending) {
@@ -181,16 +190,27 @@ impl LogDisk {
         self.0.borrow_mut().pending.clear();
     }
 
-    /// Simulates a power loss. A prefix of the unsynced data may have reached the disk, and its end may be zeros.
+    /// Simulates a power loss. Of the unsynced data, a prefix has reached the disk, and its end may be zeros; or the file has
+    /// its full length, and any of the pages.
     pub fn lose_power(&self, rng: &mut fastrand::Rng) {
         let disk = &mut *self.0.borrow_mut();
         disk.pending.clear();
         let kept = rng.usize(disk.synced..=disk.file.len());
         let whole = disk.file.len();
-        disk.file.truncate(kept);
-        if rng.u8(..4) == 0 && kept < whole {
-            let longer = rng.usize(kept..=whole);
-            disk.file.resize(longer, 0);
+        let length = if rng.u8(..4) == 0 && kept < whole { rng.usize(kept..=whole) } else { kept };
+        // These choices take no numbers from `rng`, so that a recorded seed keeps its other events.
+        let mut pages = rng.clone().fork();
+        if pages.bool() {
+            disk.recorded = disk.recorded_durably;
+        }
+        if pages.u8(..3) == 0 {
+            disk.file[disk.synced..]
+                .chunks_mut(PAGE_BYTES)
+                .filter(|_| pages.u8(..4) == 0)
+                .for_each(|page| page.fill(0));
+        } else {
+            disk.file.truncate(kept);
+            disk.file.resize(length, 0);
         }
     }
 
@@ -200,6 +220,8 @@ impl LogDisk {
         if disk.synced == 0 {
             return false;
         }
+        // Data decays long after the record of its sync has reached the disk.
+        (disk.recorded, disk.recorded_durably) = (disk.synced, disk.synced);
         let bit = rng.usize(..disk.synced * 8);
         disk.file[bit / 8] ^= 1 << (bit % 8);
         true
@@ -275,6 +297,7 @@ impl LogDisk {
         };
         record::append(&mut disk.file, &Record { base: Some((through, term)), write });
         disk.synced = disk.file.len();
+        (disk.recorded, disk.recorded_durably) = (disk.synced, disk.synced);
         Ok(())
     }
 
@@ -419,6 +442,24 @@ mod tests {
             disk.open().unwrap();
             assert_eq!(disk.last_index(), survived);
         }
+    }
+
+    #[test]
+    fn a_write_with_a_missing_page_is_dropped_with_the_intact_ones_after_it() {
+        let is_such_a_tear = |seed: &u64| {
+            let disk = disk();
+            disk.write(&[append(1, 1)]).unwrap();
+            let second = disk.size().0;
+            disk.write(&[append(2, 1)]).unwrap();
+            disk.lose_power(&mut fastrand::Rng::with_seed(*seed));
+            let file = disk.0.borrow().file.clone();
+            let has_hole = record::read(&file, drop) < second;
+            let has_second = file.get(second..).is_some_and(|rest| record::read(rest, drop) > 0);
+            disk.open().unwrap();
+            assert!(!has_hole || disk.last_index() == 0, "seed {seed}");
+            has_hole && has_second
+        };
+        assert!((0..300).filter(is_such_a_tear).count() > 0);
     }
 
     #[test]

@@ -1,15 +1,11 @@
-//! The format of the simulated disk's journal: one record for each write of the log. Owns how a reader distinguishes
-//! the torn end of an unacknowledged write from damage to acknowledged ones.
+//! The format of the simulated disk's journal: one record for each write of the log.
 //!
 //! ```text
 //! record  magic u32 | length u32 | head crc u32 | body crc u32 | body        all integers little-endian
 //! body    flags u8 | hard state 3 x u64? | base? | snapshot? | configuration? | count u32 | entries | a5
 //! ```
 //!
-//! `head crc` covers magic and length. The last byte is never zero, so that zeros at the end of a file can be
-//! recognized as bytes that did not arrive. A record is torn if the file ends inside it, or if from somewhere inside it
-//! to the end of the file there are only zeros (the file was extended, the bytes did not arrive). Anything else that
-//! does not match its checksum is damage: the process must not start on it.
+//! `head crc` covers magic and length.
 
 use bytes::{Buf, BufMut, Bytes};
 use telegraft_ports::{ConfAt, LogWrite};
@@ -28,17 +24,6 @@ pub struct Record {
     pub write: LogWrite,
 }
 
-/// What follows the last intact record in a file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum End {
-    /// There is nothing after the last record.
-    Clean,
-    /// A truncated write, which was never acknowledged.
-    Torn,
-    /// Damage to data that was once intact.
-    Damaged,
-}
-
 /// Appends a record to a file.
 pub fn append(file: &mut Vec<u8>, record: &Record) {
     let start = file.len();
@@ -54,45 +39,26 @@ pub fn append(file: &mut Vec<u8>, record: &Record) {
     file[start..start + HEAD_BYTES].copy_from_slice(&head);
 }
 
-/// Reads records from the beginning. Returns the number of intact bytes, and what follows them.
-pub fn read(file: &[u8], mut take: impl FnMut(Record)) -> (usize, End) {
+/// Reads records from the beginning, up to the first that is not intact. Returns the number of their bytes.
+pub fn read(file: &[u8], mut take: impl FnMut(Record)) -> usize {
     let mut at = 0;
-    while at < file.len() {
-        match read_one(&file[at..]) {
-            Ok((record, length)) => {
-                take(record);
-                at += length;
-            }
-            Err(end) => return (at, end),
-        }
+    while let Some((record, length)) = read_one(&file[at..]) {
+        take(record);
+        at += length;
     }
-    (at, End::Clean)
+    at
 }
 
-fn read_one(rest: &[u8]) -> Result<(Record, usize), End> {
-    // Zeros at the end of the file may cover any part of the record, including its head.
-    let zeros = rest.iter().rev().take_while(|byte| **byte == 0).count();
-    let arrived = rest.len() - zeros;
-    if rest.len() < HEAD_BYTES || arrived < HEAD_BYTES - 4 {
-        return if head_prefix_is_valid(&rest[..arrived.min(8)]) { Err(End::Torn) } else { Err(End::Damaged) };
-    }
-    let mut head = &rest[..HEAD_BYTES];
+fn read_one(rest: &[u8]) -> Option<(Record, usize)> {
+    let mut head = rest.get(..HEAD_BYTES)?;
     let (magic, length, head_crc, body_crc) =
         (head.get_u32_le(), head.get_u32_le(), head.get_u32_le(), head.get_u32_le());
     if magic != MAGIC || crc32c::crc32c(&rest[..8]) != head_crc {
-        return Err(End::Damaged);
+        return None;
     }
     let end = HEAD_BYTES + length as usize;
-    if rest.len() < end {
-        return Err(End::Torn);
-    }
-    let body = &rest[HEAD_BYTES..end];
-    if crc32c::crc32c(body) != body_crc {
-        // This is the last record of the file, and its end never arrived.
-        let torn = zeros > 0 && rest.len() - zeros < end;
-        return Err(if torn { End::Torn } else { End::Damaged });
-    }
-    get_body(body).map(|record| (record, end)).ok_or(End::Damaged)
+    let body = rest.get(HEAD_BYTES..end).filter(|body| crc32c::crc32c(body) == body_crc)?;
+    Some((get_body(body)?, end))
 }
 
 /// Reads a torn record as a reader that ignores checksums does: the entries whose heads are there, with truncated data
@@ -104,12 +70,6 @@ pub fn read_leniently(rest: &[u8]) -> Option<Record> {
     let body = padded.get_mut(HEAD_BYTES..HEAD_BYTES + length)?;
     *body.last_mut()? = LAST_BYTE;
     get_body(body)
-}
-
-fn head_prefix_is_valid(arrived: &[u8]) -> bool {
-    let magic = MAGIC.to_le_bytes();
-    let known = arrived.len().min(magic.len());
-    arrived[..known] == magic[..known]
 }
 
 const HAS_HARD_STATE: u8 = 1;
@@ -245,47 +205,32 @@ mod tests {
         (file, second)
     }
 
-    fn count(file: &[u8]) -> (usize, End) {
-        let mut records = 0;
-        let (_, end) = read(file, |_| records += 1);
-        (records, end)
-    }
-
     #[test]
     fn what_was_appended_is_read() {
         let mut records = Vec::new();
         let (file, _) = file();
-        assert_eq!(read(&file, |record| records.push(record)), (file.len(), End::Clean));
+        assert_eq!(read(&file, |record| records.push(record)), file.len());
         assert_eq!(records, [record(1), record(2)]);
     }
 
     #[test]
-    fn truncation_at_any_byte_is_a_torn_end() {
+    fn the_records_end_before_one_that_lacks_bytes() {
         let (file, second) = file();
-        for cut in second + 1..file.len() {
-            assert_eq!(count(&file[..cut]), (1, End::Torn), "truncated at {cut}");
-        }
-        assert_eq!(count(&file[..second]), (1, End::Clean));
-    }
-
-    #[test]
-    fn bytes_that_did_not_arrive_are_a_torn_end() {
-        let (file, second) = file();
-        for cut in second + 1..file.len() {
+        for cut in second..file.len() {
             let mut torn = file[..cut].to_vec();
+            assert_eq!(read(&torn, drop), second, "truncated at {cut}");
             torn.resize(file.len(), 0);
-            assert_eq!(count(&torn), (1, End::Torn), "zeros from {cut}");
+            assert_eq!(read(&torn, drop), second, "zeros from {cut}");
         }
     }
 
     #[test]
-    fn a_flipped_bit_is_damage() {
-        let (file, _) = file();
+    fn the_records_end_before_a_flipped_bit() {
+        let (file, second) = file();
         for bit in 0..file.len() * 8 {
             let mut damaged = file.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            let (records, end) = count(&damaged);
-            assert!(records < 2 && end == End::Damaged, "bit {bit}: {records} records, {end:?}");
+            assert_eq!(read(&damaged, drop), if bit / 8 < second { 0 } else { second }, "bit {bit}");
         }
     }
 }
