@@ -8,10 +8,14 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use prost::Message as _;
+use telegraft_disk::{Call, Failpoint, Failure, FileKind, Loss};
+use telegraft_proto::{kv::PutRequest, v1::WriteCall};
 use telegraft_tests::{
     chat,
     cluster::{Cluster, Plan},
-    polling::until,
+    command::{at, telegraft},
+    polling::{PATIENCE, until},
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -151,6 +155,60 @@ async fn a_host_with_a_damaged_log_refuses_to_start_and_reports_it() -> Result<(
     // The other hosts continue without this one.
     chat::send(&cluster.clients()[..2], 0, &alice, "without host 3").await?;
     cluster.passed()
+}
+
+/// Lets all hosts lose power between a write to their logs and its sync, after an acknowledged write of the key `kept-ROUND`.
+async fn tear_logs(cluster: &mut Cluster, round: u64) -> Result<()> {
+    let put = |key: String| {
+        let payload = PutRequest { key, value: vec![7; 50_000].into() }.encode_to_vec().into();
+        WriteCall { method: "kv.v1.Kv/Put".to_owned(), payload, ..WriteCall::default() }
+    };
+    let (host, kept) = (cluster.client(1)?, put(format!("kept-{round}")));
+    until("a write", PATIENCE, async || Ok(host.request(kept.clone(), PATIENCE).await?)).await?;
+    let disks = cluster.ids().into_iter().map(|id| cluster.host(id)?.disk()).collect::<Result<Vec<_>>>()?;
+    let failpoint = Failpoint { file: FileKind::LogWal, call: Call::Sync, failure: Failure::KillBefore };
+    disks.iter().try_for_each(|disk| disk.set(failpoint, 0))?;
+    until("the failpoint", PATIENCE, async || {
+        ensure!(host.request(put("torn".to_owned()), Duration::from_secs(1)).await.is_err(), "it was acknowledged");
+        ensure!(disks.iter().any(|disk| disk.is_hit()));
+        Ok(())
+    })
+    .await?;
+    for (id, disk) in cluster.ids().into_iter().zip(disks) {
+        cluster.host_mut(id)?.end();
+        disk.repair()?;
+        disk.lose_power(Loss::Sectors, &mut fastrand::Rng::with_seed(round * 10 + id))?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_power_loss_in_the_middle_of_a_write_needs_no_operator() -> Result<()> {
+    for hosts in [1, 3] {
+        let mut cluster = Cluster::prepare(Plan { hosts, ..Plan::default() }).await?;
+        (1..=hosts).try_for_each(|id| cluster.host_mut(id)?.simulate_disk())?;
+        cluster.start_all().await?;
+        cluster.install(telegraft_modules::KV).await?;
+        for round in 0..2 {
+            tear_logs(&mut cluster, round).await?;
+            if round == 1 {
+                let config = cluster.host(1)?.config().display().to_string();
+                let inspected = telegraft(&["cluster", "recover", "--dry-run", "--config", &config]).await?;
+                ensure!(inspected.code == 0, "{inspected:?}");
+            }
+            cluster.start_all().await?;
+        }
+        until("both acknowledged writes", PATIENCE, async || {
+            let keys = at(cluster.client(1)?, &["sql", "SELECT key FROM pairs"]).await?;
+            ensure!(keys.stdout.contains("kept-0") && keys.stdout.contains("kept-1"), "{keys:?}");
+            Ok(())
+        })
+        .await?;
+        let outputs = (1..=hosts).map(|id| cluster.host(id)?.output()).collect::<Result<String>>()?;
+        ensure!(outputs.contains("an incomplete write at the end of the log is dropped"), "no log was torn");
+        cluster.passed()?;
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

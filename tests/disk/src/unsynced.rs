@@ -43,6 +43,9 @@ pub enum Loss {
     /// The file has a length that it had since its last sync, or ends with any sector of a write. Each sector that was
     /// overwritten has any of the contents that it had since then, regardless of the others.
     Part,
+    /// The file has its newest length. Each sector has any of the contents that it had since the last sync, regardless of the
+    /// others, with zeros in place of what was not appended yet.
+    Sectors,
 }
 
 /// How to undo a truncation, or the part of a write in one sector.
@@ -51,6 +54,7 @@ struct Undo<'a> {
     /// The file's length before.
     length: usize,
     offset: usize,
+    end: usize,
     old: &'a [u8],
 }
 
@@ -116,7 +120,11 @@ impl Unsynced {
         self.records.read_exact_at(&mut records, HEAD_BYTES + self.synced - self.first)?;
         let mut content = fs::read(path)?;
         let undos = undos(&records, content.len())?;
-        let (kept, lost) = undos.split_at(if loss == Loss::All { 0 } else { rng.usize(..=undos.len()) });
+        let (kept, lost) = undos.split_at(match loss {
+            Loss::All => 0,
+            Loss::Part => rng.usize(..=undos.len()),
+            Loss::Sectors => undos.len(),
+        });
         for undo in lost.iter().rev() {
             // A write may have failed, so that the file never had this length.
             content.resize(if undo.is_truncation { undo.length } else { undo.length.min(content.len()) }, 0);
@@ -125,6 +133,9 @@ impl Unsynced {
         let mut first_lost = BTreeMap::new();
         for (number, undo) in kept.iter().enumerate().rev().take_while(|(_, undo)| !undo.is_truncation) {
             if number >= *first_lost.entry(undo.offset / SECTOR_BYTES).or_insert_with(|| rng.usize(..=kept.len())) {
+                if loss == Loss::Sectors {
+                    content.iter_mut().take(undo.end).skip(undo.offset).for_each(|byte| *byte = 0);
+                }
                 undo.restore(&mut content);
             }
         }
@@ -154,7 +165,7 @@ fn undos(mut records: &[u8], length_now: usize) -> io::Result<Vec<Undo<'_>>> {
         loop {
             let next = if is_truncation { end } else { (offset + 1).next_multiple_of(SECTOR_BYTES) };
             let (part, rest) = old.split_at(old.len().min(next - offset));
-            undos.push(Undo { is_truncation, length, offset, old: part });
+            undos.push(Undo { is_truncation, length, offset, end: next.min(end), old: part });
             if next >= end {
                 break;
             }
@@ -236,6 +247,13 @@ mod tests {
     fn any_prefix_of_appended_sectors_survives() -> io::Result<()> {
         let steps = [Write(2, "cd"), Write(4, "e"), Announce(5, "fg")];
         assert_eq!(outcomes(&steps, Loss::Part)?, ["ab", "abc", "abcd", "abcde"]);
+        Ok(())
+    }
+
+    #[test]
+    fn appended_sectors_survive_in_any_combination() -> io::Result<()> {
+        let found = outcomes(&[Write(2, "cd")], Loss::Sectors)?;
+        assert_eq!(found, ["ab\0\0", "ab\0d", "abc\0", "abcd"]);
         Ok(())
     }
 

@@ -18,6 +18,8 @@ use crate::{
     points::{Occasion, Point},
 };
 
+/// The power losses after a failure.
+const LOSSES: [Option<Loss>; 4] = [None, Some(Loss::Part), Some(Loss::Sectors), Some(Loss::All)];
 /// How long a host that may continue runs with a failing disk.
 const FAILING: Duration = Duration::from_millis(300);
 /// After this long, a leader's compaction knows which entries a follower has. The leader publishes that every 100 ms.
@@ -33,7 +35,7 @@ const REACH: Duration = Duration::from_secs(90);
 /// If the host does not reach the failpoint, does not stop as it promises, or does not recover.
 pub async fn hit(cluster: &mut Cluster, point: Point, failure: Failure, host: u64, rng: &mut Rng) -> Result<()> {
     let (disk, failpoint) = (cluster.host(host)?.disk()?, point.with(failure));
-    let (spared, loss) = (rng.u32(..point.calls), [None, Some(Loss::Part), Some(Loss::All)][rng.usize(..3)]);
+    let (spared, loss) = (rng.u32(..point.calls), LOSSES[rng.usize(..LOSSES.len())]);
     cluster.host(host)?.note(&format!("{failpoint} after {spared} calls, then a power loss: {loss:?}"))?;
     disk.set(failpoint, spared)?;
     let joining = match point.occasion {

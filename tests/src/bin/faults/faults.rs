@@ -53,7 +53,8 @@ impl Struck {
             // No host may complete a sync while this waits for the end of another one.
             hosts.iter().try_for_each(|id| cluster.host(*id)?.signal(Signal::SIGKILL))?;
         }
-        let loss = if fault == Fault::IgnoreLogSyncs || rng.bool() { Loss::All } else { Loss::Part };
+        let losses = [Loss::All, Loss::Part, Loss::Sectors];
+        let loss = if fault == Fault::IgnoreLogSyncs { Loss::All } else { losses[rng.usize(..losses.len())] };
         for id in hosts {
             match fault {
                 Fault::PowerOffLeader | Fault::PowerOffAll | Fault::IgnoreLogSyncs => {
