@@ -3,7 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
+use http::StatusCode;
+use prost::Message as _;
 use telegraft_buckets::Server;
+use telegraft_proto::{kv::PutRequest, v1::WriteCall};
 use telegraft_tests::{
     chat,
     cluster::{Cluster, Plan},
@@ -17,6 +20,9 @@ use tokio::sync::{Mutex, MutexGuard};
 const SECRET: &str = "a-key-that-nobody-may-see";
 /// The bucket's only prefix.
 const PLACE: &str = "s3://backups/eu/telegraft";
+
+/// Size of a part of an upload. A larger file has several.
+const PART_BYTES: u64 = 8 << 20;
 
 /// Held by the test that runs: the address of its server is in the environment of all hosts.
 static ONLY: Mutex<()> = Mutex::const_new(());
@@ -46,6 +52,11 @@ impl Store {
         Ok(found)
     }
 
+    /// Whether `main` has a backup that was sent in parts.
+    fn has_large_backup(&self) -> Result<bool> {
+        Ok(self.backups("main")?.iter().any(|file| file.metadata().is_ok_and(|file| file.len() > PART_BYTES)))
+    }
+
     /// The uploads that are neither complete nor aborted.
     fn uploads(&self) -> Result<Vec<PathBuf>> {
         let mut found = files_in(self.server.folder())?;
@@ -70,6 +81,17 @@ async fn cluster() -> Result<Cluster> {
     let mut cluster = Cluster::start_with(Plan { tables, ..Plan::default() }).await?;
     cluster.install(telegraft_modules::CHAT).await?;
     Ok(cluster)
+}
+
+/// Gives `main` more data than fit into one part.
+async fn fill(cluster: &mut Cluster) -> Result<()> {
+    cluster.install(telegraft_modules::KV).await?;
+    for key in 0..PART_BYTES >> 16 {
+        let payload = PutRequest { key: key.to_string(), value: vec![7; 1 << 16].into() }.encode_to_vec().into();
+        let put = WriteCall { method: "kv.v1.Kv/Put".to_owned(), payload, ..WriteCall::default() };
+        until("a write", PATIENCE, async || Ok(cluster.client(1)?.request(put.clone(), PATIENCE).await?)).await?;
+    }
+    Ok(())
 }
 
 async fn expect(ran: impl Future<Output = Result<Ran>>, code: i32, text: &str) -> Result<()> {
@@ -161,8 +183,10 @@ async fn a_refusal_raises_an_alarm_until_it_ends(store: &Store, cluster: &Cluste
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_point_is_restored_from_a_bucket() -> Result<()> {
+async fn a_point_is_restored_from_a_bucket_with_object_lock() -> Result<()> {
     let store = Store::start().await?;
+    store.server.rules().demands_checksums = true;
+    store.server.rules().limits_writes = true;
     let tables = format!("[backups]\nfolder = {PLACE:?}\nlog_interval = \"200ms\"\n");
     let mut cluster = Cluster::start_with(Plan { hosts: 1, tables, ..Plan::default() }).await?;
     until("the first backup", PATIENCE, async || store.backups("main")?.pop().context("there is none")).await?;
@@ -173,6 +197,9 @@ async fn a_point_is_restored_from_a_bucket() -> Result<()> {
     let restore = ["restore", &main, "--at", &index, "--into", "copy"];
     until("the restoration", PATIENCE, async || expect(at(host, &restore), 0, "restored the state").await).await?;
     expect(at(host, &["--machine", "copy", "sql", "SELECT content FROM messages"]), 0, "archived").await?;
+    let seen = store.server.rules().seen.clone();
+    let mut of_archive = seen.iter().filter(|seen| seen.line.contains("/main/log-"));
+    ensure!(of_archive.all(|seen| seen.line.contains(".segment")), "a small segment needs no draft: {seen:?}");
     cluster.passed()
 }
 
@@ -181,6 +208,7 @@ async fn the_upload_of_a_host_that_was_killed_is_aborted() -> Result<()> {
     let store = Store::start().await?;
     store.server.accept_parts(false);
     let mut cluster = cluster().await?;
+    fill(&mut cluster).await?;
     let folder = store.server.folder().join("backups/eu/telegraft/main");
     let writer = until("a host that uploads a backup", PATIENCE, async || {
         let drafts = files_in(&folder)?;
@@ -191,15 +219,48 @@ async fn the_upload_of_a_host_that_was_killed_is_aborted() -> Result<()> {
     })
     .await?;
     // Nothing is visible yet.
-    ensure!(store.backups("main")?.is_empty());
+    ensure!(!store.has_large_backup()?);
     cluster.kill(writer)?;
     store.server.accept_parts(true);
     cluster.start_host(writer).await?;
     until("a backup, and no other upload", PATIENCE, async || {
         let (backups, uploads) = (store.backups("main")?, store.uploads()?);
-        ensure!(!backups.is_empty() && uploads.is_empty(), "{backups:?} {uploads:?}");
+        ensure!(store.has_large_backup()? && uploads.is_empty(), "{backups:?} {uploads:?}");
         Ok(())
     })
     .await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn uploads_and_downloads_outlast_the_refusals_that_pass() -> Result<()> {
+    let store = Store::start().await?;
+    let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    store.server.rules().demands_checksums = true;
+    store.server.rules().limits_writes = true;
+    let (small, large) = ("s3://backups/small.tar", "s3://backups/large.tar");
+    // More refusals than `object_store` itself would accept. The last pauses are long enough to be reported.
+    store.server.rules().refuse("PUT /backups/small.tar", 6, StatusCode::SERVICE_UNAVAILABLE, "SlowDown");
+    expect(at(cluster.client(1)?, &["backup", small]), 0, "waiting for the object store").await?;
+    expect(at(cluster.client(1)?, &["backup", "verify", small]), 0, "complete and undamaged").await?;
+
+    fill(&mut cluster).await?;
+    let host = cluster.client(1)?;
+    let steps = ["?uploads", "partNumber=1", "partNumber=2", "POST /backups/large.tar?uploadId", "DELETE"];
+    for step in steps {
+        store.server.rules().refuse(step, 2, StatusCode::BAD_REQUEST, "RequestTimeout");
+    }
+    expect(at(host, &["backup", large]), 0, "large.tar").await?;
+    store.server.rules().refuse("GET", 2, StatusCode::BAD_REQUEST, "RequestTimeout");
+    expect(at(host, &["backup", "verify", large]), 0, "complete and undamaged").await?;
+    let refused =
+        ["RequestTimeout", "InvalidRequest", "TooManyRequests"].map(|code| store.server.rules().refused(code));
+    ensure!(refused == [2 * steps.len() + 2, 2, 0], "{refused:?}");
+    ensure!(files_in(&store.server.folder().join("backups"))?.len() == 2, "a draft was left");
+
+    store.server.rules().refuse("partNumber=2", 2, StatusCode::FORBIDDEN, "AccessDenied");
+    let denied = at(host, &["backup", large]).await?;
+    ensure!(denied.code != 0 && denied.stderr.contains("AccessDenied"), "{denied:?}");
+    ensure!(store.server.rules().refused("AccessDenied") == 1, "a final refusal was tried again");
     cluster.passed()
 }

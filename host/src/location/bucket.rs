@@ -1,35 +1,46 @@
 //! A bucket of S3-compatible object storage. Names of files are the ends of keys, after a common prefix.
 //!
-//! An object gets its key when its upload is complete, never before. While one is being written, another object, whose key
+//! An object gets its key when its upload is complete, never before. While one is sent in parts, another object, whose key
 //! ends with the name of the [draft](super::Draft), has the upload's key and id as JSON. So whoever finds that the writer has
 //! ended can abort the upload, whose parts would otherwise be stored, and paid for, without being visible.
 
-use std::{ffi::OsString, fmt, fs::File, io, os::unix::fs::FileExt as _, sync::Arc, time::SystemTime};
+use std::{
+    ffi::OsString,
+    fmt,
+    fs::File,
+    io,
+    os::unix::fs::FileExt as _,
+    sync::{Arc, OnceLock},
+    time::SystemTime,
+};
 
 use anyhow::{anyhow, bail, ensure};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::StatusCode;
 use object_store::{
-    ClientConfigKey, GetOptions, GetRange, ObjectMeta, ObjectStore as _, ObjectStoreExt as _, RetryConfig,
-    aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey},
+    ClientConfigKey, GetOptions, GetRange, ObjectMeta, ObjectStore as _, ObjectStoreExt as _, PutPayload, RetryConfig,
+    aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum},
     multipart::{MultipartStore as _, PartId},
     path::Path,
 };
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
-use super::refused::{Connector, Refused, innermost};
+use super::{
+    patience::{Awaited, patiently},
+    refused::{Connector, innermost, refusal},
+};
 
 /// Size of a part of an upload or a download. Larger ones take more memory, and must be sent again as a whole.
-const PART_BYTES: u64 = 8 << 20;
+pub const PART_BYTES: u64 = 8 << 20;
 /// Maximum number of parts of an upload. S3 allows no more, so the parts of a large file are larger.
 const PARTS_MAX: u64 = 10_000;
 /// Number of parts that are sent at a time. Together with their size, this bounds the memory of an upload.
 const PARTS_AT_ONCE: usize = 4;
 /// Time limit for a request. The parts that are sent at a time must pass within it, also on a slow line (2.5 Mbit/s).
 const REQUEST_TIMEOUT: &str = "120s";
-/// How often a failed request is repeated, with growing pauses: for some seconds. After that, people want to know.
+/// How often `object_store` itself repeats a request that got no answer, in about a second.
 const RETRIES_MAX: usize = 5;
 /// Maximum size of the description of an upload. A larger object is something else.
 const UPLOAD_BYTES_MAX: u64 = 64 << 10;
@@ -56,6 +67,9 @@ impl Listed {
 #[derive(Clone)]
 pub struct Bucket {
     store: Arc<AmazonS3>,
+    builder: Arc<AmazonS3Builder>,
+    /// A client that sends checksums, once the bucket has demanded them. Not all servers accept them.
+    checksummed: Arc<OnceLock<AmazonS3>>,
     name: Arc<str>,
     prefix: Path,
 }
@@ -96,16 +110,19 @@ impl Bucket {
         let builder = environment();
         check_texts(&builder)?;
         check_server(&builder)?;
-        let store = builder
+        let builder = builder
             .with_bucket_name(name)
             .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), REQUEST_TIMEOUT)
             .with_retry(RetryConfig { max_retries: RETRIES_MAX, ..RetryConfig::default() })
             // Not all servers can remove several objects in one request.
             .with_disable_bulk_delete(true)
-            .with_http_connector(Connector)
+            .with_http_connector(Connector);
+        let store = builder
+            .clone()
             .build()
             .map_err(|e| anyhow!("cannot be used with the AWS_… variables of the environment: {}", innermost(&e)))?;
-        Ok(Self { store: Arc::new(store), name: name.into(), prefix })
+        let (store, builder) = (Arc::new(store), Arc::new(builder));
+        Ok(Self { store, builder, checksummed: Arc::default(), name: name.into(), prefix })
     }
 
     /// The part of the bucket below another prefix within this one.
@@ -116,6 +133,11 @@ impl Bucket {
     fn key(&self, name: &str) -> Path {
         // `join` would encode characters that a file's name may have.
         Path::parse(format!("{}/{name}", self.prefix)).unwrap_or_else(|_| self.prefix.clone().join(name))
+    }
+
+    /// The client for uploads.
+    fn writer(&self) -> &AmazonS3 {
+        self.checksummed.get().unwrap_or(&self.store)
     }
 
     /// The error of a request: what failed, and the store's reason.
@@ -129,7 +151,7 @@ impl Bucket {
     ///
     /// If the store refuses it or cannot be reached, or there are no credentials.
     pub async fn list(&self) -> anyhow::Result<Vec<Listed>> {
-        let listed = match self.store.list_with_delimiter(Some(&self.prefix)).await {
+        let listed = match patiently(Awaited::Throttling, || self.store.list_with_delimiter(Some(&self.prefix))).await {
             Ok(listed) => listed,
             Err(error) => {
                 if refusal(&error).is_none()
@@ -154,7 +176,9 @@ impl Bucket {
     ///
     /// If the store refuses it or cannot be reached.
     pub async fn list_after(&self, name: &str) -> anyhow::Result<Vec<Listed>> {
-        let objects = self.store.list_with_offset(Some(&self.prefix), &self.key(name)).try_collect::<Vec<_>>().await;
+        let after = self.key(name);
+        let list = || self.store.list_with_offset(Some(&self.prefix), &after).try_collect::<Vec<_>>();
+        let objects = patiently(Awaited::Throttling, list).await;
         Ok(objects.map_err(|e| self.failed("list", &self.prefix, &e))?.iter().filter_map(Listed::of).collect())
     }
 
@@ -165,7 +189,7 @@ impl Bucket {
     /// If the store refuses it or cannot be reached.
     pub async fn remove(&self, name: &str) -> anyhow::Result<()> {
         let key = self.key(name);
-        match self.store.delete(&key).await {
+        match patiently(Awaited::Throttling, || self.store.delete(&key)).await {
             Err(error) if !is_missing(&error) => Err(self.failed("remove", &key, &error)),
             _ => Ok(()),
         }
@@ -177,9 +201,39 @@ impl Bucket {
     ///
     /// If the store refuses it or cannot be reached.
     pub async fn mark(&self, draft: &str, upload: &Upload) -> anyhow::Result<()> {
-        let key = self.key(draft);
-        let put = self.store.put(&key, serde_json::to_vec(upload)?.into()).await;
-        put.map(drop).map_err(|e| self.failed("write", &key, &e))
+        self.put(&self.key(draft), serde_json::to_vec(upload)?.into()).await
+    }
+
+    /// Uploads a file of at most [`PART_BYTES`] with one request. The store checks it: its SHA-256 is signed with the request.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read, or the store refuses it or cannot be reached.
+    pub async fn send_whole(&self, name: &str, file: File) -> anyhow::Result<()> {
+        let content = spawn_blocking(move || read_part(&file, 0, file.metadata()?.len())).await??;
+        self.put(&self.key(name), content.into()).await
+    }
+
+    /// Writes an object, and finds out whether the bucket demands checksums. With Object Lock it refuses an object without one,
+    /// and servers have different words for that.
+    async fn put(&self, key: &Path, content: PutPayload) -> anyhow::Result<()> {
+        let has_checksum = self.checksummed.get().is_some();
+        let put = patiently(Awaited::AnyOutage, || self.writer().put(key, content.clone())).await;
+        let Err(error) = put else { return Ok(()) };
+        let is_bad =
+            refusal(&error).is_some_and(|refused| refused.status == StatusCode::BAD_REQUEST && !refused.may_pass);
+        if is_bad && !has_checksum {
+            let store = AmazonS3Builder::clone(&self.builder).with_checksum_algorithm(Checksum::SHA256).build()?;
+            let put = patiently(Awaited::AnyOutage, || store.put(key, content.clone())).await;
+            let first = innermost(&error).to_string();
+            put.map_err(|second| match innermost(&second).to_string() {
+                second if second == first => self.failed("write", key, &error),
+                second => anyhow!("{}; with a checksum: {second}", self.failed("write", key, &error)),
+            })?;
+            self.checksummed.get_or_init(|| store);
+            return Ok(());
+        }
+        Err(self.failed("write", key, &error))
     }
 
     /// Aborts the upload of a draft whose writer has ended, and removes the draft. It may be missing.
@@ -189,18 +243,21 @@ impl Bucket {
     /// If the store refuses it or cannot be reached.
     pub async fn discard(&self, draft: &str) -> anyhow::Result<()> {
         let key = self.key(draft);
-        let found = match self.store.get(&key).await {
+        let found = match patiently(Awaited::Throttling, || self.store.get(&key)).await {
             // Amazon refuses to say that an object is missing if the credentials may only list some prefixes.
-            Err(error) if is_missing(&error) || refusal(&error) == Some(StatusCode::FORBIDDEN) => return Ok(()),
+            Err(error) if is_missing(&error) || status(&error) == Some(StatusCode::FORBIDDEN) => return Ok(()),
             Err(error) => return Err(self.failed("read", &key, &error)),
             Ok(found) if found.meta.size > UPLOAD_BYTES_MAX => Bytes::new(),
             Ok(found) => found.bytes().await.map_err(|e| self.failed("read", &key, &e))?,
         };
         let upload: Upload = serde_json::from_slice(&found).unwrap_or_default();
         if let (Ok(target), false) = (Path::parse(&upload.key), upload.id.is_empty()) {
-            match self.store.abort_multipart(&target, &upload.id).await {
+            match patiently(Awaited::Throttling, || self.store.abort_multipart(&target, &upload.id)).await {
                 // It is complete, or was aborted. Servers refuse this with different errors.
-                Err(error) if !refusal(&error).is_some_and(is_final) => {
+                Err(error)
+                    if !refusal(&error)
+                        .is_some_and(|refused| refused.status.is_client_error() && !refused.may_pass) =>
+                {
                     return Err(self.failed("abort the upload of", &target, &error));
                 }
                 _ => {}
@@ -209,14 +266,15 @@ impl Bucket {
         self.remove(draft).await
     }
 
-    /// Begins an upload.
+    /// Begins an upload in parts. Its draft must be [marked](Self::mark) first, which shows whether the parts need checksums.
     ///
     /// # Errors
     ///
     /// If the store refuses it or cannot be reached.
     pub async fn begin(&self, name: &str) -> anyhow::Result<Upload> {
         let key = self.key(name);
-        let id = self.store.create_multipart(&key).await.map_err(|e| self.failed("write", &key, &e))?;
+        let id = patiently(Awaited::AnyOutage, || self.writer().create_multipart(&key)).await;
+        let id = id.map_err(|e| self.failed("write", &key, &e))?;
         Ok(Upload { key: key.into(), id })
     }
 
@@ -236,15 +294,18 @@ impl Bucket {
                 let at = number * part_bytes;
                 let part = spawn_blocking(move || read_part(&file, at, part_bytes.min(bytes - at))).await??;
                 let (size, number) = (part.len() as u64, usize::try_from(number)?);
-                let part = self.store.put_part(key, &upload.id, number, part.into()).await.map_err(failed)?;
+                let part = PutPayload::from(part);
+                let put = || self.writer().put_part(key, &upload.id, number, part.clone());
+                let part = patiently(Awaited::AnyOutage, put).await.map_err(failed)?;
                 sent(size);
                 anyhow::Ok(part)
             }
         };
         let parts = stream::iter((0..bytes.div_ceil(part_bytes)).map(send)).buffered(PARTS_AT_ONCE);
         let parts: Vec<PartId> = parts.try_collect().await?;
-        self.store.complete_multipart(key, &upload.id, parts).await.map_err(failed)?;
-        let stored = self.store.head(key).await.map_err(failed)?.size;
+        let complete = || self.writer().complete_multipart(key, &upload.id, parts.clone());
+        patiently(Awaited::AnyOutage, complete).await.map_err(failed)?;
+        let stored = patiently(Awaited::AnyOutage, || self.store.head(key)).await.map_err(failed)?.size;
         if stored != bytes {
             let _ = self.store.delete(key).await;
             bail!("s3://{}/{key} has {stored} bytes instead of {bytes}, and was removed", self.name);
@@ -267,7 +328,7 @@ impl Bucket {
             end: u64::MAX,
             part: Bytes::new(),
         };
-        object.fetch().await?;
+        object.fetch(Awaited::Throttling).await?;
         Ok(object)
     }
 }
@@ -343,17 +404,12 @@ fn check_server(builder: &AmazonS3Builder) -> anyhow::Result<()> {
 }
 
 /// The HTTP status with which the store refused a request. `None` if it failed otherwise.
-fn refusal(error: &object_store::Error) -> Option<StatusCode> {
-    innermost(error).downcast_ref::<Refused>().map(|refused| refused.status)
-}
-
-/// Whether the same request would be refused again.
-fn is_final(status: StatusCode) -> bool {
-    status.is_client_error() && !matches!(status, StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS)
+fn status(error: &object_store::Error) -> Option<StatusCode> {
+    refusal(error).map(|refused| refused.status)
 }
 
 fn is_missing(error: &object_store::Error) -> bool {
-    refusal(error) == Some(StatusCode::NOT_FOUND)
+    status(error) == Some(StatusCode::NOT_FOUND)
 }
 
 fn read_part(file: &File, at: u64, bytes: u64) -> io::Result<Vec<u8>> {
@@ -401,17 +457,20 @@ impl Object {
     /// If the store refuses it or cannot be reached, or the object was replaced.
     pub async fn next(&mut self, max: usize) -> anyhow::Result<Bytes> {
         if self.part.is_empty() && self.read < self.bytes.min(self.end) {
-            self.fetch().await?;
+            self.fetch(Awaited::AnyOutage).await?;
         }
         Ok(self.part.split_to(max.min(self.part.len())))
     }
 
-    async fn fetch(&mut self) -> anyhow::Result<()> {
+    async fn fetch(&mut self, awaited: Awaited) -> anyhow::Result<()> {
         let range = self.read..self.bytes.min(self.end).min(self.read + PART_BYTES);
         let options = GetOptions::new().with_range(Some(GetRange::Bounded(range))).with_if_match(self.tag.clone());
-        let failed = |error| self.bucket.failed("read", &self.key, &error);
-        let found = self.bucket.store.get_opts(&self.key, options).await.map_err(failed)?;
-        let (meta, part) = (found.meta.clone(), found.bytes().await.map_err(failed)?);
+        let (store, key, options) = (&self.bucket.store, &self.key, &options);
+        let get = || async move {
+            let found = store.get_opts(key, options.clone()).await?;
+            Ok((found.meta.clone(), found.bytes().await?))
+        };
+        let (meta, part) = patiently(awaited, get).await.map_err(|error| self.bucket.failed("read", key, &error))?;
         ensure!(!part.is_empty(), "s3://{}/{} ends after {} bytes", self.bucket.name, self.key, self.read);
         (self.tag, self.bytes, self.read) = (meta.e_tag, meta.size, self.read + part.len() as u64);
         self.part = part;

@@ -3,6 +3,7 @@
 
 mod bucket;
 pub mod names;
+mod patience;
 mod refused;
 
 use std::{
@@ -11,7 +12,7 @@ use std::{
     os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
     sync::Arc,
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
 
 use anyhow::{Context as _, bail};
@@ -22,13 +23,18 @@ use tokio::{
     runtime::Handle,
     sync::Mutex,
     task::spawn_blocking,
+    time::{Instant, sleep_until, timeout},
 };
 
 pub use self::bucket::Listed;
-use self::bucket::{Bucket, Object, Upload};
+use self::bucket::{Bucket, Object, PART_BYTES, Upload};
 
 /// How much of a file a [`Reader`] gets at a time, in bytes.
 const READ_BYTES: usize = 256 << 10;
+/// Minimum time between two writes of a draft's object. Some stores allow only one write a second to a key.
+const MARK_INTERVAL: Duration = Duration::from_secs(1);
+/// Time limit for removing a draft. A store that has failed for minutes must not delay the report of that for as long again.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A place for backups.
 #[derive(Clone, Debug)]
@@ -171,7 +177,20 @@ impl Location {
     /// # Errors
     ///
     /// If the location or the folder cannot be written.
-    pub async fn begin(&self, draft: &str, (scratch, left): (&Path, u64)) -> anyhow::Result<Draft> {
+    pub async fn begin(&self, draft: &str, scratch: (&Path, u64)) -> anyhow::Result<Draft> {
+        let draft = self.begin_unseen(draft, scratch).await?;
+        if matches!(self, Self::Bucket(_)) {
+            draft.refresh().await?;
+        }
+        Ok(draft)
+    }
+
+    /// Like [`Location::begin`], for a file that others need not wait for. In a bucket, a small one then takes one request.
+    ///
+    /// # Errors
+    ///
+    /// If the location or the folder cannot be written.
+    pub async fn begin_unseen(&self, draft: &str, (scratch, left): (&Path, u64)) -> anyhow::Result<Draft> {
         let (file, reserve) = match self {
             Self::Folder(folder) => {
                 let path = folder.join(draft);
@@ -184,9 +203,7 @@ impl Location {
                 };
                 (spawn_blocking(open).await??, None)
             }
-            Self::Bucket(bucket) => {
-                bucket.discard(draft).await?;
-                bucket.mark(draft, &Upload::default()).await?;
+            Self::Bucket(_) => {
                 // It has no name, so the system removes it when this process ends.
                 let folder = scratch.to_owned();
                 let file = spawn_blocking(move || tempfile::tempfile_in(folder)).await?;
@@ -194,8 +211,7 @@ impl Location {
                 (file, Some((scratch.to_owned(), left)))
             }
         };
-        let upload = Mutex::new(Some(Upload::default()));
-        Ok(Draft { location: self.clone(), name: draft.to_owned(), file, reserve, upload })
+        Ok(Draft { location: self.clone(), name: draft.to_owned(), file, reserve, shown: Mutex::new(Shown::NotYet) })
     }
 
     /// Opens a file for reading.
@@ -245,8 +261,17 @@ pub struct Draft {
     file: File,
     /// A folder on the file's disk, and the free space that must remain there.
     reserve: Option<(PathBuf, u64)>,
-    /// What others see of a draft in a bucket. `None` once nothing is left of it there. Locked while it is being written there.
-    upload: Mutex<Option<Upload>>,
+    /// Locked while it is being written to a bucket.
+    shown: Mutex<Shown>,
+}
+
+/// What others see of a draft in a bucket.
+#[derive(Debug)]
+enum Shown {
+    NotYet,
+    /// Its upload, and when that was last written.
+    As(Upload, Instant),
+    NoLonger,
 }
 
 impl Draft {
@@ -294,11 +319,25 @@ impl Draft {
                 let file = self.file.try_clone()?;
                 Ok(spawn_blocking(move || file.set_modified(SystemTime::now())).await??)
             }
-            Location::Bucket(bucket) => match &*self.upload.lock().await {
-                Some(upload) => bucket.mark(&self.name, upload).await,
-                None => Ok(()),
-            },
+            Location::Bucket(bucket) => self.show(bucket, None).await,
         }
+    }
+
+    /// Writes the draft's object in a bucket, with the upload that has `begun`, or the same as before.
+    async fn show(&self, bucket: &Bucket, begun: Option<Upload>) -> anyhow::Result<()> {
+        let mut shown = self.shown.lock().await;
+        let before = match &*shown {
+            Shown::NotYet => bucket.discard(&self.name).await.map(|()| Upload::default())?,
+            Shown::As(upload, at) => {
+                sleep_until(*at + MARK_INTERVAL).await;
+                upload.clone()
+            }
+            Shown::NoLonger => return Ok(()),
+        };
+        let upload = begun.unwrap_or(before);
+        let marked = bucket.mark(&self.name, &upload).await;
+        *shown = Shown::As(upload, Instant::now());
+        marked
     }
 
     /// Makes the file durable, and gives it its name, at which it replaces another one. `sent` is called with the number of
@@ -322,15 +361,24 @@ impl Draft {
                 return spawn_blocking(finish).await?;
             }
         };
-        let upload = bucket.begin(name).await?;
-        // If this process ends now, the next one finds the upload there, and aborts it.
-        *self.upload.lock().await = Some(upload.clone());
-        self.refresh().await?;
-        bucket.send(&upload, file, sent).await?;
-        let mut shown = self.upload.lock().await;
-        bucket.remove(draft).await?;
-        *shown = None;
-        Ok(())
+        let bytes = file.metadata()?.len();
+        if bytes <= PART_BYTES {
+            bucket.send_whole(name, file).await?;
+            sent(bytes);
+        } else {
+            if matches!(*self.shown.lock().await, Shown::NotYet) {
+                self.show(bucket, None).await?;
+            }
+            let upload = bucket.begin(name).await?;
+            // If this process ends now, the next one finds the upload there, and aborts it.
+            self.show(bucket, Some(upload.clone())).await?;
+            bucket.send(&upload, file, sent).await?;
+        }
+        let shown = std::mem::replace(&mut *self.shown.lock().await, Shown::NoLonger);
+        match shown {
+            Shown::As(..) => bucket.remove(draft).await,
+            Shown::NotYet | Shown::NoLonger => Ok(()),
+        }
     }
 
     /// Closes the file on a thread that may block: that frees its space, or waits for a file server.
@@ -340,7 +388,7 @@ impl Draft {
 
     /// Removes the file. Failures are ignored: later, [`Location::discard`] removes what is left.
     pub async fn discard(&self) {
-        let _ = self.location.discard(&self.name).await;
+        let _ = timeout(DISCARD_TIMEOUT, self.location.discard(&self.name)).await;
     }
 }
 

@@ -11,12 +11,19 @@ use object_store::{
     },
 };
 
+/// Codes of errors that pass, although their status does not say so: S3 gives up a slow request with 400, a conflicting one
+/// with 409, and the service for credentials throttles with 400.
+const PASSING_CODES: [&str; 5] =
+    ["RequestTimeout", "OperationAborted", "SlowDown", "Throttling", "ThrottlingException"];
+
 /// An answer of the store, or of the service that gives credentials, that refuses a request.
 #[derive(Debug, thiserror::Error)]
 #[error("{reason}")]
 pub struct Refused {
     /// Its HTTP status.
     pub status: StatusCode,
+    /// Whether the same request may succeed later.
+    pub may_pass: bool,
     reason: String,
 }
 
@@ -31,7 +38,12 @@ impl Refused {
             (Some(code), None) => code.to_owned(),
             _ => format!("HTTP status {status}"),
         };
-        Self { status, reason }
+        let may_pass = match status {
+            StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => true,
+            StatusCode::NOT_IMPLEMENTED | StatusCode::INSUFFICIENT_STORAGE => false,
+            _ => status.is_server_error() || element("Code").is_some_and(|code| PASSING_CODES.contains(&code)),
+        };
+        Self { status, may_pass, reason }
     }
 }
 
@@ -57,11 +69,14 @@ impl HttpService for Client {
             return Ok(response);
         }
         let answer = response.into_body().bytes().await.unwrap_or_default();
-        let passes = [StatusCode::TOO_MANY_REQUESTS, StatusCode::REQUEST_TIMEOUT].contains(&status);
-        // Errors of the first kind are tried again.
-        let kind = if passes || status.is_server_error() { HttpErrorKind::Request } else { HttpErrorKind::Unknown };
-        Err(HttpError::new(kind, Refused::new(status, &String::from_utf8_lossy(&answer))))
+        // `object_store` does not repeat a request after an error of this kind: `patience.rs` decides that.
+        Err(HttpError::new(HttpErrorKind::Unknown, Refused::new(status, &String::from_utf8_lossy(&answer))))
     }
+}
+
+/// The store's refusal of a request. `None` if it failed otherwise.
+pub fn refusal(error: &object_store::Error) -> Option<&Refused> {
+    innermost(error).downcast_ref()
 }
 
 /// Why a request failed. The errors around this one repeat it, with details that differ at each attempt.
@@ -80,5 +95,14 @@ mod tests {
         let refused = |answer| Refused::new(StatusCode::FORBIDDEN, answer).to_string();
         assert_eq!(refused(answer), "SignatureDoesNotMatch: Check your key.");
         assert_eq!(refused("secret"), "HTTP status 403 Forbidden");
+    }
+
+    #[test]
+    fn status_and_code_tell_whether_a_refusal_may_pass() {
+        let may_pass = |(status, code)| {
+            Refused::new(StatusCode::from_u16(status).unwrap(), &format!("<Error><Code>{code}</Code></Error>")).may_pass
+        };
+        assert_eq!([(400, "RequestTimeout"), (503, "SlowDown"), (429, ""), (502, "")].map(may_pass), [true; 4]);
+        assert_eq!([(400, "InvalidRequest"), (403, "AccessDenied"), (501, ""), (507, "")].map(may_pass), [false; 4]);
     }
 }

@@ -3,10 +3,21 @@
 
 #![forbid(unsafe_code)]
 
-use std::{net::SocketAddr, path::Path};
+mod rules;
+
+use std::{
+    net::SocketAddr,
+    path::Path,
+    pin::pin,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
 
 use anyhow::{Result, anyhow};
-use hyper::{Request, body::Incoming, service::service_fn};
+use hyper::{
+    Request, Response,
+    body::{Body as _, Incoming},
+    service::service_fn,
+};
 use hyper_util::{
     rt::{TokioExecutor, TokioIo},
     server::conn::auto::Builder,
@@ -19,6 +30,8 @@ use s3s::{
 use tempfile::TempDir;
 use tokio::{net::TcpListener, sync::watch};
 
+pub use self::rules::{Rules, Seen};
+
 /// A running server. It ends with the runtime that it was started in.
 #[derive(Debug)]
 pub struct Server {
@@ -26,6 +39,7 @@ pub struct Server {
     folder: TempDir,
     secret: watch::Sender<String>,
     accepts_parts: watch::Sender<bool>,
+    rules: Arc<Mutex<Rules>>,
 }
 
 struct Keys(watch::Receiver<String>);
@@ -52,8 +66,9 @@ impl Server {
         service.set_auth(Keys(secret.subscribe()));
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?;
-        tokio::spawn(serve(listener, service.build(), accepts_parts.subscribe()));
-        Ok(Self { address, folder, secret, accepts_parts })
+        let rules = Arc::<Mutex<Rules>>::default();
+        tokio::spawn(serve(listener, service.build(), accepts_parts.subscribe(), rules.clone()));
+        Ok(Self { address, folder, secret, accepts_parts, rules })
     }
 
     /// The server's address.
@@ -64,6 +79,11 @@ impl Server {
     /// The folder that has a folder for each bucket. The server's own files in it have names that begin with a dot.
     pub fn folder(&self) -> &Path {
         self.folder.path()
+    }
+
+    /// The requests that the server refuses, and those that it has got.
+    pub fn rules(&self) -> MutexGuard<'_, Rules> {
+        self.rules.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Changes the secret key.
@@ -77,12 +97,26 @@ impl Server {
     }
 }
 
-async fn serve(listener: TcpListener, service: S3Service, accepts_parts: watch::Receiver<bool>) {
+async fn serve(
+    listener: TcpListener,
+    service: S3Service,
+    accepts_parts: watch::Receiver<bool>,
+    rules: Arc<Mutex<Rules>>,
+) {
     while let Ok((socket, _)) = listener.accept().await {
-        let (service, accepts_parts) = (service.clone(), accepts_parts.clone());
+        let (service, accepts_parts, rules) = (service.clone(), accepts_parts.clone(), rules.clone());
         let answer = service_fn(move |request: Request<Incoming>| {
             let (service, mut accepts_parts) = (service.clone(), accepts_parts.clone());
+            let refusal = rules.lock().unwrap_or_else(PoisonError::into_inner).judge(&request);
             async move {
+                if let Some((status, code)) = refusal {
+                    // Otherwise the client may see a closed connection instead of the answer.
+                    let mut body = pin!(request.into_body());
+                    while let Some(Ok(_)) = std::future::poll_fn(|context| body.as_mut().poll_frame(context)).await {}
+                    let mut answer = Response::new(s3s::Body::from(format!("<Error><Code>{code}</Code></Error>")));
+                    *answer.status_mut() = status;
+                    return Ok(answer);
+                }
                 if request.uri().query().is_some_and(|query| query.contains("partNumber")) {
                     let _ = accepts_parts.wait_for(|accepts| *accepts).await;
                 }

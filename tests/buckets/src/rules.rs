@@ -1,0 +1,70 @@
+//! The refusals of real services that `s3s` does not have: throttling, Object Lock's demand for checksums, and a limit of one
+//! write a second to a key.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use hyper::{Method, Request, StatusCode};
+
+/// The status of a refusal, and its code.
+type Refusal = (StatusCode, &'static str);
+
+/// What a server refuses. By default nothing.
+#[derive(Debug, Default)]
+pub struct Rules {
+    /// Objects and their parts need a checksum, as in a bucket whose Object Lock has a default retention.
+    pub demands_checksums: bool,
+    /// An object is written at most once a second, as in Cloudflare R2.
+    pub limits_writes: bool,
+    /// All requests so far.
+    pub seen: Vec<Seen>,
+    /// Refusals of the next requests whose lines have a text.
+    next: Vec<(&'static str, Refusal)>,
+    /// When each object was last written.
+    written: BTreeMap<String, Instant>,
+}
+
+/// A request that a server has got.
+#[derive(Clone, Debug)]
+pub struct Seen {
+    /// Its method, path and query: `PUT /backups/main.tar`.
+    pub line: String,
+    /// The code with which a rule has refused it.
+    pub refused: Option<&'static str>,
+}
+
+impl Rules {
+    /// Refuses the next `times` requests whose [lines](Seen::line) have this text, with a status and a code.
+    pub fn refuse(&mut self, text: &'static str, times: usize, status: StatusCode, code: &'static str) {
+        self.next.extend(std::iter::repeat_n((text, (status, code)), times));
+    }
+
+    /// The number of requests that were refused with this code.
+    pub fn refused(&self, code: &str) -> usize {
+        self.seen.iter().filter(|seen| seen.refused == Some(code)).count()
+    }
+
+    pub(crate) fn judge<B>(&mut self, request: &Request<B>) -> Option<Refusal> {
+        let line = format!("{} {}", request.method(), request.uri());
+        let ordered = self.next.iter().position(|(text, _)| line.contains(text)).map(|at| self.next.remove(at).1);
+        let refusal = ordered.or_else(|| (request.method() == Method::PUT).then(|| self.judge_write(request))?);
+        self.seen.push(Seen { line, refused: refusal.map(|(_, code)| code) });
+        refusal
+    }
+
+    fn judge_write<B>(&mut self, request: &Request<B>) -> Option<Refusal> {
+        let is_checksum = |name: &str| name == "content-md5" || name.starts_with("x-amz-checksum-");
+        if self.demands_checksums && !request.headers().keys().any(|name| is_checksum(name.as_str())) {
+            return Some((StatusCode::BAD_REQUEST, "InvalidRequest"));
+        }
+        // The query tells the parts of an upload apart.
+        let key = request.uri().to_string();
+        if self.limits_writes && self.written.get(&key).is_some_and(|at| at.elapsed() < Duration::from_secs(1)) {
+            return Some((StatusCode::TOO_MANY_REQUESTS, "TooManyRequests"));
+        }
+        self.written.insert(key, Instant::now());
+        None
+    }
+}
