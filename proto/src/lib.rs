@@ -7,6 +7,9 @@
 /// `main`.
 pub const MACHINE_METADATA: &str = "telegraft-machine";
 
+/// The gRPC metadata key of a reply that has a warning for people, in UTF-8.
+pub const WARNING_METADATA: &str = "telegraft-warning-bin";
+
 /// The method with which a module's `apply` is called when an alarm fires. The command is a [`v1::Alarm`]. Clients cannot
 /// call it.
 pub const ON_ALARM: &str = "on-alarm";

@@ -281,7 +281,7 @@ impl Host {
         spawn_task("leaders", faults.clone(), leaders::spread(machines.clone()));
         spawn_task("snapshots", faults.clone(), snapshots::keep_logs_short(machines.clone()));
         spawn_task("damaged table", faults.clone(), machines.clone().check_logs_after_damage());
-        spawn_task("backups", faults.clone(), backups::write_at_intervals(machines.clone())?);
+        spawn_task("backups", faults.clone(), backups::write_at_intervals(machines.clone()));
         spawn_task("directory's log", faults.clone(), directory_log::keep_short(machines.clone()));
         let unneeded = unneeded::remove_from_directory(machines.clone(), directory.clone());
         spawn_task("unneeded modules", faults.clone(), unneeded);
@@ -398,6 +398,9 @@ impl Host {
             }
         };
         let _ = tokio::time::timeout(STOP_GRACE, ended).await;
+        if fault.is_none() {
+            machines.archive_before_stop().await;
+        }
         peer_server.abort();
         self.stop(fault.is_some() || !faults.is_empty()).await?;
         // A fault may have occurred while the host was stopping.

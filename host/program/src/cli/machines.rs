@@ -224,7 +224,7 @@ async fn take_place(connection: &Connection, name: &str, to: &str) -> Result<Mac
     loop {
         let request = connection.request(RenameMachine { name: name.to_owned(), to: to.to_owned(), replace: true });
         let status = match connection.machines().rename(request).await {
-            Ok(renamed) => return Ok(renamed.into_inner()),
+            Ok(renamed) => return Ok(after_warning(renamed)),
             Err(status) => status,
         };
         if status.code() == Code::NotFound
@@ -242,6 +242,14 @@ async fn take_place(connection: &Connection, name: &str, to: &str) -> Result<Mac
         }
         tokio::time::sleep(COPY_INTERVAL).await;
     }
+}
+
+/// Prints the warning of a reply, if it has one, and returns its message.
+fn after_warning<T>(reply: tonic::Response<T>) -> T {
+    if let Some(Ok(warning)) = reply.metadata().get_bin(telegraft_proto::WARNING_METADATA).map(|text| text.to_bytes()) {
+        stderr_line(format_args!("warning: {}", String::from_utf8_lossy(&warning).replace(char::is_control, " ")));
+    }
+    reply.into_inner()
 }
 
 /// Finds a machine by its name.
@@ -301,7 +309,8 @@ pub async fn drop(target: &Target, args: &DropArgs, output: Output) -> Result<()
     }
     let connection = target.connect().await?;
     let request = connection.request(DropMachine { name: name.clone() });
-    connection.machines().drop(request).await.map_err(|status| Failure::of_status("dropping the machine", &status))?;
+    let dropped = connection.machines().drop(request).await;
+    after_warning(dropped.map_err(|status| Failure::of_status("dropping the machine", &status))?);
     if output.json {
         return output.json(&json!({ "dropped": name }));
     }

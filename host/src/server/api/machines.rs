@@ -12,6 +12,7 @@ use telegraft_directory::{
 };
 use telegraft_machine::{HistoryPart, HistoryRecord, Limits};
 use telegraft_proto::{
+    WARNING_METADATA,
     internal::{
         self, Command, CreateMachine, DropMachine, MachineRecord, RenameMachine, SetLimits, StandIn, command::Body,
         directory_command::Body as Change,
@@ -23,7 +24,7 @@ use telegraft_proto::{
         TakenSnapshot, detail_part, machines_client::MachinesClient, machines_server::Machines as MachinesApi,
     },
 };
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming, metadata::MetadataValue};
 
 use super::{
     audit::Action,
@@ -174,6 +175,15 @@ impl MachinesService {
     }
 }
 
+/// A reply that may have a warning for people in its metadata.
+fn with_warning<T>(message: T, warning: Option<String>) -> Response<T> {
+    let mut reply = Response::new(message);
+    if let Some(warning) = warning {
+        reply.metadata_mut().insert_bin(WARNING_METADATA, MetadataValue::from_bytes(warning.as_bytes()));
+    }
+    reply
+}
+
 fn info(record: &MachineRecord) -> MachineInfo {
     let MachineRecord { name, group, replicas, voters, .. } = record.clone();
     MachineInfo { name, group, replicas, voters }
@@ -247,8 +257,9 @@ impl MachinesApi for MachinesService {
         let timeout = timeout(request.metadata());
         let who = self.permit(&request, Permission::Machines, &request.get_ref().name)?;
         let name = request.into_inner().name;
-        self.change(&who, Change::DropMachine(DropMachine { name }), timeout).await?;
-        Ok(Response::new(DroppedMachine {}))
+        let drop = self.change(&who, Change::DropMachine(DropMachine { name: name.clone() }), timeout);
+        let (_, unarchived) = self.machines.check_archive_after(drop, Some(&name), timeout).await?;
+        Ok(with_warning(DroppedMachine {}, unarchived))
     }
 
     async fn rename(&self, request: Request<v1::RenameMachine>) -> Result<Response<MachineInfo>, Status> {
@@ -259,8 +270,10 @@ impl MachinesApi for MachinesService {
         if replace {
             replacing::check(&self.machines, &name).await?;
         }
-        let renamed = self.change(&who, Change::RenameMachine(RenameMachine { name, to, replace }), timeout).await?;
-        Ok(Response::new(info(&renamed)))
+        let replaced = (replace && to != name).then(|| to.clone());
+        let rename = self.change(&who, Change::RenameMachine(RenameMachine { name, to, replace }), timeout);
+        let (renamed, unarchived) = self.machines.check_archive_after(rename, replaced.as_deref(), timeout).await?;
+        Ok(with_warning(info(&renamed), unarchived))
     }
 
     async fn limits(&self, request: Request<GetLimits>) -> Result<Response<MachineLimits>, Status> {

@@ -28,6 +28,7 @@ use crate::{
         peers::{identity::introduce, refusals},
         state::refusal::Refusal,
     },
+    settings::Settings,
 };
 
 /// Interval at which to look which backups are due, unless `backups.interval` is shorter.
@@ -46,20 +47,21 @@ const BUSY_PAUSE: Duration = Duration::from_secs(3);
 /// Bytes of a backup that are written at a time.
 const WRITE_BYTES: usize = 256 << 10;
 
-/// Writes the backups that are due, and archives the logs, as long as the host runs.
+/// The location that `backups.folder` names; `None` if it is not set.
 ///
 /// # Errors
 ///
-/// If `backups.folder` names a bucket that cannot be used with this environment.
-pub fn write_at_intervals(machines: Arc<Machines>) -> anyhow::Result<impl Future<Output = ()>> {
-    let folder = &machines.shared.host.settings.backups.folder;
-    let location = Location::open(folder).context("the setting backups.folder")?;
-    let is_set = !folder.as_os_str().is_empty();
-    Ok(async move {
-        if is_set {
-            tokio::join!(write_to(&location, &machines), archive::write_to(&location, &machines));
-        }
-    })
+/// If it names a bucket that cannot be used with this environment.
+pub(super) fn location(settings: &Settings) -> anyhow::Result<Option<Location>> {
+    let folder = Some(&settings.backups.folder).filter(|folder| !folder.as_os_str().is_empty());
+    folder.map(|folder| Location::open(folder).context("the setting backups.folder")).transpose()
+}
+
+/// Writes the backups that are due, and archives the logs, as long as the host runs.
+pub async fn write_at_intervals(machines: Arc<Machines>) {
+    if let Some(location) = &machines.backups {
+        tokio::join!(write_to(location, &machines), archive::write_to(location, &machines));
+    }
 }
 
 async fn write_to(location: &Location, machines: &Arc<Machines>) {
@@ -184,7 +186,7 @@ impl Machines {
     }
 
     /// The newest entry that changed a machine, or may have.
-    async fn newest_change(
+    pub(super) async fn newest_change(
         &self,
         here: Option<&Machine>,
         elsewhere: Option<Channel>,

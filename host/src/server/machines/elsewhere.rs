@@ -183,6 +183,7 @@ impl Machines {
         if has_forked || self.is_needed(group).await {
             return Ok(false);
         }
+        self.archive_before_removal(self.shared.host.directory.current().machines.get(&group).cloned()).await;
         let machines = self.clone();
         spawn_blocking(move || machines.stop_one(group)).await?;
         // The machine may have returned just before the replica stopped. Then it is started again.

@@ -50,6 +50,8 @@ struct Follower {
     busy: BTreeSet<u64>,
     /// Machines without a replica on this host.
     elsewhere: BTreeSet<u64>,
+    /// The last records of dropped machines that still run on this host.
+    dropped: BTreeMap<u64, Arc<MachineRecord>>,
     /// Whether compiled modules may be left that no machine has any more.
     leftovers: bool,
 }
@@ -65,6 +67,7 @@ impl Follower {
             running: FuturesUnordered::new(),
             busy: BTreeSet::new(),
             elsewhere: BTreeSet::new(),
+            dropped: BTreeMap::new(),
             leftovers: true,
         }
     }
@@ -100,6 +103,11 @@ impl Follower {
         for change in before.machines.diff(&now.machines) {
             let (DiffItem::Add(group, _) | DiffItem::Update { new: (group, _), .. } | DiffItem::Remove(group, _)) =
                 change;
+            if let DiffItem::Remove(_, record) = change
+                && self.machines.replica(*group).is_some()
+            {
+                self.dropped.insert(*group, record.clone());
+            }
             self.consider(*group);
         }
         self.machines.some_are_elsewhere.store(!self.elsewhere.is_empty(), Relaxed);
@@ -148,6 +156,7 @@ impl Follower {
             }
             let Some(job) = self.waiting.remove(&group) else { continue };
             let (machines, record) = (self.machines.clone(), self.known.machines.get(&group).cloned());
+            let record = record.or_else(|| self.dropped.remove(&group));
             self.busy.insert(group);
             self.running.push(Box::pin(async move { (group, run(machines, job, group, record).await) }));
         }
@@ -185,6 +194,9 @@ async fn run(machines: Arc<Machines>, job: Job, group: u64, record: Option<Arc<M
             );
             false
         }),
-        (Job::Duty(Duty::Drop), _) => spawn_blocking(move || starter.drop_one(group)).await.is_ok(),
+        (Job::Duty(Duty::Drop), record) => {
+            machines.archive_before_removal(record).await;
+            spawn_blocking(move || starter.drop_one(group)).await.is_ok()
+        }
     }
 }

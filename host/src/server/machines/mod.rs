@@ -119,6 +119,8 @@ pub struct Machine {
 pub struct Machines {
     shared: Shared,
     logs: Logs,
+    /// The location that `backups.folder` names.
+    backups: Option<crate::location::Location>,
     compiler: Compiler,
     modules: Arc<DirectoryModules>,
     read_threads: ReadThreads,
@@ -157,6 +159,7 @@ impl Machines {
         let files = start::module_files(&shared.host.settings.data_dir);
         let modules = DirectoryModules { files, directory: shared.host.directory.subscribe() };
         let machines = Self {
+            backups: backups::location(&shared.host.settings)?,
             shared,
             logs,
             compiler,

@@ -1,6 +1,8 @@
 //! Archives the logs of the machines that have a replica on this host: writes their applied entries as segments beside their
 //! backups. Hosts that share the location need no agreement, because committed entries are the same everywhere: each writes
-//! what it has and does not find there.
+//! what it has and does not find there. `rest.rs` does so once more before a replica ends.
+
+mod rest;
 
 use std::{
     collections::BTreeMap,
@@ -50,6 +52,8 @@ struct Progress {
     gap_asked: Option<Instant>,
     /// The index of the activation at which the history was last searched for a change of the engine.
     activated: Index,
+    /// Added to the name of drafts, so that two writers on this host do not share one.
+    draft_suffix: String,
 }
 
 /// Archives the entries that are due, as long as the host runs.
@@ -134,7 +138,8 @@ impl Progress {
             // A host with a shorter log may have written later entries.
             let later = segments.partition_point(|segment| segment.first <= through);
             let last = segments.get(later).map_or(applied, |segment| applied.min(segment.first - 1));
-            segments.insert(later, write(place, machines, machine, through + 1..=last).await?);
+            let draft = place.draft(machine.host.id()) + &self.draft_suffix;
+            segments.insert(later, write((place, &draft), machines, machine, through + 1..=last).await?);
         }
         self.restorable = end_of(&segments, self.restorable);
         self.ask_after_engine_change(machine, applied).await.map(|()| true)
@@ -177,14 +182,14 @@ impl Progress {
 
 /// Writes a segment with the first of the `wanted` entries.
 async fn write(
-    place: &Place,
+    (place, draft): (&Place, &str),
     machines: &Machines,
     machine: &Arc<Machine>,
     wanted: RangeInclusive<Index>,
 ) -> anyhow::Result<Archived> {
     let (host, archive) = (&machine.host, place.archive());
     let scratch = (&*host.settings.data_dir, host.left_by_copies());
-    let draft = Arc::new(archive.begin(&place.draft(host.id()), scratch).await?);
+    let draft = Arc::new(archive.begin_unseen(draft, scratch).await?);
     let (to, origin, machine, files) =
         (draft.clone(), place.origin.clone(), machine.clone(), machines.module_files().clone());
     let fill = move || {

@@ -1,0 +1,103 @@
+//! Orderly ends: before a replica is removed or its host stops, the rest of its log is archived, or someone is told.
+
+use std::{fs, path::Path};
+
+use anyhow::{Context, Result, ensure};
+use telegraft_tests::{
+    cluster::{Cluster, Plan},
+    command::{Ran, at, telegraft},
+    polling::{PATIENCE, until},
+};
+
+/// A cluster with the key-value store whose hosts write their first backups at once, and no segments by themselves.
+async fn start(hosts: u64, folder: &Path, machines: &[(&str, &str)]) -> Result<Cluster> {
+    let tables = format!("[backups]\nfolder = {folder:?}\nlog_interval = \"1 day\"\n");
+    let mut cluster = Cluster::start_with(Plan { hosts, tables, ..Plan::default() }).await?;
+    cluster.install(telegraft_modules::KV).await?;
+    for (name, replicas) in machines {
+        run(&cluster, 1, &["machine", "create", name, "--from", "main", "--replicas", replicas]).await?;
+    }
+    Ok(cluster)
+}
+
+async fn run(cluster: &Cluster, host: u64, arguments: &[&str]) -> Result<Ran> {
+    let ran = at(cluster.client(host)?, arguments).await?;
+    ensure!(ran.code == 0, "{ran:?}");
+    Ok(ran)
+}
+
+/// The newest index of a machine that can be restored.
+async fn archived(folder: &Path, machine: &str) -> Result<u64> {
+    let listed = telegraft(&["--json", "backup", "list", &folder.join(machine).to_string_lossy()]).await?.json()?;
+    let ranges = listed["ranges"].as_array().context("no ranges")?;
+    ranges.iter().filter_map(|range| range["to"]["index"].as_u64()).max().context("no backup")
+}
+
+/// Writes to a machine after its first backup. Returns the write's index.
+async fn write(cluster: &Cluster, folder: &Path, machine: &str) -> Result<u64> {
+    until("the first backup", PATIENCE, async || archived(folder, machine).await).await?;
+    let put = ["--json", "call", "kv.v1.Kv/Put", r#"{"key":"last"}"#, "--machine", machine];
+    let put = until("a write", PATIENCE, async || run(cluster, 1, &put).await?.json()).await?;
+    put["index"].as_u64().with_context(|| format!("no index: {put}"))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_rest_of_a_log_is_archived_before_a_drop_a_replacement_a_move_and_a_stop() -> Result<()> {
+    let all = tempfile::tempdir()?;
+    let folder = all.path();
+    let mut cluster = start(3, folder, &[("orders", "3"), ("solo", "1"), ("moved", "1")]).await?;
+    let listed = run(&cluster, 1, &["--json", "machine", "list"]).await?.json()?;
+    let host_of = |name: &str| {
+        let machine = listed["machines"].as_array()?.iter().find(|machine| machine["name"] == name)?;
+        machine["voters"][0].as_u64()
+    };
+
+    // The host that is asked has no replica.
+    let (index, other) = (write(&cluster, folder, "solo").await?, host_of("solo").context("no host")? % 3 + 1);
+    let dropped = run(&cluster, other, &["machine", "drop", "solo", "--yes"]).await?;
+    ensure!(archived(folder, "solo").await? >= index && dropped.stderr.is_empty(), "{dropped:?}");
+
+    let (index, file) = (write(&cluster, folder, "orders").await?, format!("{}/other.tar", folder.display()));
+    run(&cluster, 1, &["backup", &file, "--machine", "main"]).await?;
+    let replaced = run(&cluster, 1, &["restore", &file, "--into", "orders", "--replace", "--yes"]).await?;
+    ensure!(archived(folder, "orders").await? >= index && !replaced.stderr.contains("warning"), "{replaced:?}");
+
+    let (index, from) = (write(&cluster, folder, "moved").await?, host_of("moved").context("no host")?);
+    run(&cluster, 1, &["cluster", "drain", &from.to_string()]).await?;
+    until("the entries of the replica that was moved", PATIENCE, async || {
+        ensure!(archived(folder, "moved").await? >= index);
+        Ok(())
+    })
+    .await?;
+
+    let index = write(&cluster, folder, "main").await?;
+    for id in cluster.ids() {
+        ensure!(cluster.host_mut(id)?.terminate(PATIENCE)?.success());
+    }
+    ensure!(archived(folder, "main").await? >= index);
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_drop_and_a_stop_say_what_they_cannot_archive() -> Result<()> {
+    let all = tempfile::tempdir()?;
+    let folder = all.path().join("backups");
+    fs::create_dir(&folder)?;
+    let mut cluster = start(1, &folder, &[("orders", "1")]).await?;
+    let (of_orders, of_main) = (write(&cluster, &folder, "orders").await?, write(&cluster, &folder, "main").await?);
+    // As if its disk were no longer mounted.
+    fs::rename(&folder, all.path().join("away"))?;
+    let dropped = run(&cluster, 1, &["machine", "drop", "orders", "--yes"]).await?;
+    ensure!(dropped.stderr.contains("warning: writes of the dropped machine orders may be missing"), "{dropped:?}");
+    ensure!(cluster.host_mut(1)?.terminate(PATIENCE)?.success());
+    let output = cluster.host(1)?.output()?;
+    for (name, index) in [("orders", of_orders), ("main", of_main)] {
+        let (before, _) = output.split_once(&format!(" of the machine {name}: cannot")).context(output.clone())?;
+        let (first, last) = before
+            .rsplit_once("has not archived the entries ")
+            .and_then(|(_, range)| range.split_once(" to "))
+            .context(output.clone())?;
+        ensure!((first.parse()?..=last.parse()?).contains(&index), "{name} lacks {index}, not {first} to {last}");
+    }
+    cluster.passed()
+}
