@@ -13,6 +13,7 @@ use super::{
     call::to_hex,
     connect::{Connection, Target},
     failure::Failure,
+    operation::Operation,
     output::Output,
     streams::stderr_line,
 };
@@ -129,8 +130,9 @@ pub async fn token(target: &Target, command: &TokenCommand, output: Output) -> R
     };
     let new =
         NewToken { name, grants: roles.grants(&target.machine), valid_s: expires.map_or(0, |time| time.as_secs()) };
-    let created = connection.access().create_token(connection.request(new)).await;
-    let created = created.map_err(|status| Failure::of_status("the token was not created", &status))?.into_inner();
+    let operation = Operation::new("creating the token", "token list")
+        .and("If it has, revoke the token and create it again: it cannot be shown any more");
+    let created = operation.run(connection.access().create_token(connection.request(new))).await?;
     let entry = created.entry.unwrap_or_default();
     if output.json {
         let mut described = entry_json(&entry);
@@ -209,21 +211,30 @@ pub async fn whoami(target: &Target, output: Output) -> Result<(), Failure> {
 
 /// Adds an entry, or replaces it.
 pub async fn set(connection: &Connection, entry: AccessEntry) -> Result<(), Failure> {
-    let set = connection.access().set(connection.request(entry)).await;
-    set.map(drop).map_err(|status| Failure::of_status("the change was refused", &status))
+    let operation = change_of(entry.kind(), "setting");
+    operation.run(connection.access().set(connection.request(entry))).await.map(drop)
+}
+
+fn change_of(kind: Kind, doing: &str) -> Operation {
+    let command = match kind {
+        Kind::Token => "token",
+        Kind::Role => "role",
+        Kind::Signer => "signer",
+        Kind::Certificate | Kind::Unspecified => "grant",
+    };
+    Operation::new(&format!("{doing} the {command}"), &format!("{command} list"))
 }
 
 /// Removes an entry.
 pub async fn remove(connection: &Connection, kind: Kind, name: &str) -> Result<(), Failure> {
     let request = connection.request(RemoveAccessEntry { kind: kind.into(), name: name.to_owned() });
-    let removed = connection.access().remove(request).await;
-    removed.map(drop).map_err(|status| Failure::of_status("the removal was refused", &status))
+    change_of(kind, "removing").run(connection.access().remove(request)).await.map(drop)
 }
 
 /// Fetches the entries of one kind.
 pub async fn list(connection: &Connection, kind: Kind) -> Result<Vec<AccessEntry>, Failure> {
     let listed = connection.access().list(connection.request(ListAccessEntries { kind: kind.into() })).await;
-    Ok(listed.map_err(|status| Failure::of_read("the list was refused", &status))?.into_inner().entries)
+    Ok(listed.map_err(|status| Failure::of_read("getting the list", &status))?.into_inner().entries)
 }
 
 /// Reports a change of the entry `name`; `told` is for people.

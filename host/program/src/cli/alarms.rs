@@ -12,6 +12,7 @@ use super::{
     failure::Failure,
     machine::time,
     machines::confirmed,
+    operation::Operation,
     output::{Output, counted, grouped, number},
 };
 
@@ -98,11 +99,16 @@ async fn change(target: &Target, which: &Which, cancel: bool, output: Output) ->
     let connection = target.connect().await?;
     let (name, mut changed) = (which.name.clone().unwrap_or_default(), 0);
     let doing = if cancel { "canceling alarms" } else { "retrying alarms" };
+    let operation = Operation::within(&connection.machine, doing, "machine alarms");
     let index = loop {
         let request =
             connection.request(ChangeAlarm { machine: connection.machine.clone(), name: name.clone(), cancel });
-        let reply = AlarmsClient::new(connection.channel.clone()).change(request).await;
-        let reply = reply.map_err(|status| Failure::of_status(doing, &status))?.into_inner();
+        let reply = match operation.run(AlarmsClient::new(connection.channel.clone()).change(request)).await {
+            Err(failure) if changed > 0 => {
+                return Err(failure.after(&format!("{} were changed before", counted(changed, "alarm"))));
+            }
+            reply => reply?,
+        };
         changed += reply.changed;
         if reply.changed < u64::from(PAGE) {
             break reply.index;

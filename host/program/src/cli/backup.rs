@@ -29,6 +29,7 @@ use super::{
     failure::Failure,
     machines::{self, print, replicas},
     module::temporary_compiler,
+    operation::Operation,
     output::{Output, counted, grouped, quoted},
     points::{self, Moment, Point},
     replay::Replay,
@@ -189,7 +190,9 @@ pub async fn restore(target: &Target, args: &RestoreArgs, output: Output) -> Res
     tokio::select! {
         restored = restore_point(&connection, replay, (into, args), output) => restored,
         // So that the temporary copies of the data are removed.
-        Ok(()) = tokio::signal::ctrl_c() => Err(Failure::refused("interrupted")),
+        Ok(()) = tokio::signal::ctrl_c() => {
+            Err(Failure::refused("interrupted: `telegraft machine list` shows whether the machine was restored"))
+        }
     }
 }
 
@@ -387,16 +390,22 @@ async fn put(
         )));
     }
     let restored = send(connection, content, &new, replicas).await?;
-    machines::replace(connection, &restored.name, name).await
+    machines::replace(connection, &restored.name, name).await.map_err(|failure| {
+        failure.after(&format!(
+            "the backup was restored as {new}. If that machine still exists, continue with `telegraft machine rename {new} \
+             {name} --replace`, or drop it"
+        ))
+    })
 }
 
 /// Creates a machine from a backup.
 async fn send(connection: &Connection, content: Content, name: &str, replicas: u32) -> Result<MachineInfo, Failure> {
     let bar = ProgressBar::new(content.bytes).with_message(plain(name));
-    if let Ok(style) = ProgressStyle::with_template("restoring {msg} {wide_bar} {bytes}/{total_bytes}") {
+    if let Ok(style) = ProgressStyle::with_template("restoring {msg} {wide_bar} {bytes}/{total_bytes}, {elapsed}") {
         bar.set_style(style);
     }
-    let (seen, name) = (bar.clone(), name.to_owned());
+    let operation = Operation::new("restoring the machine", &format!("machine list {name}")).with_bar(bar.clone());
+    let (seen, name) = (bar, name.to_owned());
     // If the file cannot be read to its end, the host finds that the backup is incomplete, and this is why.
     let not_read = Arc::new(OnceLock::new());
     let parts = futures::stream::unfold((content, not_read.clone()), |(mut content, not_read)| async move {
@@ -407,10 +416,6 @@ async fn send(connection: &Connection, content: Content, name: &str, replicas: u
         seen.inc(data.len() as u64);
         RestoreMachine { name: name.clone(), replicas, data }
     });
-    let restored = connection.machines().restore(connection.request_within(parts, TIMEOUT)).await;
-    bar.finish_and_clear();
-    if let Some(why) = not_read.get() {
-        return Err(unusable(why));
-    }
-    restored.map(tonic::Response::into_inner).map_err(|status| Failure::of_status("restoring the machine", &status))
+    let restored = operation.run(connection.machines().restore(connection.request_within(parts, TIMEOUT))).await;
+    not_read.get().map_or(restored, |why| Err(unusable(why)))
 }

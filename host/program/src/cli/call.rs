@@ -18,6 +18,7 @@ use super::{
     connect::{Connection, Target},
     descriptors::{Method, Service},
     failure::Failure,
+    operation::Operation,
     output::Output,
     streams::stderr_line,
 };
@@ -96,6 +97,20 @@ pub struct CallArgs {
     session: Session,
     #[command(flatten)]
     freshness: Freshness,
+}
+
+impl Session {
+    /// A write of the method in this session.
+    fn write(&self, method: &str) -> Operation {
+        let advice = match self.client_id {
+            Some(_) => "repeat it with the same --client-id and --request-id, which never applies it twice",
+            None => {
+                "read the data before you repeat it, or it may be applied twice. A write that has had --client-id and \
+                 --request-id from its first attempt on is safe to repeat"
+            }
+        };
+        Operation::advised(method, advice)
+    }
 }
 
 impl Freshness {
@@ -234,8 +249,8 @@ pub async fn request(target: &Target, args: &RequestArgs, output: Output) -> Res
         request_id: args.session.request_id.unwrap_or_default(),
         expires_index: 0,
     };
-    let reply = connection.telegraft().client_request(connection.request(call)).await;
-    print_reply(reply.map_err(|status| Failure::of_status(&name, &status))?.into_inner(), method.as_ref(), output)
+    let reply = args.session.write(&name).run(connection.telegraft().client_request(connection.request(call))).await?;
+    print_reply(reply, method.as_ref(), output)
 }
 
 /// Sends a read with `ClientQuery`.
@@ -304,8 +319,9 @@ pub async fn call(target: &Target, args: &CallArgs, output: Output) -> Result<()
         client.ready().await.map_err(|error| Status::unavailable(telegraft_ports::chain(&error)))?;
         client.unary(request, path, Bare).await
     };
-    let failure = if method.query { Failure::of_read } else { Failure::of_status };
-    let reply = reply.await.map_err(|status| failure(&method.name, &status))?;
+    let write = args.session.write(&method.name);
+    let failure = |status| if method.query { Failure::of_read(&method.name, &status) } else { write.failure(&status) };
+    let reply = write.wait(reply).await.map_err(failure)?;
     let index = reply.metadata().get("telegraft-index").and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
     let answer = method.decode(reply.into_inner())?;
     if output.json {

@@ -20,6 +20,7 @@ use super::{
     connect::{Connection, Target},
     failure::Failure,
     init_once::{Once, init_once},
+    operation::Operation,
     output::{Output, counted, number},
     recover::{RecoverArgs, recover},
     streams::stderr_line,
@@ -156,9 +157,9 @@ pub async fn run(target: &Target, command: &ClusterCommand, output: Output) -> R
         ClusterCommand::Balance => balance(&connection, output).await,
         ClusterCommand::TransferLeader(args) => {
             let request = TransferLeadership { machine: connection.machine.clone(), to: args.to.unwrap_or(0) };
-            let done = client(&connection).transfer_leader(connection.request(request)).await;
-            let done = done.map_err(|status| Failure::of_status("transferring the leadership", &status))?;
-            print_transfer(&done.into_inner(), output)
+            let operation = Operation::within(&connection.machine, "transferring the leadership", "status");
+            let done = operation.run(client(&connection).transfer_leader(connection.request(request))).await?;
+            print_transfer(&done, output)
         }
     }
 }
@@ -174,8 +175,7 @@ fn client(connection: &Connection) -> ClusterClient<Channel> {
 /// Returns the host's refusal.
 pub async fn init(connection: &Connection, name: Option<String>) -> Result<InitializedCluster, Failure> {
     let request = connection.request(InitCluster { name: name.unwrap_or_default() });
-    let done = client(connection).init(request).await;
-    done.map(tonic::Response::into_inner).map_err(|status| Failure::of_status("creating a cluster", &status))
+    Operation::new("creating a cluster", "cluster hosts").run(client(connection).init(request)).await
 }
 
 /// Connects to a host that has just created a cluster, when it has begun to serve. It closes its earlier connections then.
@@ -283,7 +283,7 @@ async fn until_done(
                 let may_pass =
                     matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted);
                 if !may_pass || answered.elapsed() >= connection.timeout.usual() {
-                    let failure = Failure::of_status(doing, &status);
+                    let failure = Operation::new(doing, "cluster hosts").failure(&status);
                     // A step records the change before it asks the groups, which can fail temporarily.
                     return Err(if is_first && !may_pass { failure } else { failure.of_begun_change() });
                 }

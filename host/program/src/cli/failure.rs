@@ -67,14 +67,20 @@ impl Failure {
         Self { kind, message: String::new(), details: Value::Null }
     }
 
-    /// Creates a failure from a failed call: its status, the reason, and advice. `doing` says what was attempted.
+    /// Creates a failure from a failed call: its status, the reason, and advice. `doing` says what was attempted, and must
+    /// not state an outcome. Commands use an `Operation`, which has better advice.
     pub fn of_status(doing: &str, status: &Status) -> Self {
-        Self::of_call(doing, status, true)
+        Self::of_change(doing, status, "check whether it has happened before you repeat it")
+    }
+
+    /// Like [`Self::of_status`], with the advice for an unknown outcome.
+    pub fn of_change(doing: &str, status: &Status, if_unknown: &str) -> Self {
+        Self::of_call(doing, status, Some(if_unknown))
     }
 
     /// Like [`Self::of_status`], for a call that cannot write. It does not say whether something was written.
     pub fn of_read(doing: &str, status: &Status) -> Self {
-        Self::of_call(doing, status, false)
+        Self::of_call(doing, status, None)
     }
 
     /// Adds what earlier calls of the same command have done, and what to do about that.
@@ -94,18 +100,22 @@ impl Failure {
         failure
     }
 
-    fn of_call(doing: &str, status: &Status, may_write: bool) -> Self {
+    /// `if_unknown` is `None` for a call that cannot write.
+    fn of_call(doing: &str, status: &Status, if_unknown: Option<&str>) -> Self {
         let (code, text) = code_and_text(status);
-        let text = if is_broken(status) && !may_write { "the connection broke before the reply" } else { text };
+        let (may_write, if_unknown) = (if_unknown.is_some(), if_unknown.filter(|_| may_have_been_done(status)));
         let code_name = code_name(code);
         let info = status.get_details_error_info();
         let reason = info.as_ref().map(|info| info.reason.clone()).unwrap_or_default();
         let of_metadata =
             |key: &str| info.as_ref().and_then(|info| info.metadata.get(key)).cloned().unwrap_or_default();
-        let (applied, leader) = (of_metadata("applied"), of_metadata("leader"));
-        let (cause, limit) = (of_metadata("cause"), of_metadata("limit"));
+        let applied = if if_unknown.is_some() { "unknown".to_owned() } else { of_metadata("applied") };
+        let (leader, cause, limit) = (of_metadata("leader"), of_metadata("cause"), of_metadata("limit"));
 
-        let mut message = format!("{doing}: {code_name}: {text}");
+        let mut message = match if_unknown {
+            Some(_) => format!("the outcome of {doing} is not known yet: {code_name}: {text}"),
+            None => format!("{doing}: {code_name}: {text}"),
+        };
         if !reason.is_empty() {
             message.push_str(&format!("\n  reason: {reason}"));
         }
@@ -115,12 +125,12 @@ impl Failure {
         match applied.as_str() {
             _ if !may_write => {}
             "no" => message.push_str(NOTHING_WRITTEN),
-            "unknown" => message.push_str("\n  applied: unknown, the write may or may not have happened"),
+            "unknown" => message.push_str("\n  applied: unknown, it may have happened, or may still happen"),
             _ => {}
         }
         let advice = match code {
-            _ if may_write => advice(code, &reason, &applied, &limit, &cause),
-            Code::DeadlineExceeded if applied != "no" => Some("allow more time with --timeout 30s"),
+            _ if may_write => if_unknown.or_else(|| advice(code, &reason, &applied, &limit, &cause)),
+            Code::DeadlineExceeded if applied != "no" => Some(MORE_TIME),
             _ => advice(code, &reason, "no", &limit, &cause),
         };
         if let Some(advice) = advice {
@@ -178,6 +188,9 @@ impl From<anyhow::Error> for Failure {
 /// The line of a write that was certainly not applied.
 const NOTHING_WRITTEN: &str = "\n  applied: no, nothing was written";
 
+/// The advice for a read that took too long.
+const MORE_TIME: &str = "allow more time with --timeout; hosts wait at most as long as their requests.timeout_max";
+
 /// Why a host may close a connection that it has just accepted, and what to do.
 pub const PORT_MAY_BE_FULL: &str = "if the host closes connections at once, its client port may be full: have clients \
                                     close idle ones, or raise requests.connections_max and the limit of open files there";
@@ -186,9 +199,7 @@ pub const PORT_MAY_BE_FULL: &str = "if the host closes connections at once, its 
 fn code_and_text(status: &Status) -> (Code, &str) {
     match status.code() {
         Code::Cancelled if is_past_deadline(status) => (Code::DeadlineExceeded, "no reply before the deadline"),
-        _ if is_broken(status) => {
-            (Code::Unavailable, "the connection broke before the reply; a write may or may not have been applied")
-        }
+        _ if is_broken(status) => (Code::Unavailable, "the connection broke before the reply"),
         code => (code, status.message()),
     }
 }
@@ -228,11 +239,15 @@ pub fn was_rejected(status: &Status) -> bool {
     status.get_details_error_info().is_some_and(|info| info.domain == "telegraft" && info.reason == "REJECTED")
 }
 
-/// Whether the operation may have been carried out although the call failed.
+/// Whether the operation may have been carried out although the call failed. Without details, only a code that is a verdict on
+/// the request rules that out: the others also come from transports and proxies.
 pub fn may_have_been_done(status: &Status) -> bool {
     match status.get_details_error_info() {
         Some(info) => info.metadata.get("applied").is_some_and(|applied| applied == "unknown"),
-        None => matches!(code_and_text(status).0, Code::DeadlineExceeded | Code::Unavailable | Code::Cancelled),
+        None => matches!(
+            status.code(),
+            Code::DeadlineExceeded | Code::Unavailable | Code::Cancelled | Code::Unknown | Code::Internal
+        ),
     }
 }
 
@@ -285,13 +300,6 @@ fn advice(code: Code, reason: &str, applied: &str, limit: &str, cause: &str) -> 
         ("OVERLOADED", _) => Some("try again in a moment, or with fewer clients at once"),
         ("HALTED", _) => Some("name another host with --host ADDR; `telegraft status` shows which hosts are ok"),
         ("REJECTED", _) if !limit.is_empty() => Some("`telegraft machine limits` shows and sets the machine's limits"),
-        (_, Code::DeadlineExceeded) if applied != "no" => Some(
-            "allow more time with --timeout 30s; a write may have been applied: retry it only with the --client-id and \
-             --request-id that it was sent with, or check first",
-        ),
-        (_, _) if applied == "unknown" => {
-            Some("retry a write only with the --client-id and --request-id that it was sent with, or check first")
-        }
         (_, Code::Unavailable) => Some("`telegraft status` shows the hosts; name others with --host ADDR"),
         _ => None,
     }
@@ -326,16 +334,37 @@ mod tests {
         let failure = Failure::of_status("sending", &refusal(Code::Unavailable, "LEADER_CHANGED", "unknown"));
         assert_eq!(failure.kind, Kind::Refused);
         for part in [
-            "sending: UNAVAILABLE: it failed",
+            "the outcome of sending is not known yet: UNAVAILABLE: it failed",
             "reason: LEADER_CHANGED",
             "leader: b:7410",
-            "may or may not",
-            "--request-id",
+            "applied: unknown",
         ] {
             assert!(failure.message.contains(part), "{part} is not in {}", failure.message);
         }
         assert_eq!(failure.details["reason"], "LEADER_CHANGED");
         assert_eq!(failure.details["code"], "UNAVAILABLE");
+    }
+
+    #[test]
+    fn an_unknown_outcome_is_told_first_and_has_only_the_advice_of_its_change() {
+        let reset = || Box::new(std::io::Error::from(std::io::ErrorKind::ConnectionReset));
+        for status in [
+            refusal(Code::DeadlineExceeded, "DEADLINE", "unknown"),
+            refusal(Code::Unavailable, "HALTED", "unknown"),
+            Status::from_error(Box::new(TimeoutExpired(()))),
+            Status::from_error(reset()),
+            Status::internal("a proxy has reset the stream"),
+        ] {
+            let Failure { message, details, .. } = Failure::of_change("dropping", &status, "look");
+            assert!(message.starts_with("the outcome of dropping is not known yet: "), "{message}");
+            assert!(message.contains("what to do: look") && !message.contains("--"), "{message}");
+            assert_eq!(details["applied"], "unknown");
+            assert!(!Failure::of_read("listing", &status).message.contains("outcome"));
+        }
+        for status in [refusal(Code::DeadlineExceeded, "DEADLINE", "no"), Status::invalid_argument("too large")] {
+            let message = Failure::of_change("dropping", &status, "look").message;
+            assert!(message.starts_with("dropping: ") && !message.contains("look"), "{message}");
+        }
     }
 
     #[test]
@@ -377,7 +406,7 @@ mod tests {
         for status in [by_client, by_transport_of_host] {
             let failure = Failure::of_status("asking", &status);
             assert_eq!((failure.kind, &failure.details["code"]), (Kind::Refused, &json!("DEADLINE_EXCEEDED")));
-            assert!(failure.message.contains("--timeout"), "{}", failure.message);
+            assert!(Failure::of_read("asking", &status).message.contains("--timeout"));
         }
         let by_host = refusal(Code::Cancelled, "TRIAL_FAILED", "no");
         assert_eq!(Failure::of_status("asking", &by_host).details["code"], "CANCELLED");

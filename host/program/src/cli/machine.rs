@@ -20,6 +20,7 @@ use super::{
     failure::Failure,
     machine_events::{self, EventsArgs},
     machines::{self, CreateArgs, DropArgs, ListArgs, RebuildArgs, RenameArgs, SnapshotArgs},
+    operation::Operation,
     output::{Output, grouped, number, short_digest},
     resume::{ResumeArgs, resume},
 };
@@ -246,10 +247,15 @@ async fn limits(target: &Target, args: &LimitsArgs, output: Output) -> Result<()
     }
     check(&args.set, before.max.as_ref())?;
     let after = match args.defaults {
-        true => client.set_default_limits(connection.request(SetClusterLimits { limits })).await,
-        false => client.set_limits(connection.request(SetMachineLimits { machine, limits })).await,
+        true => {
+            let operation = Operation::new("setting the limits", "machine limits --defaults");
+            operation.run(client.set_default_limits(connection.request(SetClusterLimits { limits }))).await?
+        }
+        false => {
+            let operation = Operation::within(&machine, "setting the limits", "machine limits");
+            operation.run(client.set_limits(connection.request(SetMachineLimits { machine, limits }))).await?
+        }
     };
-    let after = after.map_err(|status| Failure::of_status("setting the limits", &status))?.into_inner();
     if output.json {
         return print_limits(&after, args.defaults, output);
     }

@@ -10,6 +10,7 @@ use telegraft_proto::v1::{ConfigureEvents, EventSettings, GetEventSettings};
 use super::{
     connect::Target,
     failure::Failure,
+    operation::Operation,
     output::{Output, grouped},
     sql::printable,
 };
@@ -55,13 +56,13 @@ pub async fn run(target: &Target, args: &EventsArgs, output: Output) -> Result<(
     let reply = if change == ConfigureEvents::default() {
         let request = connection.request(GetEventSettings { machine });
         let reply = connection.events().settings(request).await;
-        reply.map_err(|status| Failure::of_read("getting the settings of events", &status))
+        reply.map_err(|status| Failure::of_read("getting the settings of events", &status))?.into_inner()
     } else {
         let request = connection.request(ConfigureEvents { machine, ..change });
-        let reply = connection.events().configure(request).await;
-        reply.map_err(|status| Failure::of_status("changing the settings of events", &status))
+        let operation = Operation::within(&target.machine, "changing the settings of events", "machine events");
+        operation.run(connection.events().configure(request)).await?
     };
-    print(&reply?.into_inner(), output)
+    print(&reply, output)
 }
 
 fn print(settings: &EventSettings, output: Output) -> Result<(), Failure> {

@@ -23,8 +23,10 @@ use tonic::{Code, metadata::MetadataValue};
 
 use super::{
     connect::{Connection, TIMEOUT, Target},
-    failure::Failure,
-    module::{UPLOAD_TIMEOUT, activate, read, upload},
+    failure::{Failure, may_have_been_done},
+    module::{UPLOAD_TIMEOUT, read, upload},
+    module_switch::activate,
+    operation::Operation,
     output::{Output, grouped},
     streams::stderr_line,
 };
@@ -120,8 +122,12 @@ pub async fn create(target: &Target, args: &CreateArgs, output: Output) -> Resul
     let connection = target.connect().await?;
     let message = CreateMachine { name: args.name.clone(), replicas: args.replicas, from: args.from.clone() };
     let request = connection.request_within(message, if args.from.is_empty() { TIMEOUT } else { UPLOAD_TIMEOUT });
-    let created = connection.machines().create(request).await;
-    let created = created.map_err(|status| Failure::of_status("creating the machine", &status))?.into_inner();
+    let mut operation = Operation::new("creating the machine", &format!("machine list {}", args.name));
+    if module.is_some() || !args.from.is_empty() {
+        operation =
+            operation.and(&format!("It may lack its module: see `telegraft module list --machine {}`", args.name));
+    }
+    let created = operation.run(connection.machines().create(request)).await?;
     if let Some(bytes) = module {
         let own = Connection { machine: created.name.clone(), ..connection };
         let installed = async { activate(&own, &upload(&own, bytes, !output.json).await?.digest, false).await }.await;
@@ -192,8 +198,8 @@ pub async fn rename(target: &Target, args: &RenameArgs, output: Output) -> Resul
         return print(&[replace(&connection, &args.name, &args.to).await?], output);
     }
     let request = connection.request(RenameMachine { name: args.name.clone(), to: args.to.clone(), replace: false });
-    let renamed = connection.machines().rename(request).await;
-    print(&[renamed.map_err(|status| Failure::of_status("renaming the machine", &status))?.into_inner()], output)
+    let operation = Operation::new("renaming the machine", "machine list");
+    print(&[operation.run(connection.machines().rename(request)).await?], output)
 }
 
 /// Has the user confirm that a machine is replaced by another one.
@@ -220,7 +226,7 @@ pub(super) async fn replace(connection: &Connection, name: &str, to: &str) -> Re
 
 async fn take_place(connection: &Connection, name: &str, to: &str) -> Result<MachineInfo, Failure> {
     let (begun, group) = (Instant::now(), find(connection, name).await?.map(|machine| machine.group));
-    let mut reported = begun;
+    let (mut reported, mut in_doubt) = (begun, None);
     loop {
         let request = connection.request(RenameMachine { name: name.to_owned(), to: to.to_owned(), replace: true });
         let status = match connection.machines().rename(request).await {
@@ -228,14 +234,17 @@ async fn take_place(connection: &Connection, name: &str, to: &str) -> Result<Mac
             Err(status) => status,
         };
         if status.code() == Code::NotFound
-            && let Some(machine) = find(connection, to).await?.filter(|machine| Some(machine.group) == group)
+            && let Some(machine) =
+                find(connection, to).await.ok().flatten().filter(|machine| Some(machine.group) == group)
         {
             // An earlier attempt has done it, and its answer was lost.
             return Ok(machine);
         }
         if status.code() != Code::Unavailable || begun.elapsed() >= connection.timeout.or(COPY_TIMEOUT) {
-            return Err(Failure::of_status("replacing the machine", &status));
+            // The last attempt says nothing about an earlier one.
+            return Err(Operation::new("replacing the machine", "machine list").failure(&in_doubt.unwrap_or(status)));
         }
+        in_doubt = in_doubt.or_else(|| may_have_been_done(&status).then(|| status.clone()));
         if reported.elapsed() >= REPORT_INTERVAL {
             reported = Instant::now();
             stderr_line(format_args!("waiting: {}", status.message()));
@@ -269,8 +278,8 @@ pub async fn rebuild(target: &Target, args: &RebuildArgs, output: Output) -> Res
     let machine = name_of(target, args.name.as_ref())?;
     let connection = target.connect().await?;
     let request = connection.request_within(RebuildMachine { name: machine.to_owned() }, COPY_TIMEOUT);
-    let rebuilt = connection.machines().rebuild(request).await;
-    let rebuilt = rebuilt.map_err(|status| Failure::of_status("rebuilding the data", &status))?.into_inner();
+    let operation = Operation::within(machine, "rebuilding the data", "status");
+    let rebuilt = operation.run(connection.machines().rebuild(request)).await?;
     let RebuiltMachine { host_id, applied_index } = rebuilt;
     let machine = if machine.is_empty() { MAIN_NAME } else { machine };
     if output.json {
@@ -309,8 +318,9 @@ pub async fn drop(target: &Target, args: &DropArgs, output: Output) -> Result<()
     }
     let connection = target.connect().await?;
     let request = connection.request(DropMachine { name: name.clone() });
-    let dropped = connection.machines().drop(request).await;
-    after_warning(dropped.map_err(|status| Failure::of_status("dropping the machine", &status))?);
+    let operation = Operation::new("dropping the machine", "machine list");
+    let dropped = operation.wait(connection.machines().drop(request)).await;
+    after_warning(dropped.map_err(|status| operation.failure(&status))?);
     if output.json {
         return output.json(&json!({ "dropped": name }));
     }
@@ -327,8 +337,7 @@ pub async fn snapshot(target: &Target, args: &SnapshotArgs, output: Output) -> R
     let machine = name_of(target, args.name.as_ref())?;
     let connection = target.connect().await?;
     let request = connection.request_within(TakeSnapshot { machine: machine.to_owned() }, COPY_TIMEOUT);
-    let taken = connection.machines().snapshot(request).await;
-    let taken = taken.map_err(|status| Failure::of_status("taking a snapshot", &status))?.into_inner();
+    let taken = Operation::repeatable("taking a snapshot").run(connection.machines().snapshot(request)).await?;
     let TakenSnapshot { host_id, index, bytes, duration_ms, existed } = taken;
     let machine = if machine.is_empty() { MAIN_NAME } else { machine };
     if output.json {

@@ -28,8 +28,10 @@ mod manual;
 mod module;
 mod module_client;
 mod module_remove;
+mod module_switch;
 mod module_test;
 mod module_trial;
+mod operation;
 mod output;
 mod points;
 mod recover;
@@ -60,7 +62,8 @@ pub(crate) use dev::StopSignals;
 pub(crate) use failure::{Failure, status_name};
 pub(crate) use local::{LocalCluster, free_ports, tail};
 pub(crate) use machines::all as machines_named;
-pub(crate) use module::{activate, digest_of, list, read, upload};
+pub(crate) use module::{digest_of, list, read, upload};
+pub(crate) use module_switch::activate;
 pub(crate) use output::{Output, counted, grouped, number};
 pub(crate) use secure::{open_channel, open_stream};
 pub(crate) use streams::stderr_line;
@@ -68,7 +71,7 @@ pub(crate) use streams::stderr_line;
 use self::{
     connect::Target,
     failure::Kind,
-    streams::{check_stdout, stdout_error},
+    streams::{check_stdout, keep_stderr_for_json, stdout_error},
 };
 use crate::bench;
 
@@ -90,9 +93,9 @@ Examples:
 
 Exit codes:
   0  success
-  1  the cluster refused, a check failed, or the output could not be written
+  1  the cluster refused, the outcome is not known, a check failed, or the output is incomplete
   2  the command line, the input or the configuration is wrong
-  3  no host can be reached";
+  3  no host can be reached, or the connection broke";
 
 /// Replicated state machines from WebAssembly components
 #[derive(Parser, Debug)]
@@ -261,6 +264,9 @@ pub fn run() -> ExitCode {
         Err(error) => return without_command(&error, asks_for_json(std::env::args_os())),
     };
     let output = Output::new(global.json);
+    if output.json {
+        keep_stderr_for_json();
+    }
     if command.has_target()
         && let Err(failure) = global.tls.apply().and_then(|()| token::load(global.token_file.as_deref()))
     {

@@ -13,27 +13,26 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use telegraft::settings::Settings;
 use telegraft_ports::chain;
-use telegraft_proto::v1::{
-    ActivateModule, ActivatedModule, ListModules, ModuleInfo, RollbackModule, RolledBack, UploadModule, UploadedModule,
-};
+use telegraft_proto::v1::{ActivatedModule, ListModules, ModuleInfo, RolledBack, UploadModule, UploadedModule};
 use telegraft_wasm::{Compiler, CompilerOptions};
 use tokio_stream::StreamExt;
 
 use super::{
     author,
     connect::{Connection, Target},
-    failure::{Failure, may_have_been_done, was_rejected},
+    failure::Failure,
     module_remove::{self, PruneArgs, RemoveArgs},
+    module_switch::{activate, roll_back},
     module_trial::{self, RehearseArgs},
+    operation::Operation,
     output::{Output, counted, grouped, number, short_digest},
 };
 
 /// Size of the chunks of an upload, in bytes: far below gRPC's default limit of 4 MiB.
 pub const UPLOAD_CHUNK_BYTES: usize = 256 * 1024;
 
-/// Default deadline of uploads and activations. An upload goes through the log in chunks and is
-/// compiled, which takes a minute for an interpreter; an activation waits until every host has
-/// compiled the module, and runs `init`.
+/// Default deadline of an upload. It goes through the log in chunks and is compiled, which takes a minute for an
+/// interpreter.
 pub const UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// `telegraft module`
@@ -249,29 +248,15 @@ pub async fn upload(connection: &Connection, bytes: Bytes, bar: bool) -> Result<
         UploadModule { machine: machine.clone(), data }
     });
     let request = connection.request_within(chunks, UPLOAD_TIMEOUT);
-    let result = connection.modules().upload(request).await;
-    bar.finish_and_clear();
-    Ok(result.map_err(|status| Failure::of_status("the upload was refused", &status))?.into_inner())
+    Operation::repeatable("uploading the module").with_bar(bar).run(connection.modules().upload(request)).await
 }
 
 fn progress(bytes: u64) -> ProgressBar {
     let bar = ProgressBar::new(bytes);
-    if let Ok(style) = ProgressStyle::with_template("uploading {wide_bar} {bytes}/{total_bytes}") {
+    if let Ok(style) = ProgressStyle::with_template("uploading {wide_bar} {bytes}/{total_bytes}, {elapsed}") {
         bar.set_style(style);
     }
     bar
-}
-
-/// Switches the machine to a module.
-///
-/// # Errors
-///
-/// Returns the cluster's refusal.
-pub async fn activate(connection: &Connection, digest: &str, reuse: bool) -> Result<ActivatedModule, Failure> {
-    let message = ActivateModule { machine: connection.machine.clone(), digest: digest.to_owned(), reuse };
-    let request = connection.request_within(message, UPLOAD_TIMEOUT);
-    let result = connection.modules().activate(request).await;
-    Ok(result.map_err(|status| Failure::of_status("the activation was refused", &status))?.into_inner())
 }
 
 /// Rolls back to the previously active module, without or with a loss of data as requested.
@@ -290,27 +275,7 @@ async fn rollback(connection: &Connection, modules: &[ModuleInfo], args: &Rollba
         (Some(digest), _) => digest.clone(),
         (None, active) => active.map(|module| module.digest.clone()).unwrap_or_default(),
     };
-    let message = RollbackModule {
-        machine: connection.machine.clone(),
-        discard_since_activation,
-        from_digest: from_digest.clone(),
-    };
-    let request = connection.request_within(message, UPLOAD_TIMEOUT);
-    connection.modules().rollback(request).await.map(tonic::Response::into_inner).map_err(|status| {
-        let mut failure = Failure::of_status("the rollback was refused", &status);
-        if may_have_been_done(&status) && !from_digest.is_empty() {
-            failure.message.push_str(&format!(
-                "\n  the rollback may or may not have happened: repeat it with --from {from_digest:.12}, which never rolls back twice"
-            ));
-        }
-        if discard_since_activation && was_rejected(&status) {
-            failure.message.push_str(
-                "\n  what to do: try without --discard-since-activation; that works if the previous module can use the data \
-                 unchanged, or if the active one can migrate it back",
-            );
-        }
-        failure
-    })
+    roll_back(connection, &from_digest, discard_since_activation).await
 }
 
 /// Asks on the terminal whether to continue. Fails if the answer is no.

@@ -9,6 +9,7 @@ use telegraft_proto::v1::{PruneModules, RemoveModule, RemovedModule, RemovedModu
 use super::{
     connect::Connection,
     failure::Failure,
+    operation::Operation,
     output::{Output, counted, grouped, short_digest},
 };
 
@@ -49,9 +50,8 @@ pub struct PruneArgs {
 pub async fn remove(connection: &Connection, args: &RemoveArgs, output: Output) -> Result<(), Failure> {
     let message = RemoveModule { machine: connection.machine.clone(), module: args.module.clone() };
     let request = connection.request_within(message, TIMEOUT);
-    let result = connection.modules().remove(request).await;
-    let removed = result.map_err(|status| Failure::of_status("the module was not removed", &status))?;
-    print(&removed.into_inner(), false, output)
+    let operation = Operation::within(&connection.machine, "removing the module", "module list");
+    print(&operation.run(connection.modules().remove(request)).await?, false, output)
 }
 
 /// Removes all modules that are not needed, or lists them with `--dry-run`.
@@ -77,9 +77,13 @@ pub async fn prune(connection: &Connection, args: &PruneArgs, output: Output) ->
 ///
 /// Returns the cluster's refusal.
 pub async fn prune_modules(connection: &Connection, message: PruneModules) -> Result<RemovedModules, Failure> {
-    let request = connection.request_within(message, TIMEOUT);
-    let result = connection.modules().prune(request).await;
-    Ok(result.map_err(|status| Failure::of_status("the modules were not removed", &status))?.into_inner())
+    let (is_dry_run, request) = (message.dry_run, connection.request_within(message, TIMEOUT));
+    if is_dry_run {
+        let listed = connection.modules().prune(request).await;
+        return Ok(listed.map_err(|status| Failure::of_read("listing the unneeded modules", &status))?.into_inner());
+    }
+    let operation = Operation::within(&connection.machine, "removing the modules", "module list");
+    operation.run(connection.modules().prune(request)).await
 }
 
 fn print(removed: &RemovedModules, dry_run: bool, output: Output) -> Result<(), Failure> {

@@ -21,6 +21,7 @@ use super::{
     descriptors::{Method, Service},
     failure::{Failure, Kind, code_name},
     module::{UPLOAD_CHUNK_BYTES, info_json},
+    operation::Operation,
     output::{Output, counted, grouped, number, short_digest},
 };
 
@@ -54,8 +55,8 @@ pub struct RehearseArgs {
 pub async fn dry_run(connection: &Connection, bytes: Bytes, reuse: bool, output: Output) -> Result<(), Failure> {
     let chunks = chunks(bytes, TryModule { machine: connection.machine.clone(), reuse, ..TryModule::default() });
     let request = connection.request_within(chunks, DRY_RUN_TIMEOUT);
-    let report = connection.modules().dry_run(request).await;
-    let report = report.map_err(|status| Failure::of_read("the dry run was refused", &status))?.into_inner();
+    let report = Operation::repeatable("the dry run").wait(connection.modules().dry_run(request)).await;
+    let report = report.map_err(|status| Failure::of_read("the dry run", &status))?.into_inner();
     if output.json {
         output.json(&dry_run_json(&report))?;
     } else {
@@ -80,7 +81,7 @@ pub async fn rehearse(
     // There is no deadline, because the time to rebuild the state grows with the log. The host ends the rehearsal when
     // this process ends.
     let events = connection.modules().rehearse(super::token::request(chunks(bytes, head))).await;
-    let events = events.map_err(|status| Failure::of_read("the rehearsal was refused", &status))?.into_inner();
+    let events = events.map_err(|status| Failure::of_read("the rehearsal", &status))?.into_inner();
     let bar = if output.json { ProgressBar::hidden() } else { progress() };
     let received = receive(events, &bar).await;
     bar.finish_and_clear();

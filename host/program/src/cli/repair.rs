@@ -11,6 +11,7 @@ use super::{
     connect::Target,
     failure::Failure,
     machines::{COPY_TIMEOUT, confirmed},
+    operation::Operation,
     output::{Output, grouped},
     serve::SettingArgs,
 };
@@ -60,15 +61,16 @@ async fn rebuild_halted(target: &Target, output: Output) -> Result<(), Failure> 
     let (host_id, mut rebuilt, mut failures) = (status.host_id, Vec::new(), Vec::new());
     for MachineStatus { machine, .. } in halted.filter(is_meant) {
         let request = connection.request_within(RebuildMachine { name: machine.clone() }, COPY_TIMEOUT);
-        match connection.machines().rebuild(request).await {
+        let operation = Operation::within(machine, &format!("rebuilding {machine}"), "status");
+        match operation.run(connection.machines().rebuild(request)).await {
             Ok(done) => {
-                let index = done.into_inner().applied_index;
+                let index = done.applied_index;
                 if !output.json {
                     output.line(&format!("host {host_id} has rebuilt {machine} up to index {}", grouped(index)));
                 }
                 rebuilt.push(json!({ "machine": machine, "applied_index": index }));
             }
-            Err(status) => failures.push(Failure::of_status(&format!("rebuilding {machine}"), &status).message),
+            Err(failure) => failures.push(failure.message),
         }
     }
     if !failures.is_empty() {

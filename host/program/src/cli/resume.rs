@@ -7,7 +7,7 @@ use serde_json::json;
 use telegraft_directory::MAIN_NAME;
 use telegraft_proto::v1::{ResumeMachine, ResumedMachine};
 
-use super::{connect::Target, failure::Failure, machines::name_of, output::Output};
+use super::{connect::Target, failure::Failure, machines::name_of, operation::Operation, output::Output};
 
 /// Default time limit. The hosts ask each other twice, and start their replicas again.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -44,8 +44,8 @@ pub async fn resume(target: &Target, args: &ResumeArgs, output: Output) -> Resul
     let connection = target.connect().await?;
     let asked =
         ResumeMachine { machine: machine.to_owned(), skip: args.skip.unwrap_or(0), new_engine: args.new_engine };
-    let resumed = connection.machines().resume(connection.request_within(asked, TIMEOUT)).await;
-    let resumed = resumed.map_err(|status| Failure::of_status("resuming the machine", &status))?.into_inner();
+    let request = connection.request_within(asked, TIMEOUT);
+    let resumed = Operation::within(machine, "resuming the machine", "status").run(connection.machines().resume(request)).await?;
     let ResumedMachine { host_id, first_index, last_index } = resumed;
     let machine = if machine.is_empty() { MAIN_NAME } else { machine };
     if output.json {

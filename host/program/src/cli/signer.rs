@@ -90,7 +90,7 @@ pub async fn run(target: &Target, command: &SignerCommand, output: Output) -> Re
         SignerCommand::Remove { name } => {
             let connection = target.connect().await?;
             remove(&connection, Kind::Signer, name).await?;
-            let was_last = list(&connection, Kind::Signer).await?.is_empty();
+            let was_last = list(&connection, Kind::Signer).await.is_ok_and(|left| left.is_empty());
             let now = if was_last { "; it was the last one, so the cluster takes unsigned modules again" } else { "" };
             done(output, name, &format!("the signer {name} is removed{now}"))
         }

@@ -4,11 +4,27 @@
 use std::{
     fmt::Display,
     io::{self, ErrorKind, Write},
-    sync::OnceLock,
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 /// The first error on stdout, except for closed pipes.
 static STDOUT_ERROR: OnceLock<io::Error> = OnceLock::new();
+
+/// Whether a program reads stderr, and expects a failure there as JSON.
+static IS_STDERR_JSON: AtomicBool = AtomicBool::new(false);
+
+/// Keeps progress off stderr from now on.
+pub fn keep_stderr_for_json() {
+    IS_STDERR_JSON.store(true, Ordering::Relaxed);
+}
+
+/// Whether progress must be kept off stderr.
+pub fn is_stderr_json() -> bool {
+    IS_STDERR_JSON.load(Ordering::Relaxed)
+}
 
 /// Prints one line on stdout. [`stdout_error`] reports a failure.
 pub fn stdout_line(text: impl Display) {

@@ -18,8 +18,9 @@ use super::{
     author::build_with_progress,
     connect::{Connection, Timeout},
     failure::{Failure, Kind},
-    module::{activate, digest_of, info_json, list, read, upload},
+    module::{digest_of, info_json, list, read, upload},
     module_remove::prune_modules,
+    module_switch::activate,
     output::{Output, short_digest},
     streams::stderr_line,
 };

@@ -397,7 +397,7 @@ impl Writes {
         let (applied, message) = if started {
             (
                 Applied::Unknown,
-                "the deadline passed before a majority of the hosts confirmed the write: it may still be applied",
+                "the deadline passed while the write waited for a majority of the hosts, or for the machine: it may still be applied",
             )
         } else {
             (Applied::No, "the deadline passed before the write was started")

@@ -1,0 +1,143 @@
+//! Activations and rollbacks. A migration may take longer than a host waits for a write (`requests.timeout_max`). The command
+//! then waits for the result to appear in the machine's history.
+
+use std::time::Duration;
+
+use telegraft_proto::v1::{
+    ActivateModule, ActivatedModule, GetHistory, HistoryEntry, ListModules, ModuleInfo, RollbackModule, RolledBack,
+    detail_part::Part,
+};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::{Code, Response, Status};
+
+use super::{
+    connect::Connection,
+    failure::{Failure, may_have_been_done, was_rejected},
+    operation::Operation,
+};
+
+/// Default time limit of a switch. An activation waits until every host has compiled the module, and both may migrate all data.
+const TIMEOUT: Duration = Duration::from_secs(3600);
+/// Interval at which the history is read.
+const INTERVAL: Duration = Duration::from_millis(500);
+/// Number of the history's newest entries that are searched for the result.
+const ENTRIES_MAX: u32 = 100;
+
+/// How a switch has succeeded.
+enum Done<T> {
+    /// The host has replied.
+    Replied(T),
+    /// The history has this entry, whose module is described if the host lists it.
+    Recorded(Box<(HistoryEntry, Option<ModuleInfo>)>),
+}
+
+/// Switches the machine to a module.
+///
+/// # Errors
+///
+/// Returns the cluster's refusal, or says that the outcome is unknown.
+pub async fn activate(connection: &Connection, digest: &str, reuse: bool) -> Result<ActivatedModule, Failure> {
+    let message = ActivateModule { machine: connection.machine.clone(), digest: digest.to_owned(), reuse };
+    let call = async { connection.modules().activate(connection.request_within(message, TIMEOUT)).await };
+    let operation = Operation::within(&connection.machine, "activating the module", "machine history");
+    let is_result = |entry: &HistoryEntry| {
+        matches!(&*entry.what, "activated" | "activation-refused") && entry.digest.starts_with(digest)
+    };
+    match operation.wait(switch(connection, call, is_result)).await.map_err(|status| operation.failure(&status))? {
+        Done::Replied(activated) => Ok(activated),
+        Done::Recorded(found) => {
+            let (entry, module) = unless_refused(*found, "the activation")?;
+            Ok(ActivatedModule { module, index: entry.index })
+        }
+    }
+}
+
+/// Rolls back from the module with the digest `from`, or from the active one if that is empty.
+///
+/// # Errors
+///
+/// Returns the cluster's refusal, or says that the outcome is unknown.
+pub async fn roll_back(connection: &Connection, from: &str, discards: bool) -> Result<RolledBack, Failure> {
+    let machine = connection.machine.clone();
+    let message = RollbackModule { machine, discard_since_activation: discards, from_digest: from.to_owned() };
+    let call = async { connection.modules().rollback(connection.request_within(message, TIMEOUT)).await };
+    let mut operation = Operation::within(&connection.machine, "rolling back", "machine history");
+    if !from.is_empty() {
+        operation = operation.and(&format!("Or repeat it with --from {from:.12}, which never rolls back twice"));
+    }
+    let is_result = |entry: &HistoryEntry| matches!(&*entry.what, "rolled-back" | "rollback-refused");
+    let done = operation.wait(switch(connection, call, is_result)).await.map_err(|status| {
+        let mut failure = operation.failure(&status);
+        if discards && was_rejected(&status) {
+            failure.message.push_str(
+                "\n  what to do: try without --discard-since-activation; that works if the previous module can use the data \
+                 unchanged, or if the active one can migrate it back",
+            );
+        }
+        failure
+    })?;
+    match done {
+        Done::Replied(rolled_back) => Ok(rolled_back),
+        Done::Recorded(found) => unless_refused(*found, "the rollback").map(rolled_back),
+    }
+}
+
+/// Makes the call. If the host stops waiting before this command does, waits for a new entry in the history that `is_result`.
+async fn switch<T>(
+    connection: &Connection,
+    call: impl Future<Output = Result<Response<T>, Status>>,
+    is_result: impl Fn(&HistoryEntry) -> bool,
+) -> Result<Done<T>, Status> {
+    let before = history(connection, 1).await.map(|newest| newest.first().map_or(0, |entry| entry.index));
+    let begun = Instant::now();
+    let status = match call.await {
+        Ok(reply) => return Ok(Done::Replied(reply.into_inner())),
+        Err(status) => status,
+    };
+    let is_under_way = status.code() == Code::DeadlineExceeded && may_have_been_done(&status);
+    let Some(before) = before.filter(|_| is_under_way) else { return Err(status) };
+    let result = async {
+        loop {
+            let oldest_first = history(connection, ENTRIES_MAX).await.into_iter().flatten().rev();
+            if let Some(entry) = oldest_first.filter(|entry| entry.index > before).find(&is_result) {
+                return entry;
+            }
+            sleep(INTERVAL).await;
+        }
+    };
+    let left = connection.timeout.or(TIMEOUT).saturating_sub(begun.elapsed());
+    let entry = timeout(left, result).await.map_err(|_| status)?;
+    let listed =
+        connection.modules().list(connection.request(ListModules { machine: connection.machine.clone() })).await;
+    let module = listed.into_iter().flat_map(|list| list.into_inner().modules).find(|one| one.digest == entry.digest);
+    Ok(Done::Recorded(Box::new((entry, module))))
+}
+
+/// The newest entries of the history, if the host tells them.
+async fn history(connection: &Connection, limit: u32) -> Option<Vec<HistoryEntry>> {
+    let request = connection.request(GetHistory { machine: connection.machine.clone(), limit });
+    Some(connection.machines().history(request).await.ok()?.into_inner().entries)
+}
+
+fn unless_refused<M>((entry, module): (HistoryEntry, M), what: &str) -> Result<(HistoryEntry, M), Failure> {
+    if matches!(&*entry.what, "activated" | "rolled-back") {
+        return Ok((entry, module));
+    }
+    let mut failure = Failure::refused(format!("{what} was refused at log index {}: {}", entry.index, entry.detail));
+    (failure.details["reason"], failure.details["applied"]) = ("REJECTED".into(), "no".into());
+    Err(failure)
+}
+
+/// The reply of a rollback, from its entry in the history.
+fn rolled_back((entry, module): (HistoryEntry, Option<ModuleInfo>)) -> RolledBack {
+    let mut done = RolledBack { module, index: entry.index, ..RolledBack::default() };
+    for part in entry.parts.into_iter().filter_map(|part| part.part) {
+        match part {
+            Part::Digest(digest) => done.from_digest = digest,
+            Part::Count(writes) => done.commands_lost = writes,
+            Part::Words(words) => done.data.extend(words.strip_prefix(": data ")),
+            Part::Bytes(_) => {}
+        }
+    }
+    done
+}

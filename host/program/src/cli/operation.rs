@@ -1,0 +1,118 @@
+//! A change that a command asks of the cluster. Owns what the user sees while the command waits for it, and what the user is
+//! told to do if its outcome is unknown.
+
+use std::{
+    convert::Infallible,
+    io::{self, IsTerminal as _},
+    time::{Duration, Instant},
+};
+
+use indicatif::{ProgressBar, ProgressStyle};
+use tokio::time::sleep;
+use tonic::{Response, Status};
+
+use super::{
+    failure::Failure,
+    streams::{is_stderr_json, stderr_line},
+};
+
+/// How long a command waits before a terminal shows a spinner.
+const SPINNER_DELAY: Duration = Duration::from_secs(1);
+/// Interval between two frames of a spinner or a bar.
+const FRAME: Duration = Duration::from_millis(100);
+/// Interval between two lines of progress without a terminal.
+const LINE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A change of the cluster.
+pub struct Operation {
+    /// What is being done, such as "activating the module". It must not state an outcome.
+    doing: String,
+    /// What to do if the outcome is unknown. It names only commands and flags that exist for this change.
+    advice: String,
+    /// Shows the progress on a terminal, instead of a spinner.
+    bar: Option<ProgressBar>,
+}
+
+impl Operation {
+    /// A change whose outcome the command `telegraft {shown_by}` shows.
+    pub fn new(doing: &str, shown_by: &str) -> Self {
+        let advice = format!("`telegraft {shown_by}` shows whether it has happened: look there before you repeat it");
+        Self::advised(doing, &advice)
+    }
+
+    /// Like [`Self::new`], for a change within a machine. An empty name means `main`.
+    pub fn within(machine: &str, doing: &str, shown_by: &str) -> Self {
+        match machine {
+            "" => Self::new(doing, shown_by),
+            _ => Self::new(doing, &format!("{shown_by} --machine {machine}")),
+        }
+    }
+
+    /// A change with its own advice for an unknown outcome.
+    pub fn advised(doing: &str, advice: &str) -> Self {
+        Self { doing: doing.to_owned(), advice: advice.to_owned(), bar: None }
+    }
+
+    /// A change that may be made twice without harm.
+    pub fn repeatable(doing: &str) -> Self {
+        Self::advised(doing, "run the command again, which is safe")
+    }
+
+    /// Adds a sentence to the advice.
+    pub fn and(self, advice: &str) -> Self {
+        Self { advice: format!("{}. {advice}", self.advice), ..self }
+    }
+
+    /// Shows this bar on a terminal. The caller advances it.
+    pub fn with_bar(self, bar: ProgressBar) -> Self {
+        Self { bar: Some(bar), ..self }
+    }
+
+    /// Waits for the call that makes the change, and returns its reply.
+    ///
+    /// # Errors
+    ///
+    /// Returns the cluster's refusal, or says that the outcome is unknown.
+    pub async fn run<T>(&self, call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Failure> {
+        self.wait(call).await.map(Response::into_inner).map_err(|status| self.failure(&status))
+    }
+
+    /// Waits for `work`, and shows progress if that takes long.
+    pub async fn wait<T>(&self, work: impl Future<Output = T>) -> T {
+        let done = tokio::select! {
+            done = work => done,
+            never = self.show_progress() => match never {},
+        };
+        self.bar.iter().for_each(ProgressBar::finish_and_clear);
+        done
+    }
+
+    /// The failure of a call that was to make the change.
+    pub fn failure(&self, status: &Status) -> Failure {
+        Failure::of_change(&self.doing, status, &self.advice)
+    }
+
+    async fn show_progress(&self) -> Infallible {
+        let begun = Instant::now();
+        sleep(SPINNER_DELAY).await;
+        let is_wanted = !is_stderr_json();
+        let is_terminal = io::stderr().is_terminal();
+        // A spinner is erased when it is dropped.
+        let bar = (is_wanted && is_terminal).then(|| self.bar.clone().unwrap_or_else(|| self.spinner()));
+        bar.iter().for_each(|bar| bar.enable_steady_tick(FRAME));
+        loop {
+            sleep(LINE_INTERVAL).await;
+            if is_wanted && !is_terminal {
+                stderr_line(format_args!("{}: still waiting after {} s", self.doing, begun.elapsed().as_secs()));
+            }
+        }
+    }
+
+    fn spinner(&self) -> ProgressBar {
+        let bar = ProgressBar::new_spinner().with_elapsed(SPINNER_DELAY).with_message(self.doing.clone());
+        if let Ok(style) = ProgressStyle::with_template("{spinner} {msg}, {elapsed}") {
+            bar.set_style(style);
+        }
+        bar
+    }
+}
