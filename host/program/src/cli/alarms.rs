@@ -146,9 +146,13 @@ fn print(list: &AlarmList, args: &AlarmsArgs, output: Output) -> Result<(), Fail
         let next = if alarm.due_us == 0 { output.bad("parked") } else { Cell::new(time(alarm.due_us)) };
         let shown = cut(&alarm.failure, FAILURE_BYTES_MAX);
         let failure = if shown.len() < alarm.failure.len() { format!("{shown}…") } else { shown.to_owned() };
-        // A module chooses these texts, which must not forge lines or steer the terminal.
-        let text = |text: &str| Cell::new(text.replace(char::is_control, " "));
-        table.add_row([text(&alarm.name), Cell::new(time(alarm.at_us)), next, number(alarm.failures), text(&failure)]);
+        table.add_row([
+            Cell::new(&alarm.name),
+            Cell::new(time(alarm.at_us)),
+            next,
+            number(alarm.failures),
+            Cell::new(failure),
+        ]);
     }
     output.print_table(&table);
     let more = if has_more {

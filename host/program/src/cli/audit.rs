@@ -72,8 +72,6 @@ fn entry_json(entry: &AuditEntry) -> Value {
 }
 
 fn print_table(entries: &[AuditEntry], output: Output) {
-    // Callers choose some of the texts, which must not forge lines or steer the terminal.
-    let text = |text: &str| Cell::new(text.replace(char::is_control, "\u{fffd}"));
     let mut table = output.table(&["number", "time", "who", "from", "action", "target", "outcome", "detail"]);
     for entry in entries {
         let who = match (entry.proof.as_str(), entry.address.as_str()) {
@@ -82,12 +80,13 @@ fn print_table(entries: &[AuditEntry], output: Output) {
             (proof, _) => format!("{} ({proof})", entry.principal),
         };
         let outcome = if entry.outcome == DONE { output.good(&entry.outcome) } else { output.bad(&entry.outcome) };
-        let begin = [number(entry.number), Cell::new(time_text(entry.time_us)), text(&who), text(&entry.address)];
+        let begin =
+            [number(entry.number), Cell::new(time_text(entry.time_us)), Cell::new(who), Cell::new(&entry.address)];
         table.add_row(begin.into_iter().chain([
-            text(&entry.action),
-            text(&entry.target),
+            Cell::new(&entry.action),
+            Cell::new(&entry.target),
             outcome,
-            text(&entry.detail),
+            Cell::new(&entry.detail),
         ]));
     }
     output.print_table(&table);

@@ -16,6 +16,7 @@ use telegraft_ports::chain;
 use super::{
     failure::{Failure, Kind},
     output::{Output, grouped, quoted},
+    shown::one_line,
     streams::stderr_line,
 };
 
@@ -126,7 +127,7 @@ pub fn build_with_progress(project: &Path, output: Output) -> Result<Built, Fail
         if lines {
             stderr_line(line);
         } else {
-            bar.set_message(line.trim().to_owned());
+            bar.set_message(one_line(line.trim()).into_owned());
         }
     };
     let built = telegraft_author::build(project, &mut say);

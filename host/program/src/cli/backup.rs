@@ -33,6 +33,7 @@ use super::{
     output::{Output, counted, grouped, quoted},
     points::{self, Moment, Point},
     replay::Replay,
+    streams::stderr_line,
 };
 
 /// Number of replicas of a restored machine, unless the backup or the user names one. `main` gets more by itself.
@@ -322,12 +323,11 @@ async fn warn_of_unarchived(connection: &Connection, name: &str, archived: u64) 
         Err(status) if status.code() != tonic::Code::NotFound => "does not answer".to_owned(),
         _ => return,
     };
-    let _ = writeln!(
-        io::stderr(),
+    stderr_line(format_args!(
         "warning: the machine {name} {state}, and this archive ends at index {archived}. If you replace it, writes that \
          are not archived are lost forever. To keep them, stop the clients, and wait for `backups.log_interval` or make a \
          backup first."
-    );
+    ));
 }
 
 /// Makes a backup of the state at a point, and restores that.

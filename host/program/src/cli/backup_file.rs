@@ -21,6 +21,7 @@ use super::{
     failure::Failure,
     machine::time,
     output::{Output, counted, grouped, number},
+    shown::one_line,
 };
 
 /// What no backup has, because it is in the cluster's directory.
@@ -154,9 +155,9 @@ pub fn not_written(error: io::Error) -> Failure {
     Failure::refused(format!("the backup cannot be written: {}", telegraft_ports::chain(&error)))
 }
 
-/// A text from a file, without characters that control a terminal.
+/// A text from a file, as a part of a line.
 pub fn plain(text: impl fmt::Display) -> String {
-    text.to_string().replace(char::is_control, " ")
+    one_line(&text.to_string()).into_owned()
 }
 
 /// A machine's number of replicas, for people.

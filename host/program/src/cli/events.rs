@@ -1,9 +1,6 @@
 //! `telegraft watch`: prints a machine's events as they are committed, and resumes at another host when its own one fails.
 
-use std::{
-    io::{self, Write as _},
-    time::Duration,
-};
+use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
@@ -22,8 +19,9 @@ use super::{
     failure::{Failure, in_one_line},
     logs::time_text,
     output::Output,
+    shown::Shown,
     sql::{json_value, printable},
-    streams::{check_stdout, stderr_line},
+    streams::{stderr_line, stdout_line},
     token,
 };
 
@@ -167,10 +165,8 @@ impl Watch {
                 stderr_line(format_args!("watching after {}@{}", event.position, self.origin));
             }
             if !event.topic.is_empty() {
-                let written = writeln!(io::stdout(), "{}", self.line(&event));
                 // A closed pipe ends the command too.
-                self.left = if written.is_ok() { self.left - 1 } else { 0 };
-                check_stdout(written);
+                self.left = if stdout_line(&Shown::new(self.line(&event))) { self.left - 1 } else { 0 };
             }
             if self.left == 0 {
                 return Ok(());

@@ -9,7 +9,10 @@ use telegraft_ports::chain;
 use tonic::{Code, Status, TimeoutExpired};
 use tonic_types::StatusExt;
 
-use super::streams::stderr_line;
+use super::{
+    shown::{marked_lines, one_line},
+    streams::stderr_line,
+};
 
 /// The kinds of failure. Each has an exit code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,9 +115,10 @@ impl Failure {
         let applied = if if_unknown.is_some() { "unknown".to_owned() } else { of_metadata("applied") };
         let (leader, cause, limit) = (of_metadata("leader"), of_metadata("cause"), of_metadata("limit"));
 
+        let told = marked_lines(text);
         let mut message = match if_unknown {
-            Some(_) => format!("the outcome of {doing} is not known yet: {code_name}: {text}"),
-            None => format!("{doing}: {code_name}: {text}"),
+            Some(_) => format!("the outcome of {doing} is not known yet: {code_name}: {told}"),
+            None => format!("{doing}: {code_name}: {told}"),
         };
         if !reason.is_empty() {
             message.push_str(&format!("\n  reason: {reason}"));
@@ -226,7 +230,7 @@ pub fn in_one_line(status: &Status) -> String {
         return format!("the connection broke before the reply; {PORT_MAY_BE_FULL}");
     }
     let (code, text) = code_and_text(status);
-    format!("{}: {text}", code_name(code))
+    format!("{}: {}", code_name(code), one_line(text))
 }
 
 /// The name of a status' code. A deadline that the client's transport enforced counts as `DEADLINE_EXCEEDED`.

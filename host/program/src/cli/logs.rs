@@ -2,7 +2,6 @@
 
 use std::{
     collections::BTreeSet,
-    io::{self, Write as _},
     time::{Duration, UNIX_EPOCH},
 };
 
@@ -15,7 +14,8 @@ use super::{
     each_host::{Asked, EachHost, WhichHosts, briefly, monitor, unless_all_failed},
     failure::Failure,
     output::{Output, counted},
-    streams::{check_stdout, stderr_line},
+    shown::{Shown, one_line},
+    streams::{stderr_line, stdout_line},
 };
 
 /// Pause between two questions for new lines.
@@ -87,12 +87,9 @@ pub async fn run(target: &Target, args: &LogsArgs, output: Output) -> Result<(),
             shown.pop_first();
         }
         let old = if is_first { lines.len().saturating_sub(args.lines as usize) } else { 0 };
-        let text: String = lines.iter().skip(old).map(|(host, line)| format_line(*host, line, output) + "\n").collect();
-        let written = io::stdout().write_all(text.as_bytes());
+        let is_written = lines.iter().skip(old).all(|(host, line)| stdout_line(&format_line(*host, line, output)));
         // A closed pipe ends the command too.
-        let ends = !args.follow || written.is_err();
-        check_stdout(written);
-        if ends {
+        if !args.follow || !is_written {
             return Ok(());
         }
         is_first = false;
@@ -135,7 +132,7 @@ pub fn time_text(time_us: u64) -> String {
     humantime::format_rfc3339_millis(UNIX_EPOCH + since_epoch).to_string()
 }
 
-fn format_line(host: u64, line: &LogLine, output: Output) -> String {
+fn format_line(host: u64, line: &LogLine, output: Output) -> Shown {
     let time = time_text(line.time_us);
     let source = match line.source() {
         Source::Command => "command",
@@ -147,12 +144,12 @@ fn format_line(host: u64, line: &LogLine, output: Output) -> String {
         let line = json!({
             "time": time, "level": level, "host_id": host, "source": source, "index": index, "module": module, "text": text,
         });
-        return line.to_string();
+        return Shown::new(line);
     }
-    let mut level = format!("{:<5}", level.to_uppercase());
-    if matches!(&*line.level, "warn" | "error") {
-        level = output.verdict(&level, false);
-    }
+    let level = format!("{:<5}", level.to_uppercase());
+    let level =
+        if matches!(&*line.level, "warn" | "error") { output.verdict(&level, false) } else { Shown::new(level) };
     let place = if line.source() == Source::Read { "read at" } else { "index" };
-    format!("{time} {level} host {host}  {place} {index}  {text}")
+    let rest = format!(" host {host}  {place} {index}  {}", one_line(text));
+    Shown::new(format_args!("{time} ")).and(&level).and(&Shown::new(rest))
 }

@@ -28,6 +28,7 @@ use super::{
     module_switch::activate,
     operation::Operation,
     output::{Output, grouped},
+    shown::Shown,
     streams::stderr_line,
 };
 
@@ -361,7 +362,7 @@ pub(super) fn confirmed(question: &str, expected: &str) -> bool {
         return false;
     }
     let mut prompt = std::io::stderr();
-    let _ = write!(prompt, "{question} to confirm: ");
+    let _ = write!(prompt, "{} to confirm: ", Shown::new(question));
     let _ = prompt.flush();
     let mut answer = String::new();
     let _ = input.read_line(&mut answer);

@@ -40,6 +40,7 @@ mod replay;
 mod resume;
 mod secure;
 mod serve;
+mod shown;
 mod signer;
 mod sql;
 mod status;

@@ -26,6 +26,7 @@ use super::{
     module_trial::{self, RehearseArgs},
     operation::Operation,
     output::{Output, counted, grouped, number, short_digest},
+    shown::Shown,
 };
 
 /// Size of the chunks of an upload, in bytes: far below gRPC's default limit of 4 MiB.
@@ -281,7 +282,7 @@ async fn rollback(connection: &Connection, modules: &[ModuleInfo], args: &Rollba
 /// Asks on the terminal whether to continue. Fails if the answer is no.
 fn confirm(what: &str) -> Result<(), Failure> {
     let (input, mut prompt) = (std::io::stdin(), std::io::stderr());
-    let _ = write!(prompt, "{what}\nRoll back and lose that data? [y/N] ");
+    let _ = write!(prompt, "{}\nRoll back and lose that data? [y/N] ", Shown::new(what));
     let _ = prompt.flush();
     let mut answer = String::new();
     let _ = input.lock().read_line(&mut answer);

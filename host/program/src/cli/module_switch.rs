@@ -14,6 +14,7 @@ use super::{
     connect::Connection,
     failure::{Failure, may_have_been_done, was_rejected},
     operation::Operation,
+    shown::marked_lines,
 };
 
 /// Default time limit of a switch. An activation waits until every host has compiled the module, and both may migrate all data.
@@ -123,7 +124,8 @@ fn unless_refused<M>((entry, module): (HistoryEntry, M), what: &str) -> Result<(
     if matches!(&*entry.what, "activated" | "rolled-back") {
         return Ok((entry, module));
     }
-    let mut failure = Failure::refused(format!("{what} was refused at log index {}: {}", entry.index, entry.detail));
+    let (index, why) = (entry.index, marked_lines(&entry.detail));
+    let mut failure = Failure::refused(format!("{what} was refused at log index {index}: {why}"));
     (failure.details["reason"], failure.details["applied"]) = ("REJECTED".into(), "no".into());
     Err(failure)
 }

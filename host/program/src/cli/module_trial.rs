@@ -23,6 +23,7 @@ use super::{
     module::{UPLOAD_CHUNK_BYTES, info_json},
     operation::Operation,
     output::{Output, counted, grouped, number, short_digest},
+    shown::{Shown, marked_lines, one_line},
 };
 
 /// Default deadline of a dry run: compiling a large module and copying a large state can each take
@@ -124,7 +125,7 @@ async fn receive(mut events: Streaming<RehearsalEvent>, bar: &ProgressBar) -> Re
             Some(RehearsalEvent { event: Some(Event::Progress(RehearsalProgress { stage, done, total })) }) => {
                 bar.set_length(total);
                 bar.set_position(done);
-                bar.set_message(stage);
+                bar.set_message(one_line(&stage).into_owned());
             }
             Some(RehearsalEvent { event: Some(Event::Module(module)) }) => modules.push(module),
             Some(RehearsalEvent { event: Some(Event::Difference(difference)) }) => {
@@ -268,9 +269,10 @@ fn print_dry_run(report: &DryRunReport, output: Output) {
         output.verdict("would be activated", true)
     } else {
         let code = code_name(Code::from_i32(report.refused_code));
-        output.verdict(&format!("would be refused: {code}: {}", report.refused), false)
+        output.verdict(&format!("would be refused: {code}: {}", marked_lines(&report.refused)), false)
     };
-    output.line(&format!("{} {} ({}) {verdict}", report.name, report.version, short_digest(&report.digest)));
+    let module = format!("{} {} ({}) ", report.name, report.version, short_digest(&report.digest));
+    output.print(&Shown::new(module).and(&verdict));
     output.line(&format!(
         "run on a copy of the state at log index {} ({} bytes); nothing was changed",
         grouped(report.index),
@@ -311,8 +313,10 @@ fn print_activation(report: &DryRunReport, output: Output) {
                 (before, "") => format!("before: {before}"),
                 (before, after) => format!("before: {before}\nafter:  {after}"),
             };
-            let row = [&change.change, &change.kind, &change.name, &sql];
-            table.add_row(row.into_iter().map(Cell::new));
+            let mut first = [&*change.change, &change.kind, &change.name];
+            for line in sql.replace('\t', "    ").split('\n') {
+                table.add_row(std::mem::take(&mut first).into_iter().chain([line.trim_end()]).map(Cell::new));
+            }
         }
         output.print_table(&table);
     }
@@ -397,7 +401,7 @@ fn print_rehearsal(received: &Received, sides: &Sides, output: Output) {
         grouped(report.first_index),
         grouped(report.last_index)
     ));
-    output.line(&verdict(report, output));
+    output.print(&verdict(report, output));
     print_notes();
 
     output.line("");
@@ -411,7 +415,7 @@ fn print_rehearsal(received: &Received, sides: &Sides, output: Output) {
 }
 
 /// Summarizes in one line whether the replies differ.
-fn verdict(report: &RehearsalReport, output: Output) -> String {
+fn verdict(report: &RehearsalReport, output: Output) -> Shown {
     let text = match report.differing {
         _ if report.commands == 0 => "there was no write to compare".to_owned(),
         0 => "every write gets the same reply".to_owned(),
@@ -453,11 +457,11 @@ fn print_differences(received: &Received, sides: &Sides, output: Output) {
         let (at, difference) = found;
         output.line("");
         let module = if sides.only_one().is_some() { String::new() } else { format!("  ({})", sides.label(*at)) };
-        output.line(&format!("index {}  {}{module}", grouped(difference.index), difference.method));
+        output.line(&format!("index {}  {}{module}", grouped(difference.index), one_line(&difference.method)));
         output.line(&format!("  request {}", request_text(&difference.payload, old.as_ref().or(new.as_ref()))));
         for (label, answer, method) in [("before", &difference.before, old), ("after ", &difference.after, new)] {
             let text = answer.as_ref().map(|answer| answer_text(answer, method.as_ref())).unwrap_or_default();
-            output.line(&format!("  {label}  {text}"));
+            output.line(&format!("  {label}  {}", one_line(&text)));
         }
     }
     let shown = differences.len().min(DIFFERENCES_SHOWN_MAX) as u64;

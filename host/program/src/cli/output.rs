@@ -8,7 +8,7 @@ use std::{
 use comfy_table::{Cell, CellAlignment, Color, Table, presets};
 use serde_json::Value;
 
-use super::{failure::Failure, streams::stdout_line};
+use super::{failure::Failure, shown::Shown, streams::stdout_line};
 
 /// The format of a command's output.
 #[derive(Clone, Copy, Debug)]
@@ -28,6 +28,11 @@ impl Output {
 
     /// Prints one line on stdout. If that fails, the command fails at its end.
     pub fn line(&self, text: &str) {
+        self.print(&Shown::new(text));
+    }
+
+    /// Like [`Self::line`], for a text that may have colors.
+    pub fn print(&self, text: &Shown) {
         stdout_line(text);
     }
 
@@ -45,8 +50,6 @@ impl Output {
         table
             .load_style(presets::NOTHING)
             .set_header(headings.iter().map(|text| self.heading(text)).collect::<Vec<_>>());
-        // Otherwise the blank before a colored text would be a part of it, and `flush_left` would not remove it.
-        table.style_text_only();
         if !self.color {
             table.force_no_tty();
         }
@@ -55,7 +58,7 @@ impl Output {
 
     /// Prints a table without trailing spaces.
     pub fn print_table(&self, table: &Table) {
-        self.line(&flush_left(table));
+        self.print(&Shown::table(table));
     }
 
     fn heading(&self, text: &str) -> Cell {
@@ -73,24 +76,15 @@ impl Output {
         self.colored(text, Color::Red)
     }
 
-    /// A verdict on its own line, green or red on a terminal.
-    pub fn verdict(&self, text: &str, good: bool) -> String {
-        // SGR 32 and 31: green and red (ECMA-48, 8.3.117).
-        let color = if good { 32 } else { 31 };
-        if self.color { format!("\u{1b}[{color}m{text}\u{1b}[0m") } else { text.to_owned() }
+    /// A verdict, green or red on a terminal.
+    pub fn verdict(&self, text: &str, good: bool) -> Shown {
+        if self.color { Shown::new(text).colored(good) } else { Shown::new(text) }
     }
 
     fn colored(&self, text: impl ToString, color: Color) -> Cell {
         let cell = Cell::new(text.to_string());
         if self.color { cell.fg(color) } else { cell }
     }
-}
-
-/// The table's text without its leading empty column and without trailing spaces.
-pub fn flush_left(table: &Table) -> String {
-    let text = table.trim_fmt();
-    let lines = text.lines().map(|line| line.strip_prefix(' ').unwrap_or(line));
-    lines.collect::<Vec<_>>().join("\n")
 }
 
 /// A table cell with a right-aligned number.
@@ -152,7 +146,7 @@ mod tests {
         let output = Output { json: false, color: false };
         let mut table = output.table(&["host", "state"]);
         table.add_row(vec![number(1), output.good("ok")]).add_row(vec![number(20), output.bad("unreachable")]);
-        let text = flush_left(&table);
+        let text = Shown::table(&table);
         assert!(text.starts_with("HOST"), "{text:?}");
         assert!(!text.contains('\u{1b}'), "{text:?}");
         let lines: Vec<&str> = text.lines().map(str::trim_end).collect();
@@ -169,7 +163,7 @@ mod tests {
     fn colored_headings_are_above_their_columns() {
         let mut table = Output { json: false, color: true }.table(&["host"]);
         table.add_row(vec!["one"]).enforce_styling();
-        let text = flush_left(&table);
+        let text = Shown::table(&table);
         let (heading, row) = text.split_once('\n').unwrap();
         assert!(heading.starts_with('\u{1b}') && heading.contains("mHOST"), "{text:?}");
         assert!(row.starts_with("one"), "{text:?}");

@@ -18,7 +18,7 @@ use super::{
     connect::Target,
     failure::Failure,
     output::{Output, counted, grouped, number},
-    streams::stderr_line,
+    streams::{stderr_line, stdout_data},
 };
 
 /// Deadline of a statement, unless `--timeout` sets another. Hosts allow no longer one by default.
@@ -42,6 +42,9 @@ pub struct SqlArgs {
     /// Print CSV: texts in quotes, numbers and blobs (x'0aff') without, and nothing for NULL
     #[arg(long)]
     csv: bool,
+    /// Print all texts of the CSV unchanged. Otherwise, one that a spreadsheet would take for a formula gets a ' in front
+    #[arg(long, requires = "csv")]
+    exact: bool,
     #[command(flatten)]
     freshness: Freshness,
     /// Read the state at this log index, which the host rebuilds from a snapshot and its log
@@ -75,7 +78,7 @@ pub async fn run(target: &Target, args: &SqlArgs, output: Output) -> Result<(), 
     if output.json {
         output.json(&as_json(&selected))?;
     } else if args.csv {
-        output.line(&as_csv(&selected));
+        print_csv(&selected, args.exact);
     } else {
         print(&selected, output);
     }
@@ -185,8 +188,7 @@ fn text(text: &str) -> String {
     if is_like_another { format!("{text:?}") } else { printable(text) }
 }
 
-/// The text as it is, or in quotes with escapes if it has characters that cannot be printed. Other people's data may contain
-/// sequences that control a terminal.
+/// The text as it is, or in quotes with escapes if it has characters that cannot be seen, so that no two texts look the same.
 pub fn printable(text: &str) -> String {
     let with_quotes_escaped = text.replace('\\', r"\\").replace('"', "\\\"").replace('\'', r"\'");
     if text.escape_debug().eq(with_quotes_escaped.chars()) { text.to_owned() } else { format!("{text:?}") }
@@ -204,8 +206,38 @@ fn literal(value: &SqlValue) -> String {
     }
 }
 
-fn as_csv(selected: &SelectedRows) -> String {
-    let quoted = |text: &str| format!("\"{}\"", text.replace('"', "\"\""));
+/// Prints CSV, and says on stderr if it differs from the data.
+fn print_csv(selected: &SelectedRows, is_exact: bool) {
+    stdout_data(&as_csv(selected, is_exact));
+    let texts = selected.values.iter().filter_map(|value| match &value.value {
+        Some(Sql::Text(text)) => Some(text),
+        _ => None,
+    });
+    let formulas = texts.chain(&selected.columns).filter(|text| is_formula(text)).count();
+    if formulas > 0 && !is_exact {
+        stderr_line(format_args!(
+            "warning: a ' was put before {} that a spreadsheet would take for a formula; --exact leaves it out",
+            counted(formulas as u64, "text")
+        ));
+    }
+}
+
+/// Whether a spreadsheet may compute this text, which quotes do not prevent. A sign with at most a number is harmless.
+fn is_formula(text: &str) -> bool {
+    let mut letters = text.trim_start_matches(|letter: char| letter.is_whitespace() || letter.is_control()).chars();
+    match letters.next() {
+        // Some programs take the full-width forms too.
+        Some('=' | '@' | '＝' | '＠' | '＋' | '－') => true,
+        Some('+' | '-') => !letters.all(|letter| letter.is_ascii_digit() || letter == '.'),
+        _ => false,
+    }
+}
+
+fn as_csv(selected: &SelectedRows, is_exact: bool) -> String {
+    let quoted = |text: &str| {
+        let guard = if !is_exact && is_formula(text) { "'" } else { "" };
+        format!("\"{guard}{}\"", text.replace('"', "\"\""))
+    };
     let cell = |value: &SqlValue| match &value.value {
         // Many programs skip empty lines.
         None if selected.columns.len() == 1 => "NULL".to_owned(),
@@ -286,7 +318,7 @@ mod tests {
         let rows = selected(&["v"], values.clone());
         let forms = [
             rows.values.iter().map(shown).collect::<Vec<_>>(),
-            as_csv(&rows).lines().skip(1).map(str::to_owned).collect(),
+            as_csv(&rows, false).lines().skip(1).map(str::to_owned).collect(),
             rows.values.iter().map(|value| json_value(value).to_string()).collect(),
         ];
         for form in forms {
@@ -313,7 +345,20 @@ mod tests {
     #[test]
     fn csv_quotes_texts_and_doubles_their_quotes() {
         let rows = selected(&["a \"b\"", "c"], vec![Some(Sql::Text("x,\"y\"\nz".into())), None]);
-        assert_eq!(as_csv(&rows), "\"a \"\"b\"\"\",\"c\"\n\"x,\"\"y\"\"\nz\",");
+        assert_eq!(as_csv(&rows, false), "\"a \"\"b\"\"\",\"c\"\n\"x,\"\"y\"\"\nz\",");
+    }
+
+    #[test]
+    fn csv_has_no_formulas_unless_it_must_be_exact() {
+        let text = |text: &str| selected(&["v"], vec![Some(Sql::Text(text.to_owned()))]);
+        for formula in ["=1+1", "+A1", "-2+3", "@SUM(A1)", "\t=1", " \r\n=1", "＝1"] {
+            assert_eq!(as_csv(&text(formula), false), format!("\"v\"\n\"'{formula}\""));
+            assert_eq!(as_csv(&text(formula), true), format!("\"v\"\n\"{formula}\""));
+        }
+        for harmless in ["a=b", "-1.5", "+4930123", "-", "", "'=1"] {
+            assert_eq!(as_csv(&text(harmless), false), format!("\"v\"\n\"{harmless}\""));
+        }
+        assert_eq!(as_csv(&selected(&["=v"], vec![Some(Sql::Integer(-1))]), false), "\"'=v\"\n-1");
     }
 
     #[test]

@@ -3,12 +3,14 @@
 
 use std::{
     fmt::Display,
-    io::{self, ErrorKind, Write},
+    io::{self, ErrorKind, IsTerminal as _, Write},
     sync::{
         OnceLock,
         atomic::{AtomicBool, Ordering},
     },
 };
+
+use super::shown::Shown;
 
 /// The first error on stdout, except for closed pipes.
 static STDOUT_ERROR: OnceLock<io::Error> = OnceLock::new();
@@ -26,14 +28,26 @@ pub fn is_stderr_json() -> bool {
     IS_STDERR_JSON.load(Ordering::Relaxed)
 }
 
-/// Prints one line on stdout. [`stdout_error`] reports a failure.
-pub fn stdout_line(text: impl Display) {
-    check_stdout(writeln!(io::stdout().lock(), "{text}"));
+/// Prints one line on stdout, and returns whether it was written. [`stdout_error`] reports a failure.
+pub fn stdout_line(text: &Shown) -> bool {
+    let written = writeln!(io::stdout().lock(), "{text}");
+    let is_written = written.is_ok();
+    check_stdout(written);
+    is_written
+}
+
+/// Prints data for another program, unchanged, with a line feed. A terminal gets it as any other text.
+pub fn stdout_data(data: &str) {
+    if io::stdout().is_terminal() {
+        stdout_line(&Shown::new(data));
+    } else {
+        check_stdout(writeln!(io::stdout().lock(), "{data}"));
+    }
 }
 
 /// Prints one line on stderr. A failure is ignored, because it cannot be reported.
 pub fn stderr_line(text: impl Display) {
-    let _ = writeln!(io::stderr().lock(), "{text}");
+    let _ = writeln!(io::stderr().lock(), "{}", Shown::new(text));
 }
 
 /// Records the result of a write to stdout.

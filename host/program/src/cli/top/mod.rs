@@ -77,7 +77,7 @@ pub async fn run(target: &Target, args: &TopArgs, output: Output) -> Result<(), 
         if output.json {
             return output.json(&json!(view));
         }
-        output.line(&view.text(output));
+        output.print(&view.text(output));
         return Ok(());
     }
     let (mut signals, mut order) = (StopSignals::new()?, args.sort);

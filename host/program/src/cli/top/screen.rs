@@ -12,6 +12,8 @@ use crossterm::{
 };
 use tokio::sync::mpsc;
 
+use crate::cli::shown::Shown;
+
 /// Number of rows of a terminal that does not tell its size.
 const ROWS_DEFAULT: u16 = 24;
 
@@ -43,7 +45,7 @@ impl Screen {
     }
 
     /// Shows as many lines of `text` as fit above the `footer`.
-    pub fn show(&mut self, text: &str, footer: &str) -> io::Result<()> {
+    pub fn show(&mut self, text: &Shown, footer: &str) -> io::Result<()> {
         let rows = terminal::size().ok().map(|(_, rows)| rows).filter(|rows| *rows > 0).unwrap_or(ROWS_DEFAULT);
         // One write, so that the screen does not flicker.
         let (mut frame, mut lines) = (Vec::new(), text.lines());

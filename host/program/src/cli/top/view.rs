@@ -7,7 +7,10 @@ use comfy_table::Cell;
 use serde::Serialize;
 use telegraft_proto::v1::{HostActivity, MachineActivity};
 
-use crate::cli::output::{Output, flush_left, grouped, number};
+use crate::cli::{
+    output::{Output, grouped, number},
+    shown::Shown,
+};
 
 /// The column by which machines are sorted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -148,7 +151,7 @@ impl View {
     }
 
     /// Both tables.
-    pub fn text(&self, output: Output) -> String {
+    pub fn text(&self, output: Output) -> Shown {
         let mut hosts = output.table(&[
             "host",
             "address",
@@ -177,7 +180,7 @@ impl View {
             "state",
         ]);
         machines.add_rows(self.machines.iter().map(|row| row.cells(output)));
-        format!("{}\n\n{}", flush_left(&hosts), flush_left(&machines))
+        Shown::table(&hosts).and(&Shown::new("\n\n")).and(&Shown::table(&machines))
     }
 }
 
