@@ -1,6 +1,6 @@
 //! Runs the command line like a user.
 
-use std::{ffi::OsStr, fmt, process::Stdio, time::Duration};
+use std::{ffi::OsStr, fmt, path::Path, process::Stdio, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -50,6 +50,19 @@ pub async fn at(host: &HostClient, arguments: &[&str]) -> Result<Ran> {
     telegraft(&[&["--host", &address, "--timeout", "20s"], arguments].concat()).await
 }
 
+/// Runs a line of `sh` in a folder, in which the command `telegraft` calls this host.
+///
+/// # Errors
+///
+/// As for [`telegraft`].
+pub async fn shell(host: &HostClient, folder: &Path, line: &str) -> Result<Ran> {
+    let script = format!("telegraft() {{ \"$0\" \"$@\" --host {} --timeout 20s; }}\n{line}", host.address());
+    let mut command = Command::new("sh");
+    command.args(["-ec", &script]).arg(host::binary()?).current_dir(folder);
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    until_end(command, line).await
+}
+
 /// Like [`telegraft`], with other targets for its output. In the result, output that does not go to a new pipe is
 /// empty.
 ///
@@ -62,10 +75,15 @@ pub async fn telegraft_with<A: AsRef<OsStr> + fmt::Debug>(
     stderr: Stdio,
 ) -> Result<Ran> {
     let mut command = Command::new(host::binary()?);
-    command.args(arguments).stdin(Stdio::null()).stdout(stdout).stderr(stderr).kill_on_drop(true);
+    command.args(arguments).stdout(stdout).stderr(stderr);
+    until_end(command, &format!("telegraft {arguments:?}")).await
+}
+
+async fn until_end(mut command: Command, what: &str) -> Result<Ran> {
+    command.stdin(Stdio::null()).kill_on_drop(true);
     process::prepare(command.as_std_mut());
     let output = tokio::time::timeout(Duration::from_secs(60), command.spawn()?.wait_with_output()).await;
-    let output = output.with_context(|| format!("telegraft {arguments:?} did not end"))??;
+    let output = output.with_context(|| format!("{what} did not end"))??;
     Ok(Ran {
         code: output.status.code().unwrap_or(-1),
         stdout: String::from_utf8(output.stdout)?,

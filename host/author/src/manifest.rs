@@ -1,7 +1,7 @@
 //! `telegraft.toml`, the manifest of a module's project: keys, default values and checks.
 
 use std::{
-    fmt, fs,
+    fmt,
     path::{Component, Path, PathBuf},
     str::FromStr,
 };
@@ -123,7 +123,7 @@ impl Manifest {
     pub fn load(project: &Path) -> Result<Self, BuildError> {
         let file = project.join(MANIFEST_FILE);
         let wrong = |why: String| BuildError::invalid(&file, why);
-        let text = match fs::read_to_string(&file) {
+        let text = match telegraft_ports::input::text(&file) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 return Err(wrong(
@@ -200,7 +200,7 @@ mod tests {
 
     fn load(text: &str) -> Result<Manifest, BuildError> {
         let folder = tempfile::tempdir().unwrap();
-        fs::write(folder.path().join(MANIFEST_FILE), text).unwrap();
+        std::fs::write(folder.path().join(MANIFEST_FILE), text).unwrap();
         Manifest::load(folder.path())
     }
 

@@ -138,7 +138,7 @@ fn main_of(project: &Path, manifest: &Manifest) -> Result<String, BuildError> {
 fn prepare(project: &Path, made: &Generated, say: &mut dyn FnMut(&str)) -> Result<(), BuildError> {
     let requirements = |name: &str| {
         let file = project.join(name);
-        fs::read_to_string(&file).map(|text| (file.clone(), text)).map_err(BuildError::at(file))
+        telegraft_ports::input::text(&file).map(|text| (file.clone(), text)).map_err(BuildError::at(file))
     };
     let (build_file, build) = requirements("requirements-build.txt")?;
     let (guest_file, guest) = requirements("requirements.txt")?;

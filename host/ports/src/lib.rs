@@ -12,6 +12,7 @@
 //! - [`code`]: the gRPC code of a rejection.
 //! - [`cancel`]: a read may be [canceled](Cancellation); an entry never.
 //! - [`digest`]: the SHA-256 that names a module.
+//! - [`input`]: reads the files that people give to Telegraft.
 //! - [`opaque`]: a shared value that keeps builds short.
 //! - [`conf_state`]: the members of a group, to and from protobuf.
 //! - [`log`]: the durable log, [writing](LogWriter) and [reading](LogReader).
@@ -30,6 +31,7 @@ pub mod code;
 pub mod conf_state;
 pub mod digest;
 pub mod fault;
+pub mod input;
 pub mod log;
 pub mod machine;
 pub mod node;

@@ -178,7 +178,7 @@ impl Scenario {
     pub fn from_file(path: impl AsRef<Path>, module: &Module) -> Result<Self, Mistake> {
         let path = path.as_ref();
         let name = path.display().to_string();
-        let text = std::fs::read_to_string(path).context("it cannot be read");
+        let text = telegraft_ports::input::text(path).context("it cannot be read");
         let text = text.map_err(|error| Mistake::new(&name, None, error))?;
         let folder = path.parent().unwrap_or(Path::new("."));
         file::read(&name, &text, module.clone(), &|file| {

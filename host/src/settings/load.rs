@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt, fs,
+    fmt,
     path::PathBuf,
 };
 
@@ -147,7 +147,7 @@ fn read_file(sources: &Sources, mistakes: &mut Vec<Mistake>) -> Option<toml::Tab
         mistakes.push(Mistake { key: path.display().to_string(), message });
         None
     };
-    match fs::read_to_string(path) {
+    match telegraft_ports::input::text(path) {
         Err(error) => wrong(format!("cannot be read: {error}")),
         Ok(text) => match text.parse::<toml::Table>() {
             Ok(table) => Some(table),

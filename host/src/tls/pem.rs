@@ -1,7 +1,6 @@
 //! Files in PEM format (RFC 7468) with certificates, private keys and revocation lists, and what a certificate says.
 
 use std::{
-    fs::File,
     io::Read as _,
     path::{Path, PathBuf},
     sync::Arc,
@@ -10,6 +9,7 @@ use std::{
 
 use anyhow::{Context as _, anyhow, ensure};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, pem::PemObject as _};
+use telegraft_ports::input;
 use x509_parser::time::ASN1Time;
 
 /// Maximum size of a file, in bytes: several times a system's list of public CAs.
@@ -33,10 +33,11 @@ impl Pem {
     /// Fails if it cannot be read or is too large.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
         let mut bytes = Vec::new();
-        let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
+        let read = input::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
         let length = read.with_context(|| format!("{} cannot be read", path.display()))?;
         ensure!(length as u64 <= FILE_BYTES_MAX, "{} has more than {} MiB", path.display(), FILE_BYTES_MAX >> 20);
-        Ok(Self { path: path.to_owned(), bytes })
+        // Comments between the blocks may be in any encoding.
+        Ok(Self { path: path.to_owned(), bytes: input::decode(&bytes).map_or(bytes, String::into_bytes) })
     }
 
     /// The file's bytes.

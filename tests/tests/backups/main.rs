@@ -1,6 +1,7 @@
 //! Whole-cluster tests of backups: a machine continues in another cluster, or beside itself, from a file.
 
 mod ends;
+mod pipes;
 mod points;
 mod whole;
 

@@ -30,7 +30,7 @@ const SQL_BYTES_HOST: i32 = 1_000_000_000;
 const NAME: (&str, &str) = ("kept-", ".db");
 
 /// The content of a file that stands for a lost state.
-const LOST: &[u8] = b"This kept state was damaged, and is lost.\n";
+pub(crate) const LOST: &[u8] = b"This kept state was damaged, and is lost.\n";
 
 /// Bytes that must stay free in addition to a kept state, for what the activation and the log write meanwhile.
 const SPACE_LEFT_BYTES: u64 = 32 << 20;

@@ -33,7 +33,7 @@ use super::{
     files::{DamagedKept, check_space, checked, copy_state, is_a_state},
 };
 use crate::{
-    modules::catalog,
+    modules::{catalog, kept},
     options::engine_name,
     read::reader::MachineReader,
     state::{
@@ -135,6 +135,14 @@ fn describe(
         history_lines: count("_telegraft_history")?,
         history: history.collect(),
     })
+}
+
+impl BackupInfo {
+    /// The indexes of the activations whose kept states are not in the backup, because they were damaged.
+    pub fn lost_kept_states(&self) -> impl Iterator<Item = Index> {
+        let lost = self.files.iter().filter(|file| file.bytes == kept::LOST.len() as u64);
+        lost.filter_map(|file| kept::index_of(&file.name))
+    }
 }
 
 /// An entry of a backup.

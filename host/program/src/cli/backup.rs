@@ -4,9 +4,9 @@ use std::{
     collections::BTreeSet,
     env,
     fs::{File, Permissions},
-    io::{self, BufReader, BufWriter, Write},
+    io::BufWriter,
     os::unix::fs::PermissionsExt as _,
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::{Arc, OnceLock},
 };
 
@@ -18,13 +18,15 @@ use serde_json::json;
 use telegraft::location::Content;
 use telegraft_directory::MAIN_NAME;
 use telegraft_machine::SavedMachine;
-use telegraft_ports::chain;
-use telegraft_proto::v1::{BackupMachine, GetLimits, MachineInfo, RestoreMachine};
+use telegraft_ports::{chain, input};
+use telegraft_proto::v1::{GetLimits, MachineInfo, RestoreMachine};
 use tokio::task::spawn_blocking;
 
 use super::{
-    backup_cluster::{self, TIMEOUT},
-    backup_file::{Backup, Contents, NOT_SAVED, not_written, place, plain, refused, replicas_of, show, unusable},
+    backup_cluster::TIMEOUT,
+    backup_file::{Backup, Contents, NOT_SAVED, plain, replicas_of, show, unusable},
+    backup_write,
+    compression::Compression,
     connect::{Connection, Target},
     failure::Failure,
     machines::{self, print, replicas},
@@ -48,6 +50,9 @@ pub struct BackupArgs {
     /// File to write, also s3://BUCKET/NAME; `-`: standard output
     #[arg(value_name = "FILE", required = true)]
     file: Option<PathBuf>,
+    /// How to compress it [default: by the file's name: gzip for .gz and .tgz, zstd for .zst and .tzst, otherwise none]
+    #[arg(long, value_name = "FORMAT")]
+    compress: Option<Compression>,
     #[command(subcommand)]
     command: Option<BackupCommand>,
 }
@@ -56,7 +61,7 @@ pub struct BackupArgs {
 enum BackupCommand {
     /// Show what a backup contains; with --machine, one machine of a cluster's backup in detail
     Inspect {
-        /// The backup, a file or s3://BUCKET/NAME
+        /// The backup, which may be compressed: a file, s3://BUCKET/NAME, or `-` for standard input
         file: PathBuf,
     },
     /// Show the indexes and times that `restore --at` can restore
@@ -66,7 +71,7 @@ enum BackupCommand {
     },
     /// Read a whole backup, and check that it is complete and undamaged
     Verify {
-        /// The backup, a file or s3://BUCKET/NAME
+        /// The backup, which may be compressed: a file, s3://BUCKET/NAME, or `-` for standard input
         file: PathBuf,
     },
 }
@@ -74,7 +79,7 @@ enum BackupCommand {
 /// `telegraft restore`
 #[derive(Args, Debug)]
 pub struct RestoreArgs {
-    /// The backup, a file or s3://BUCKET/NAME; with --at, a machine's folder in `backups.folder`
+    /// The backup, which may be compressed: a file, s3://BUCKET/NAME, or `-` for standard input; with --at, a machine's folder in `backups.folder`
     file: PathBuf,
     /// Restore the state at a log index, at a time in UTC (2026-01-31T14:05:00Z), or the `latest` that is archived
     #[arg(long, value_name = "INDEX|TIME")]
@@ -112,61 +117,11 @@ pub async fn backup(target: &Target, args: &BackupArgs, output: Output) -> Resul
         }
         (Some(BackupCommand::List { folder }), _) => points::list(folder, output).await,
         (Some(BackupCommand::Verify { file }), _) => {
-            show(&Backup::open(file, true).await?.contents, "complete and undamaged: ", output)
+            show(&Contents::of_file(file).await?, "complete and undamaged: ", output)
         }
-        (None, Some(file)) if file.as_os_str() == "-" => receive(target, io::stdout().lock()).await,
-        (None, Some(file)) => {
-            let info = write(target, file).await?;
-            show(&info, &format!("{} has ", quoted(file)), output)
-        }
+        (None, Some(file)) => backup_write::run(target, file, args.compress, output).await,
         (None, None) => Err(Failure::usage("name the file to write".to_owned())),
     }
-}
-
-/// Writes a backup to a file. An existing one is replaced only by a complete one.
-async fn write(target: &Target, file: &Path) -> Result<Contents, Failure> {
-    let failed = |e: anyhow::Error| Failure::usage(format!("cannot write {}: {e:#}", file.display()));
-    let (location, name) = place(file)?;
-    let draft = location.begin(&format!("{name}.part"), (&*env::temp_dir(), 0)).await.map_err(failed)?;
-    let write = async {
-        receive(target, &draft).await?;
-        let written = draft.written().map_err(|e| failed(e.into()))?;
-        let info = Contents::verify(BufReader::with_capacity(PART_BYTES, written), target.machine.is_empty())
-            .map_err(|bad| refused(file, &bad))?;
-        let bar = ProgressBar::new(draft.file().metadata().map_or(0, |file| file.len()));
-        if let Ok(style) = ProgressStyle::with_template("uploading {wide_bar} {bytes}/{total_bytes}") {
-            bar.set_style(style);
-        }
-        let finished = draft.finish(&name, &|bytes| bar.inc(bytes)).await;
-        bar.finish_and_clear();
-        finished.map(|()| info).map_err(failed)
-    };
-    let written = write.await;
-    if written.is_err() {
-        draft.discard().await;
-    }
-    written
-}
-
-/// Receives a backup of the machine that the target names, or of the whole cluster.
-async fn receive(target: &Target, mut to: impl Write) -> Result<(), Failure> {
-    let connection = target.connect().await?;
-    if connection.machine.is_empty() {
-        return backup_cluster::receive(&connection, to).await;
-    }
-    let request = connection.request_within(BackupMachine { machine: connection.machine.clone() }, TIMEOUT);
-    let failed = |status| Failure::of_read("the backup", &status);
-    let mut parts = connection.machines().backup(request).await.map_err(failed)?.into_inner();
-    let bar = ProgressBar::new_spinner();
-    if let Ok(style) = ProgressStyle::with_template("{spinner} backing up: {bytes}, {binary_bytes_per_sec}") {
-        bar.set_style(style);
-    }
-    while let Some(part) = parts.message().await.map_err(failed)? {
-        to.write_all(&part.data).map_err(not_written)?;
-        bar.inc(part.data.len() as u64);
-    }
-    bar.finish_and_clear();
-    to.flush().map_err(not_written)
 }
 
 /// Creates machines from a backup.
@@ -216,7 +171,10 @@ async fn restore_file(target: &Target, args: &RestoreArgs, output: Output) -> Re
 /// `telegraft restore --all`
 async fn restore_all(target: &Target, backup: &Backup, args: &RestoreArgs, output: Output) -> Result<(), Failure> {
     let Contents::Cluster(info) = &backup.contents else {
-        return Err(Failure::usage(format!("{} is the backup of one machine: use --into NAME", args.file.display())));
+        return Err(Failure::usage(format!(
+            "{} is the backup of one machine: use --into NAME",
+            input::name(&args.file)
+        )));
     };
     if !target.machine.is_empty() {
         return Err(Failure::usage("--all restores all machines: to restore one, use --machine with --into"));

@@ -14,7 +14,7 @@ use tonic::{Code, Streaming};
 use tonic_types::StatusExt as _;
 
 use super::{
-    backup_file::not_written,
+    backup_file::{lacking_in, not_written},
     connect::Connection,
     failure::{Failure, in_one_line},
     machines,
@@ -37,12 +37,12 @@ const NEEDS: &str = "a backup of all machines needs a majority of the hosts, and
 const INCOMPLETE: &str = "the backup is incomplete and cannot be used. `--machine NAME` backs up a single machine";
 
 /// Receives the backups of all machines, one after the other. The file lists those that exist at the end, under the names
-/// that they have then. A machine is recognized by its group.
+/// that they have then. A machine is recognized by its group. Returns what the backup lacks.
 ///
 /// # Errors
 ///
 /// If a machine cannot be saved. What was written is then no usable backup.
-pub async fn receive(connection: &Connection, to: impl Write) -> Result<(), Failure> {
+pub async fn receive(connection: &Connection, to: impl Write) -> Result<Vec<String>, Failure> {
     let began = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let first = machines::confirmed_list(connection).await.map_err(|failure| failure.after(NEEDS))?;
     // A host of an earlier version does not refuse such a caller.
@@ -70,19 +70,24 @@ pub async fn receive(connection: &Connection, to: impl Write) -> Result<(), Fail
     }
     let Saving { writer, bar, cluster, mut saved, .. } = saving;
     bar.finish_and_clear();
-    let mut machines = Vec::new();
+    let (mut machines, mut lacking) = (Vec::new(), Vec::new());
     for MachineInfo { name, group, replicas, .. } in listed {
         match saved.remove(&group) {
-            Some(machine) => machines.push(SavedMachine { name, replicas, ..machine }),
+            Some((machine, lacks)) => {
+                machines.push(SavedMachine { name, replicas, ..machine });
+                lacking.extend(lacks);
+            }
             None if first.iter().any(|old| old.group == group || old.name == name) => {
                 let why = format!("the machine {name} was renamed or replaced again and again: repeat the backup");
                 return Err(Failure::refused(why));
             }
-            None => stderr_line(format_args!("the machine {name} was created during the backup, and is not in it")),
+            None => lacking.push(format!(
+                "the machine {name} was created too late during the backup. Save it with --machine {name}"
+            )),
         }
     }
     let time_us = u64::try_from(began.as_micros()).unwrap_or(u64::MAX);
-    writer.finish(&ClusterInfo { cluster, time_us, machines }).map_err(not_written)
+    writer.finish(&ClusterInfo { cluster, time_us, machines }).map(|()| lacking).map_err(not_written)
 }
 
 /// A backup that is being written.
@@ -92,8 +97,8 @@ struct Saving<'a, W> {
     bar: ProgressBar,
     bytes: u64,
     cluster: String,
-    /// The machines in the file, by their groups.
-    saved: BTreeMap<u64, SavedMachine>,
+    /// The machines in the file, by their groups, each with what its backup lacks.
+    saved: BTreeMap<u64, (SavedMachine, Vec<String>)>,
 }
 
 impl<W: Write> Saving<'_, W> {
@@ -113,10 +118,10 @@ impl<W: Write> Saving<'_, W> {
             next = parts.message().await;
         }
         let (info, saved) = self.writer.end_machine(machine.replicas).map_err(not_written)?;
-        self.cluster = info.cluster;
+        self.cluster.clone_from(&info.cluster);
         // Otherwise, this may be the data of another machine that has got the name.
         if info.machine == machine.name && self.has_its_name(machine).await? {
-            self.saved.insert(machine.group, saved);
+            self.saved.insert(machine.group, (saved, lacking_in(&info)));
         }
         Ok(())
     }

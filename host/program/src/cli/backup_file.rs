@@ -2,7 +2,7 @@
 
 use std::{
     fmt,
-    io::{self, Read},
+    io::{self, IsTerminal as _, Read},
     path::{Path, PathBuf},
 };
 
@@ -15,10 +15,15 @@ use telegraft_machine::{
     BackupInfo, BackupState, BadBackup, ClusterInfo, SavedMachine, inspect_backup, inspect_cluster_backup,
     is_cluster_backup, read_backup, verify_cluster_backup,
 };
-use telegraft_ports::chain;
+use telegraft_ports::{chain, input};
+use tempfile::NamedTempFile;
+use tokio::task::spawn_blocking;
 
 use super::{
+    backup_stream,
+    compression::Compression,
     failure::Failure,
+    files::{is_stream, not_read},
     machine::time,
     output::{Output, counted, grouped, number},
     shown::one_line,
@@ -38,6 +43,19 @@ pub enum Contents {
 }
 
 impl Contents {
+    /// Reads and checks all of the backup in a file or a stream.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be read, or is no usable backup.
+    pub async fn of_file(file: &Path) -> Result<Self, Failure> {
+        let name = file.to_owned();
+        match Found::at(file, true).await? {
+            Found::Plain(backup) => Ok(backup.contents),
+            Found::Stream(from) => in_background(move || backup_stream::verify(&name, from, None)).await,
+        }
+    }
+
     /// Reads and checks all of a backup, which is a cluster's or a machine's.
     pub fn verify(backup: impl Read, of_cluster: bool) -> Result<Self, BadBackup> {
         match of_cluster {
@@ -57,20 +75,28 @@ pub struct Backup {
 }
 
 impl Backup {
-    /// Opens a backup, and reads its description. With `verify`, reads and checks all of it.
+    /// Opens a backup, and reads its description. With `verify`, or if it is compressed or a stream, reads and checks
+    /// all of it.
     ///
     /// # Errors
     ///
     /// If the file cannot be read, or is no usable backup.
     pub async fn open(file: &Path, verify: bool) -> Result<Self, Failure> {
-        let describe = move |reader: &mut Reader| match is_cluster_backup(reader.peek()?) {
-            of_cluster if verify => Contents::verify(reader, of_cluster),
-            true => inspect_cluster_backup(reader).map(Contents::Cluster),
-            false => inspect_backup(reader).map(|info| Contents::Machine(Box::new(info))),
+        let from = match Found::at(file, verify).await? {
+            Found::Plain(backup) => return Ok(*backup),
+            Found::Stream(from) => from,
         };
-        let read = open(file).await?.read(move |mut reader| (describe(&mut reader), reader.into_content()));
-        let (contents, content) = read.await.map_err(|why| unusable(&why))?;
-        Ok(Self { file: file.to_owned(), contents: contents.map_err(|bad| refused(file, &bad))?, content })
+        let copy = NamedTempFile::new().map_err(|error| backup_stream::not_copied(&error))?;
+        let mut content = open(copy.path()).await?;
+        // Without a name, the system removes it when this process ends.
+        let (copy, name) = (copy.into_file(), file.to_owned());
+        let unpack = move || {
+            let contents = backup_stream::verify(&name, from, Some(&copy))?;
+            Ok((contents, copy.metadata().map_err(|error| backup_stream::not_copied(&error))?.len()))
+        };
+        let (contents, bytes) = in_background(unpack).await?;
+        content.bytes = bytes;
+        Ok(Self { file: file.to_owned(), contents, content })
     }
 
     /// The backup of a machine in a cluster's backup; without `machine`, the whole file.
@@ -104,7 +130,7 @@ impl Backup {
             names.push("and more, which `telegraft backup inspect` lists".to_owned());
         }
         let what = if named.is_empty() { "several machines".to_owned() } else { format!("no machine {named}") };
-        let (file, names) = (self.file.display(), names.join(", "));
+        let (file, names) = (input::name(&self.file), names.join(", "));
         Err(Failure::usage(format!("{file} has {what}\n  what to do: choose one with --machine NAME: {names}")))
     }
 
@@ -129,6 +155,63 @@ impl Backup {
     }
 }
 
+/// What is at the name of a backup.
+enum Found {
+    /// A file whose parts can be read where they are.
+    Plain(Box<Backup>),
+    /// Bytes that can be read only in order, on a thread that may block.
+    Stream(Box<dyn Read + Send>),
+}
+
+impl Found {
+    /// Opens a backup. Reads the description of a plain file, and with `verify` checks all of it.
+    async fn at(file: &Path, verify: bool) -> Result<Self, Failure> {
+        if is_stream(file) {
+            let stream = input::open(file).map_err(|error| not_read(file, &error))?;
+            if stream.is_terminal() {
+                return Err(not_read(
+                    file,
+                    &io::Error::other("it is a terminal: pipe the backup in, or name its file"),
+                ));
+            }
+            return Ok(Self::Stream(Box::new(stream)));
+        }
+        let (content, file) = (open(file).await?, file.to_owned());
+        let describe = move |mut reader: Reader| {
+            let head = reader.peek().map_err(|error| refused(&file, &error.into()))?;
+            if Compression::of_content(head).map_err(|error| not_read(&file, &error))? != Compression::None {
+                return Ok(Self::Stream(Box::new(reader)));
+            }
+            let contents = match is_cluster_backup(head) {
+                of_cluster if verify => Contents::verify(&mut reader, of_cluster),
+                true => inspect_cluster_backup(&mut reader).map(Contents::Cluster),
+                false => inspect_backup(&mut reader).map(|info| Contents::Machine(Box::new(info))),
+            };
+            let contents = contents.map_err(|bad| refused(&file, &bad))?;
+            Ok(Self::Plain(Box::new(Backup { file, contents, content: reader.into_content() })))
+        };
+        content.read(describe).await.map_err(|why| unusable(&why))?
+    }
+}
+
+async fn in_background<T: Send + 'static>(
+    read: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+) -> Result<T, Failure> {
+    spawn_blocking(read).await.map_err(|error| unusable(&error.into()))?
+}
+
+/// What a machine's backup lacks, and what to do about it.
+pub fn lacking_in(info: &BackupInfo) -> Vec<String> {
+    let machine = plain(&info.machine);
+    let lacking = |index| {
+        format!(
+            "the state of {machine} that was kept for a rollback of the activation at index {index} is damaged or lost. Try \
+             another host with --host, or give up that rollback with `telegraft module prune --rollbacks N --machine {machine}`"
+        )
+    };
+    info.lost_kept_states().map(lacking).collect()
+}
+
 async fn open(file: &Path) -> Result<Content, Failure> {
     let (location, name) = place(file)?;
     location.read(&name).await.map_err(|why| unusable(&why))
@@ -147,7 +230,7 @@ pub fn unusable(why: &anyhow::Error) -> Failure {
 
 /// The failure of a file that is no usable backup.
 pub fn refused(file: &Path, bad: &BadBackup) -> Failure {
-    Failure::usage(format!("{} is no usable backup: {}", file.display(), chain(bad)))
+    Failure::usage(format!("{} is no usable backup: {}", input::name(file), chain(bad)))
 }
 
 /// The failure of writing a backup.
@@ -225,6 +308,7 @@ fn show_details(info: &BackupInfo, output: Output) -> Result<(), Failure> {
             }
         }
     }
+    lacking_in(info).iter().for_each(|what| field("left out", what));
     let mut table = output.table(&["entry", "size", "SHA-256"]);
     for file in &info.files {
         // A module's entry is named after its digest.

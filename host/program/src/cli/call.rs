@@ -1,6 +1,6 @@
 //! `telegraft request`, `query` and `call`: send one write or read, with JSON in and out.
 
-use std::{io::Read, str::FromStr};
+use std::{path::Path, str::FromStr};
 
 use bytes::{Buf, BufMut, Bytes};
 use clap::Args;
@@ -18,6 +18,7 @@ use super::{
     connect::{Connection, Target},
     descriptors::{Method, Service},
     failure::Failure,
+    files,
     operation::Operation,
     output::Output,
     streams::stderr_line,
@@ -192,14 +193,7 @@ fn client_id(text: &str) -> Result<String, String> {
 pub fn json_text(argument: &str) -> Result<String, Failure> {
     match argument.strip_prefix('@') {
         None => Ok(argument.to_owned()),
-        Some("-") => {
-            let mut text = String::new();
-            let read = std::io::stdin().lock().read_to_string(&mut text);
-            read.map(|_| text).map_err(|error| Failure::usage(format!("cannot read standard input: {error}")))
-        }
-        Some(file) => {
-            std::fs::read_to_string(file).map_err(|error| Failure::usage(format!("cannot read {file}: {error}")))
-        }
+        Some(file) => files::text(Path::new(file)),
     }
 }
 

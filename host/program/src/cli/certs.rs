@@ -8,9 +8,8 @@
 //! ```
 
 use std::{
-    fs::{self, DirBuilder, OpenOptions},
-    io::Write as _,
-    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
+    fs::{self, DirBuilder},
+    os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
@@ -30,6 +29,7 @@ use telegraft::{
 
 use super::{
     failure::Failure,
+    files,
     output::{Output, quoted},
     secure::ClientFiles,
 };
@@ -255,7 +255,7 @@ fn revoke(args: &RevokeArgs, output: Output) -> Result<(), Failure> {
         let holders = [HOSTS, CLIENTS].into_iter().filter_map(|kind| fs::read_dir(root.join(kind)).ok()).flatten();
         let copies = holders.flatten().filter_map(|holder| Some(holder.path().join(path.file_name()?)));
         // A copy that someone has changed is left alone.
-        for copy in copies.filter(|copy| fs::read(copy).is_ok_and(|bytes| bytes == ca.file.bytes())) {
+        for copy in copies.filter(|copy| Pem::read(copy).is_ok_and(|copy| copy.bytes() == ca.file.bytes())) {
             replace(&copy, &content)?;
         }
         replace(path, &content)?;
@@ -345,13 +345,12 @@ fn private_folder(path: &Path) -> anyhow::Result<()> {
 }
 
 fn write_new(path: &Path, bytes: &[u8], mode: u32) -> anyhow::Result<()> {
-    let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path);
-    let written = file.and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()));
-    written.with_context(|| format!("cannot write {}", path.display()))
+    files::create(path, bytes, mode).with_context(|| format!("cannot write {}", path.display()))
 }
 
-/// Replaces a file in one step.
+/// Replaces a file in one step. A symbolic link stays one.
 fn replace(path: &Path, content: &str) -> anyhow::Result<()> {
+    let path = &path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let new = path.with_extension(format!("{:08x}.new", rand::random::<u32>()));
     write_new(&new, content.as_bytes(), PUBLIC)?;
     fs::rename(&new, path).with_context(|| format!("cannot replace {}", path.display()))

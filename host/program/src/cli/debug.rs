@@ -2,10 +2,8 @@
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File},
-    io,
-    os::unix::fs::OpenOptionsExt as _,
-    path::{Path, PathBuf},
+    io::{self, Write as _},
+    path::PathBuf,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -20,6 +18,7 @@ use super::{
     connect::{Connection, Target},
     each_host::{EachHost, WhichHosts, briefly, list, monitor, unless_all_failed},
     failure::{Failure, in_one_line},
+    files::{Destination, create, not_written},
     output::{Output, counted, quoted},
     streams::stderr_line,
 };
@@ -42,7 +41,7 @@ names and addresses: of hosts, machines, modules and callers.")]
 /// `telegraft debug bundle`
 #[derive(Args, Debug)]
 pub struct BundleArgs {
-    /// The file to create [default: telegraft-debug-TIME.tar.gz]
+    /// The file to create; `-`: standard output [default: telegraft-debug-TIME.tar.gz]
     file: Option<PathBuf>,
     #[command(flatten)]
     which: WhichHosts,
@@ -76,7 +75,13 @@ pub async fn run(target: &Target, command: &DebugCommand, output: Output) -> Res
     }
     let about = json!({ "time": time, "version": env!("CARGO_PKG_VERSION"), "hosts": answered, "missing": missing });
     files.insert("bundle.json".to_owned(), format!("{about:#}\n"));
-    write(&path, &files, now).map_err(|error| Failure::refused(format!("cannot write {}: {error}", quoted(&path))))?;
+    let failed = |error| not_written(&path, &error);
+    let archive = archive(&files, now).map_err(failed)?;
+    match Destination::of(&path).map_err(failed)? {
+        Destination::Stream(mut stream) => return stream.write_all(&archive).map_err(failed),
+        // Only its owner can read it.
+        Destination::File(file) => create(&file, &archive, 0o600).map_err(failed)?,
+    }
     if output.json {
         return output.json(&json!({ "file": path.display().to_string(), "hosts": answered, "missing": missing }));
     }
@@ -108,20 +113,16 @@ fn as_json(name: &str, reply: Result<impl prost::Message, Status>) -> String {
     format!("{:#}\n", converted.unwrap_or_else(|why| json!({ "error": why })))
 }
 
-/// Creates the archive, which only its owner can read. It replaces no file.
-fn write(path: &Path, files: &Files, now: SystemTime) -> io::Result<()> {
-    let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
-    let fill = || {
-        let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
-        for (name, text) in files {
-            let mut header = tar::Header::new_gnu();
-            header.set_size(text.len() as u64);
-            header.set_mode(0o600);
-            header.set_mtime(now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
-            // It refuses a name with `..`.
-            archive.append_data(&mut header, format!("{FOLDER}/{name}"), text.as_bytes())?;
-        }
-        archive.into_inner()?.finish()?.sync_all()
-    };
-    fill().inspect_err(|_| drop(fs::remove_file(path)))
+/// The compressed archive of the files.
+fn archive(files: &Files, now: SystemTime) -> io::Result<Vec<u8>> {
+    let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
+    for (name, text) in files {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(text.len() as u64);
+        header.set_mode(0o600);
+        header.set_mtime(now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs());
+        // It refuses a name with `..`.
+        archive.append_data(&mut header, format!("{FOLDER}/{name}"), text.as_bytes())?;
+    }
+    archive.into_inner()?.finish()
 }

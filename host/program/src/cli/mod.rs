@@ -8,9 +8,12 @@ mod author;
 mod backup;
 mod backup_cluster;
 mod backup_file;
+mod backup_stream;
+mod backup_write;
 mod call;
 mod certs;
 mod cluster;
+mod compression;
 mod connect;
 mod debug;
 mod descriptors;
@@ -18,6 +21,7 @@ mod dev;
 mod each_host;
 mod events;
 mod failure;
+mod files;
 mod init_once;
 mod local;
 mod logs;
@@ -162,7 +166,8 @@ enum Command {
     #[command(after_help = "\
 Examples:
   telegraft backup cluster.tar
-  telegraft backup --machine orders - | ssh backups 'cat > orders.tar'
+  telegraft backup cluster.tar.zst                       compressed, as the name says; also .gz
+  telegraft backup --machine orders --compress gzip - | ssh backups 'cat > orders.tar.gz'
   telegraft backup verify cluster.tar
   telegraft backup inspect cluster.tar --machine orders
   telegraft backup list /mnt/backups/telegraft/main
@@ -177,6 +182,7 @@ Examples:
   telegraft restore cluster.tar --machine orders --into orders-copy
   telegraft restore cluster.tar --into main --replace    drops the data that `main` has now
   telegraft restore cluster.tar --all                    each machine that this cluster lacks
+  ssh backups cat orders.tar.gz | telegraft restore - --into orders-copy
   telegraft restore /mnt/backups/telegraft/main --at 2026-01-31T14:05:00Z --into main-copy")]
     Restore(backup::RestoreArgs),
     /// Send a write through the log

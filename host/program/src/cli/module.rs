@@ -21,6 +21,7 @@ use super::{
     author,
     connect::{Connection, Target},
     failure::Failure,
+    files,
     module_remove::{self, PruneArgs, RemoveArgs},
     module_switch::{activate, roll_back},
     module_trial::{self, RehearseArgs},
@@ -201,7 +202,7 @@ enum Wanted {
 impl Wanted {
     /// Interprets the argument as a file if one with this name exists, otherwise as a digest.
     fn new(text: &str) -> Result<Self, Failure> {
-        if Path::new(text).is_file() {
+        if Path::new(text).is_file() || files::is_stream(Path::new(text)) {
             return read(Path::new(text)).map(Self::File);
         }
         if (8..=64).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
@@ -213,15 +214,13 @@ impl Wanted {
     }
 }
 
-/// Reads a component's file.
+/// Reads a component's file, or standard input for `-`.
 ///
 /// # Errors
 ///
 /// Fails if the file cannot be read.
 pub fn read(file: &Path) -> Result<Bytes, Failure> {
-    std::fs::read(file)
-        .map(Bytes::from)
-        .map_err(|error| Failure::usage(format!("cannot read {}: {error}", file.display())))
+    files::bytes(file).map(Bytes::from)
 }
 
 /// The SHA-256 of a component in hexadecimal, which identifies the module.

@@ -2,9 +2,8 @@
 //! `openssl genpkey -algorithm ed25519` and `openssl pkey -pubout` write them (RFC 8410).
 
 use std::{
-    fs::{self, OpenOptions},
+    fs,
     io::Write as _,
-    os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
 };
 
@@ -20,6 +19,7 @@ use super::{
     access::{done, list, print_list, remove, set},
     connect::Target,
     failure::Failure,
+    files::{self, not_written},
     output::{Output, quoted},
 };
 
@@ -62,7 +62,7 @@ Example:
 /// `telegraft module sign`
 #[derive(Args, Debug)]
 pub struct SignArgs {
-    /// The module's file; it is replaced by the signed module
+    /// The module's file; it is replaced by the signed module. One from a pipe (`-`) goes to standard output
     file: PathBuf,
     /// File with the Ed25519 private key (PEM)
     #[arg(long, value_name = "FILE")]
@@ -75,7 +75,7 @@ pub async fn run(target: &Target, command: &SignerCommand, output: Output) -> Re
         SignerCommand::Keygen { file } => keygen(file, output),
         SignerCommand::List => print_list(&target.connect().await?, Kind::Signer, output).await,
         SignerCommand::Add { name, public_key } => {
-            let der = SubjectPublicKeyInfoDer::from_pem_slice(&read(public_key)?).ok();
+            let der = SubjectPublicKeyInfoDer::from_pem_slice(files::text(public_key)?.as_bytes()).ok();
             let key = der.and_then(|der| der.strip_prefix(PUBLIC_HEAD).map(<[u8]>::to_vec));
             let key = key.ok_or_else(|| not_a_key(public_key, "public"))?;
             let entry = AccessEntry {
@@ -99,14 +99,20 @@ pub async fn run(target: &Target, command: &SignerCommand, output: Output) -> Re
 
 /// Runs `module sign`.
 pub fn sign_module(SignArgs { file, signing_key }: &SignArgs, output: Output) -> Result<(), Failure> {
-    let der = PrivatePkcs8KeyDer::from_pem_slice(&read(signing_key)?).ok();
+    let der = PrivatePkcs8KeyDer::from_pem_slice(files::text(signing_key)?.as_bytes()).ok();
     let key = der.and_then(|der| Ed25519KeyPair::from_pkcs8_maybe_unchecked(der.secret_pkcs8_der()).ok());
     let key = key.ok_or_else(|| not_a_key(signing_key, "private"))?;
-    let module = read(file)?;
+    let module = files::bytes(file)?;
     if !module.starts_with(WASM_MAGIC) {
         return Err(Failure::usage(format!("{} is not a WebAssembly component", file.display())));
     }
-    replace(file, &sign(&module, &key)).map_err(|error| not_written(file, &error))?;
+    let (signed, failed) = (sign(&module, &key), |error| not_written(file, &error));
+    if files::is_stream(file) {
+        // What it was read from cannot be replaced.
+        let written = files::binary_stdout().and_then(|mut stdout| stdout.write_all(&signed));
+        return written.map_err(|error| not_written(Path::new("-"), &error));
+    }
+    replace(file, &signed).map_err(failed)?;
     if output.json {
         return output.json(&json!({ "file": file }));
     }
@@ -120,19 +126,24 @@ fn replace(file: &Path, bytes: &[u8]) -> std::io::Result<()> {
     let mut new = tempfile::NamedTempFile::new_in(file.parent().unwrap_or(&file))?;
     new.write_all(bytes)?;
     new.as_file().set_permissions(fs::metadata(&file)?.permissions())?;
+    new.as_file().sync_all()?;
     new.persist(&file).map(drop).map_err(|failed| failed.error)
 }
 
 fn keygen(file: &Path, output: Output) -> Result<(), Failure> {
+    if files::is_stream(file) {
+        return Err(Failure::usage("two files are written, so `-` and pipes cannot be used: name a file"));
+    }
     let public_file = file.with_added_extension("pub");
-    if let Some(existing) = [file, &public_file].into_iter().find(|path| path.exists()) {
+    if let Some(existing) = [file, &public_file].into_iter().find(|path| path.symlink_metadata().is_ok()) {
         return Err(Failure::usage(format!("{} exists already: name another file", existing.display())));
     }
     let seed: [u8; KEY_BYTES] = rand::random();
     let key = Ed25519KeyPair::from_seed_unchecked(&seed)
         .map_err(|error| Failure::refused(format!("no key was made: {error}")))?;
     write_pem(file, "PRIVATE", &[PRIVATE_HEAD, &seed].concat(), 0o600)?;
-    write_pem(&public_file, "PUBLIC", &[PUBLIC_HEAD, key.public_key().as_ref()].concat(), 0o644)?;
+    write_pem(&public_file, "PUBLIC", &[PUBLIC_HEAD, key.public_key().as_ref()].concat(), 0o644)
+        .inspect_err(|_| drop(fs::remove_file(file)))?;
     if output.json {
         return output.json(&json!({ "private_key": file, "public_key": public_file }));
     }
@@ -144,12 +155,7 @@ fn keygen(file: &Path, output: Output) -> Result<(), Failure> {
 /// Writes a key, which is short enough for one line of PEM.
 fn write_pem(file: &Path, kind: &str, der: &[u8], mode: u32) -> Result<(), Failure> {
     let text = format!("-----BEGIN {kind} KEY-----\n{}\n-----END {kind} KEY-----\n", STANDARD.encode(der));
-    let created = OpenOptions::new().write(true).create_new(true).mode(mode).open(file);
-    created.and_then(|mut created| created.write_all(text.as_bytes())).map_err(|error| not_written(file, &error))
-}
-
-fn read(file: &Path) -> Result<Vec<u8>, Failure> {
-    fs::read(file).map_err(|error| Failure::usage(format!("cannot read {}: {error}", file.display())))
+    files::create(file, text.as_bytes(), mode).map_err(|error| not_written(file, &error))
 }
 
 fn not_a_key(file: &Path, kind: &str) -> Failure {
@@ -157,8 +163,4 @@ fn not_a_key(file: &Path, kind: &str) -> Failure {
         "{} has no Ed25519 {kind} key in PEM: `telegraft signer keygen` makes a pair",
         file.display()
     ))
-}
-
-fn not_written(file: &Path, error: &std::io::Error) -> Failure {
-    Failure::refused(format!("cannot write {}: {error}", file.display()))
 }

@@ -3,7 +3,8 @@
 
 use std::{
     collections::BTreeSet,
-    io::{self, IsTerminal as _, Read as _},
+    io::{self, IsTerminal as _},
+    path::Path,
     time::Duration,
 };
 
@@ -17,6 +18,7 @@ use super::{
     call::{Freshness, to_hex},
     connect::Target,
     failure::Failure,
+    files,
     output::{Output, counted, grouped, number},
     streams::{stderr_line, stdout_data},
 };
@@ -25,8 +27,6 @@ use super::{
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The same for a statement on an older state, which is rebuilt first.
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Maximum bytes of a statement that are read from standard input. Hosts accept fewer, and say so.
-const STATEMENT_BYTES_MAX: u64 = 1 << 20;
 /// Maximum number of characters of a value in a table.
 const CELL_CHARS_MAX: usize = 100;
 
@@ -95,15 +95,11 @@ pub async fn run(target: &Target, args: &SqlArgs, output: Output) -> Result<(), 
 impl SqlArgs {
     /// The statement, from the command line or from standard input.
     fn text(&self) -> Result<String, Failure> {
-        let mut text = String::new();
-        match self.statement.as_deref() {
-            Some(statement) if statement != "-" => statement.clone_into(&mut text),
-            None if io::stdin().is_terminal() => {}
-            _ => {
-                let read = io::stdin().lock().take(STATEMENT_BYTES_MAX).read_to_string(&mut text);
-                read.map_err(|error| Failure::usage(format!("cannot read standard input: {error}")))?;
-            }
-        }
+        let text = match self.statement.as_deref() {
+            Some(statement) if statement != "-" => statement.to_owned(),
+            None if io::stdin().is_terminal() => String::new(),
+            _ => files::text(Path::new("-"))?,
+        };
         if text.trim().is_empty() {
             let message = "there is no statement\n  what to do: give one, for example telegraft sql \"SELECT 1\"; \
                            `telegraft sql --schema` lists the tables and their columns";

@@ -10,6 +10,7 @@ use std::{
 };
 
 use telegraft::settings::AccessSettings;
+use telegraft_ports::input;
 use tonic::{Request, metadata::AsciiMetadataValue};
 
 use super::{failure::Failure, output::quoted};
@@ -28,10 +29,10 @@ static AUTHORIZATION: OnceLock<AsciiMetadataValue> = OnceLock::new();
 pub fn load(file: Option<&Path>) -> Result<(), Failure> {
     let (source, text) = match (file, std::env::var(VARIABLE)) {
         (Some(file), _) => {
-            let unread = |error| Failure::usage(format!("cannot read the token in {}: {error}", file.display()));
-            (file.display().to_string(), std::fs::read_to_string(file).map_err(unread)?)
+            let unread = |error| Failure::usage(format!("cannot read the token in {}: {error}", input::name(file)));
+            (input::name(file), input::text(file).map_err(unread)?)
         }
-        (None, Ok(text)) if !text.is_empty() => (VARIABLE.to_owned(), text),
+        (None, Ok(text)) if !text.is_empty() => (VARIABLE.to_owned(), input::decode(text.as_bytes()).unwrap_or(text)),
         (None, _) => return Ok(()),
     };
     let token =

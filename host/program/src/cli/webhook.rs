@@ -1,6 +1,6 @@
 //! `telegraft webhook`: HTTP endpoints that get the events of a machine.
 
-use std::{fs, path::PathBuf, time::Duration};
+use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
 use comfy_table::Cell;
@@ -10,6 +10,8 @@ use telegraft_proto::v1::{ListWebhooks, NewWebhook, RemoveWebhook, Webhook};
 use super::{
     connect::Target,
     failure::Failure,
+    files,
+    operation::Operation,
     output::{Output, number},
 };
 
@@ -61,16 +63,19 @@ pub async fn run(target: &Target, command: &WebhookCommand, output: Output) -> R
         WebhookCommand::List => return list(target, output).await,
         WebhookCommand::Create(args) => {
             let (new, connection) = (args.request(&target.machine)?, target.connect().await?);
-            let created = connection.webhooks().create(connection.request(new)).await;
-            let created = created.map_err(|status| Failure::of_status("the webhook was refused", &status))?;
+            let operation = Operation::new("creating the webhook", "webhook list");
+            let created = operation.wait(connection.webhooks().create(connection.request(new))).await;
+            let created = created.map_err(|status| operation.failure(&status))?;
             let Webhook { name, machine, url, position, .. } = created.get_ref();
             let told = format!("the webhook {name} sends the events of {machine} after position {position} to {url}");
             (created.into_inner(), told)
         }
         WebhookCommand::Remove { name } => {
             let connection = target.connect().await?;
-            let removed = connection.webhooks().remove(connection.request(RemoveWebhook { name: name.clone() })).await;
-            let removed = removed.map_err(|status| Failure::of_status("the removal was refused", &status))?;
+            let operation = Operation::new("removing the webhook", "webhook list");
+            let request = connection.request(RemoveWebhook { name: name.clone() });
+            let removed = operation.wait(connection.webhooks().remove(request)).await;
+            let removed = removed.map_err(|status| operation.failure(&status))?;
             let told = format!("the webhook {name} is removed; its position was {}", removed.get_ref().position);
             (removed.into_inner(), told)
         }
@@ -86,7 +91,12 @@ impl CreateArgs {
     fn request(&self, machine: &str) -> Result<NewWebhook, Failure> {
         let mut secret = Vec::new();
         if let Some(file) = &self.secret_file {
-            secret = fs::read(file).map_err(|e| Failure::usage(format!("cannot read {}: {e}", file.display())))?;
+            secret = files::bytes(file)?;
+            // A secret may be binary. It is a text only if an editor has marked it as one.
+            if [&b"\xef\xbb\xbf"[..], b"\xff\xfe", b"\xfe\xff"].iter().any(|mark| secret.starts_with(mark)) {
+                let text = telegraft_ports::input::decode(&secret).ok().filter(|text| text.is_ascii());
+                secret = text.map_or(secret, String::into_bytes);
+            }
             while secret.pop_if(|last| b"\r\n".contains(last)).is_some() {}
             if secret.is_empty() {
                 return Err(Failure::usage(format!("{} has no secret: it is empty", file.display())));

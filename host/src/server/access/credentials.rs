@@ -2,7 +2,6 @@
 //! admin token and the keys for JWTs.
 
 use std::{
-    fs,
     path::{Path, PathBuf},
     sync::{Arc, Weak},
     time::{Duration, SystemTime, UNIX_EPOCH},
@@ -14,7 +13,7 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
 use sha2::{Digest as _, Sha256};
 use telegraft_directory::{ADMIN_ROLE, Access};
-use telegraft_ports::chain;
+use telegraft_ports::{chain, input};
 use telegraft_proto::internal::{AccessKind, Actor, Identity};
 
 use super::jwt::Keys;
@@ -101,7 +100,7 @@ impl<T: Send + Sync + 'static> Watched<T> {
         if path.as_os_str().is_empty() {
             return Ok(None);
         }
-        let read = fs::read_to_string(path).map_err(anyhow::Error::from).and_then(|text| Ok((parse(&text)?, text)));
+        let read = input::text(path).map_err(anyhow::Error::from).and_then(|text| Ok((parse(&text)?, text)));
         let (content, text) = read.with_context(|| format!("cannot use {} ({key})", path.display()))?;
         let watched =
             Arc::new(Self { path: path.to_owned(), key, parse, current: ArcSwap::from_pointee((text, content)) });
@@ -125,7 +124,7 @@ impl<T: Send + Sync + 'static> Watched<T> {
     }
 
     async fn reload(&self) -> anyhow::Result<()> {
-        let text = tokio::fs::read_to_string(&self.path).await?;
+        let text = input::decode(&tokio::fs::read(&self.path).await?)?;
         if text != self.current.load().0 {
             let content = (self.parse)(&text)?;
             self.current.store(Arc::new((text, content)));

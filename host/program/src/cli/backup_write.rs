@@ -1,0 +1,141 @@
+//! Writes a backup: to a file, which gets its name only when it is complete and checked, or to a stream.
+
+use std::{
+    env,
+    io::Write,
+    path::{Path, PathBuf},
+};
+
+use indicatif::{ProgressBar, ProgressStyle};
+use telegraft::location::Draft;
+use telegraft_machine::inspect_backup;
+use telegraft_proto::v1::BackupMachine;
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    task::spawn_blocking,
+};
+
+use super::{
+    backup_cluster::{self, TIMEOUT},
+    backup_file::{Contents, lacking_in, not_written, place, show},
+    backup_stream,
+    compression::Compression,
+    connect::{Connection, Target},
+    failure::Failure,
+    files::{self, Destination},
+    output::{Output, quoted},
+    streams::stderr_line,
+};
+
+/// Number of bytes at the beginning of a machine's backup that have its description, which may have 16 MiB.
+const HEAD_BYTES_MAX: usize = 17 << 20;
+
+/// Writes a backup of the machine that the target names, or of the whole cluster.
+///
+/// # Errors
+///
+/// Returns the cluster's refusal, or why the file cannot be written. Also fails if the backup was written, but lacks something.
+pub async fn run(target: &Target, file: &Path, asked: Option<Compression>, output: Output) -> Result<(), Failure> {
+    let compression = asked.unwrap_or_else(|| {
+        Compression::of_name(file).unwrap_or_else(|ending| {
+            stderr_line(format_args!("warning: the backup is not compressed as {ending}: use the ending .gz or .zst"));
+            Compression::None
+        })
+    });
+    let destination = match file.to_string_lossy().contains("://") {
+        true => Destination::File(file.to_owned()),
+        false => Destination::of(file).map_err(|error| Failure::usage(files::not_written(file, &error).message))?,
+    };
+    let lacking = match destination {
+        Destination::Stream(stream) => receive(target, compression, stream).await?,
+        Destination::File(real) => {
+            let (contents, lacking) = write(target, compression, real).await?;
+            show(&contents, &format!("{} has ", quoted(file)), output)?;
+            lacking
+        }
+    };
+    if lacking.is_empty() {
+        return Ok(());
+    }
+    let mut failure = Failure::refused(format!(
+        "the backup was written and can be restored, but it leaves something out:\n  {}",
+        lacking.join("\n  ")
+    ));
+    failure.details["left_out"] = lacking.into();
+    Err(failure)
+}
+
+/// Writes a backup to a file. An existing one is replaced only by a complete one.
+async fn write(target: &Target, compression: Compression, file: PathBuf) -> Result<(Contents, Vec<String>), Failure> {
+    let failed = |e: anyhow::Error| Failure::usage(format!("cannot write {}: {e:#}", file.display()));
+    // Not SIGHUP: a handler would undo `nohup`.
+    let on = |kind| signal(kind).map_err(|error| Failure::refused(format!("cannot install signal handlers: {error}")));
+    let (mut interrupt, mut terminate) = (on(SignalKind::interrupt())?, on(SignalKind::terminate())?);
+    let interrupted = || Err(Failure::refused("interrupted before the backup was complete"));
+    let (location, name) = place(&file)?;
+    let draft_name = format!("{name}.part");
+    let scratch = env::temp_dir();
+    let draft = tokio::select! {
+        draft = location.begin(&draft_name, (&scratch, 0)) => draft.map_err(failed)?,
+        _ = interrupt.recv() => return interrupted(),
+        _ = terminate.recv() => return interrupted(),
+    };
+    let write = async {
+        let lacking = receive(target, compression, &draft).await?;
+        let (written, shown) = (draft.written().map_err(|e| failed(e.into()))?, file.clone());
+        let verified = spawn_blocking(move || backup_stream::verify(&shown, written, None)).await;
+        let contents = verified.map_err(|e| failed(e.into()))??;
+        finish(&draft, &name).await.map(|()| (contents, lacking)).map_err(failed)
+    };
+    let written = tokio::select! {
+        written = write => written,
+        _ = interrupt.recv() => interrupted(),
+        _ = terminate.recv() => interrupted(),
+    };
+    if written.is_err() {
+        draft.discard().await;
+    }
+    written
+}
+
+async fn finish(draft: &Draft, name: &str) -> anyhow::Result<()> {
+    let bar = ProgressBar::new(draft.file().metadata().map_or(0, |file| file.len()));
+    if let Ok(style) = ProgressStyle::with_template("uploading {wide_bar} {bytes}/{total_bytes}") {
+        bar.set_style(style);
+    }
+    let finished = draft.finish(name, &|bytes| bar.inc(bytes)).await;
+    bar.finish_and_clear();
+    finished
+}
+
+/// Receives a backup. Returns what it lacks.
+async fn receive(target: &Target, compression: Compression, to: impl Write) -> Result<Vec<String>, Failure> {
+    let connection = target.connect().await?;
+    let mut to = compression.writer(to).map_err(not_written)?;
+    let lacking = match connection.machine.is_empty() {
+        true => backup_cluster::receive(&connection, to.plain()).await?,
+        false => receive_machine(&connection, to.plain()).await?,
+    };
+    to.finish().map(|()| lacking).map_err(not_written)
+}
+
+async fn receive_machine(connection: &Connection, to: &mut dyn Write) -> Result<Vec<String>, Failure> {
+    let request = connection.request_within(BackupMachine { machine: connection.machine.clone() }, TIMEOUT);
+    let failed = |status| Failure::of_read("the backup", &status);
+    let mut parts = connection.machines().backup(request).await.map_err(failed)?.into_inner();
+    let bar = ProgressBar::new_spinner();
+    if let Ok(style) = ProgressStyle::with_template("{spinner} backing up: {bytes}, {binary_bytes_per_sec}") {
+        bar.set_style(style);
+    }
+    let mut head = Vec::new();
+    while let Some(part) = parts.message().await.map_err(failed)? {
+        to.write_all(&part.data).map_err(not_written)?;
+        bar.inc(part.data.len() as u64);
+        if head.len() < HEAD_BYTES_MAX {
+            head.extend_from_slice(&part.data);
+        }
+    }
+    bar.finish_and_clear();
+    // A later version's format is passed on, even if this one cannot read it.
+    Ok(inspect_backup(&head[..]).map(|info| lacking_in(&info)).unwrap_or_default())
+}

@@ -1,0 +1,164 @@
+//! The files that commands read and write. Owns the failure of one that cannot be read, and where the name of an output leads.
+
+use std::{
+    fs::{self, File},
+    io::{self, ErrorKind, IsTerminal as _, Write as _},
+    os::{
+        fd::AsFd as _,
+        unix::fs::{MetadataExt as _, OpenOptionsExt as _},
+    },
+    path::{Path, PathBuf},
+};
+
+use telegraft_ports::input;
+
+use super::failure::Failure;
+
+/// Maximum size of a file that is read into memory, in bytes: more than any module may have.
+const BYTES_MAX: u64 = 2 << 30;
+/// Maximum number of symbolic links that are followed, as in Linux.
+const LINKS_MAX: usize = 40;
+
+/// Reads a file, or standard input for `-`.
+///
+/// # Errors
+///
+/// If it cannot be read.
+pub fn bytes(file: &Path) -> Result<Vec<u8>, Failure> {
+    input::bytes(file, BYTES_MAX).map_err(|error| not_read(file, &error))
+}
+
+/// Reads a text, in any form in which an editor saves it.
+///
+/// # Errors
+///
+/// If it cannot be read, or is not Unicode.
+pub fn text(file: &Path) -> Result<String, Failure> {
+    input::text(file).map_err(|error| not_read(file, &error))
+}
+
+/// The failure of reading a file.
+pub fn not_read(file: &Path, error: &io::Error) -> Failure {
+    Failure::usage(format!("cannot read {}: {error}", input::name(file)))
+}
+
+/// Whether an input can be read only once, from its beginning to its end.
+pub fn is_stream(file: &Path) -> bool {
+    input::is_dash(file) || fs::metadata(file).is_ok_and(|found| !found.is_file() && !found.is_dir())
+}
+
+/// Where a command writes binary data.
+#[derive(Debug)]
+pub enum Destination {
+    /// Standard output, a pipe, a device, or a file that the caller has opened. It is written in place, and gets nothing else.
+    Stream(File),
+    /// A file that may be replaced, or is missing. Its name is no symbolic link.
+    File(PathBuf),
+}
+
+impl Destination {
+    /// Finds where a name leads. For a FIFO, waits until it has a reader.
+    ///
+    /// # Errors
+    ///
+    /// If it is a folder or a terminal, or cannot be opened.
+    pub fn of(name: &Path) -> io::Result<Self> {
+        let stdout = stdout()?;
+        let identity = |file: &fs::Metadata| (file.dev(), file.ino());
+        let stream = match fs::metadata(name) {
+            _ if input::is_dash(name) => stdout,
+            Ok(found) if found.is_dir() => return Err(io::Error::other("it is a folder: name a file in it")),
+            // Standard output may be a socket, which cannot be opened by a name.
+            Ok(found) if stdout.metadata().is_ok_and(|own| identity(&own) == identity(&found)) => stdout,
+            Ok(found) if !found.is_file() => File::options().write(true).open(name)?,
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+            Err(error) if name.as_os_str().as_encoded_bytes().ends_with(b"/") => return Err(error),
+            _ => match behind_links(name) {
+                Some(file) => return Ok(Self::File(file)),
+                None => File::options().append(true).open(name)?,
+            },
+        };
+        unless_terminal(stream).map(Self::Stream)
+    }
+}
+
+/// Standard output, for binary data.
+///
+/// # Errors
+///
+/// If it is a terminal.
+pub fn binary_stdout() -> io::Result<File> {
+    unless_terminal(stdout()?)
+}
+
+/// Standard output, without the buffer for lines.
+fn stdout() -> io::Result<File> {
+    io::stdout().as_fd().try_clone_to_owned().map(File::from)
+}
+
+fn unless_terminal(stream: File) -> io::Result<File> {
+    if stream.is_terminal() {
+        Err(io::Error::other("it is a terminal: redirect the output, or name a file"))
+    } else {
+        Ok(stream)
+    }
+}
+
+/// Creates a file with this content and these permissions, durably. It replaces no file, and a failure leaves none.
+///
+/// # Errors
+///
+/// If the file exists, or cannot be written.
+pub fn create(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+    let mut file = File::options().write(true).create_new(true).mode(mode).open(path)?;
+    file.write_all(content).and_then(|()| file.sync_all()).inspect_err(|_| drop(fs::remove_file(path)))
+}
+
+/// The file at the end of a name's symbolic links, which may be missing. `None` if they lead to an open file descriptor.
+fn behind_links(name: &Path) -> Option<PathBuf> {
+    let mut file = name.to_owned();
+    for _ in 0..LINKS_MAX {
+        let folder = file.parent().unwrap_or(Path::new(""));
+        if folder.canonicalize().is_ok_and(|real| real.starts_with("/proc") || real == Path::new("/dev/fd")) {
+            return None;
+        }
+        let Ok(target) = fs::read_link(&file) else { break };
+        file = folder.join(target);
+    }
+    Some(file)
+}
+
+/// The failure of writing a file.
+pub fn not_written(file: &Path, error: &io::Error) -> Failure {
+    let name = if input::is_dash(file) { "standard output".to_owned() } else { file.display().to_string() };
+    Failure::refused(format!("cannot write {name}: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::{fd::AsRawFd as _, unix::fs::symlink};
+
+    use super::*;
+
+    #[test]
+    fn links_lead_to_their_file_even_if_it_is_missing() {
+        let folder = tempfile::tempdir().unwrap();
+        let at = |name: &str| folder.path().join(name);
+        symlink("second", at("first")).unwrap();
+        symlink("file", at("second")).unwrap();
+        symlink("loop", at("loop")).unwrap();
+        assert!(matches!(Destination::of(&at("first")), Ok(Destination::File(file)) if file == at("file")));
+        assert!(Destination::of(&at("loop")).is_err() && Destination::of(&at("missing/")).is_err());
+        assert!(Destination::of(folder.path()).unwrap_err().to_string().contains("folder"));
+    }
+
+    #[test]
+    fn an_open_file_is_written_in_place() {
+        let mut open = tempfile::NamedTempFile::new().unwrap();
+        open.write_all(b"one ").unwrap();
+        let name = PathBuf::from(format!("/dev/fd/{}", open.as_raw_fd()));
+        let Ok(Destination::Stream(mut stream)) = Destination::of(&name) else { panic!("not a stream") };
+        stream.write_all(b"two").unwrap();
+        assert_eq!(fs::read(open.path()).unwrap(), b"one two");
+    }
+}
