@@ -3,9 +3,11 @@
 
 mod crashes;
 mod differing;
+mod outcomes;
 mod queries;
 mod removal;
 mod streams;
+mod texts;
 
 use std::{
     collections::{BTreeMap, HashMap},

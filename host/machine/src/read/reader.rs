@@ -121,6 +121,15 @@ impl MachineReader {
         })
     }
 
+    /// Whether an entry has set the machine's limits.
+    ///
+    /// # Errors
+    ///
+    /// Only for failures of the host.
+    pub fn has_limits(&self) -> Result<bool, MachineFault> {
+        self.read(|database, _| Ok(limits::read(database.host())?.is_some()))
+    }
+
     /// The bytes of an uploaded module.
     ///
     /// # Errors

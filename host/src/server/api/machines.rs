@@ -14,7 +14,7 @@ use telegraft_machine::{HistoryPart, HistoryRecord, Limits};
 use telegraft_proto::{
     WARNING_METADATA,
     internal::{
-        self, Command, CreateMachine, DropMachine, MachineRecord, RenameMachine, SetLimits, StandIn, command::Body,
+        self, Command, CreateMachine, DropMachine, MachineRecord, RenameMachine, StandIn, command::Body,
         directory_command::Body as Change,
     },
     v1::{
@@ -36,7 +36,7 @@ use super::{
     replacing,
     request::{read_blocking, timeout},
     select,
-    template::Template,
+    template::{self, Template},
 };
 use crate::server::{
     access::who::{Scope, Who},
@@ -280,7 +280,7 @@ impl MachinesApi for MachinesService {
         self.permit(&request, Permission::Inspect, &request.get_ref().machine)?;
         let machine = self.machines.named(&request.get_ref().machine).await?;
         let _turn = machine.host.ports.bounds.begin_inspection().await?;
-        let (index, limits, used) = read_blocking(|| machine.reader.limits())?;
+        let (index, limits, used) = template::limits_of(&machine)?;
         Ok(Response::new(answer(index, limits, machine.host.initial_limits(), used)))
     }
 
@@ -291,9 +291,9 @@ impl MachinesApi for MachinesService {
         let calls = Calls(self.machines.named(&machine).await?);
         calls.check_not_halted()?;
         let asked = limits::checked(limits)?;
-        let set = SetLimits { limits: Some(asked) };
-        let command = Command { body: Some(Body::SetLimits(set)), ..Command::default() };
         let deadline = calls.writes.deadline(timeout);
+        let set = template::setting(&calls, asked, deadline).await?;
+        let command = Command { body: Some(Body::SetLimits(set)), ..Command::default() };
         let action = Action { who: &who, name: "machine.limits", machine: &machine, detail: limits_detail(&asked) };
         let submitted = calls.writes.submit(command, deadline);
         let (index, reply) = action.audited((&calls.host, &self.directory), timeout, submitted).await?;

@@ -118,7 +118,7 @@ impl Modules for ModulesService {
             schema: inspection.schema,
             ..ModuleChunk::default()
         };
-        let limits = read_blocking(|| of.reader.limits())?.1;
+        let limits = super::template::limits_of(&of)?.1;
         let replicated = of.replicate_module(&self.directory, (&head, limits), || Ok(bytes), timeout);
         uploaded.index = action.audited((&of.host, &self.directory), timeout, replicated).await?;
         Ok(Response::new(uploaded))

@@ -1,11 +1,11 @@
 //! What a new machine begins with: the active module and the limits of another machine, or the cluster's default limits.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use telegraft_machine::{Limits, MachineReader, ModuleRecord};
 use telegraft_proto::{
-    internal::{Command, ModuleChunk, SetLimits, command::Body},
+    internal::{self, Command, ModuleChunk, SetLimits, command::Body},
     v1::{
         ActivateModule, SetMachineLimits, UploadModule, machines_client::MachinesClient, modules_client::ModulesClient,
     },
@@ -14,7 +14,7 @@ use tonic::{Status, transport::Channel};
 
 use super::{client::Calls, limits::to_client, request::read_blocking};
 use crate::server::{
-    calls::writes::Writes,
+    calls::{reads::until_linearizable, writes::Writes},
     machines::{Machine, Machines},
     peers::{identity::introduced, refusals},
     state::{host::HostState, refusal::Refusal},
@@ -22,6 +22,37 @@ use crate::server::{
 
 /// Bytes of a module in one message to another host.
 const UPLOAD_BYTES: usize = 256 << 10;
+
+/// The cluster's default limits, if the machine has not got any limits yet, because its creation was interrupted.
+fn owed_limits(machine: &Machine) -> Result<Option<Limits>, Refusal> {
+    let Some(template) = Template::of_cluster(&machine.host) else { return Ok(None) };
+    Ok((!read_blocking(|| machine.reader.has_limits())?).then_some(template.limits))
+}
+
+/// The applied index, the limits that hold for a machine or that its first activation sets, and the size of its data.
+///
+/// # Errors
+///
+/// Fails if the machine's database cannot be read.
+pub fn limits_of(machine: &Machine) -> Result<(u64, Limits, u64), Refusal> {
+    let owed = owed_limits(machine)?;
+    let (index, limits, used) = read_blocking(|| machine.reader.limits())?;
+    Ok((index, owed.unwrap_or(limits), used))
+}
+
+/// The entry that sets some limits. If it is a machine's first, it sets the others to the cluster's defaults.
+///
+/// # Errors
+///
+/// Fails if the machine's database cannot be read, or if this replica may be behind.
+pub async fn setting(machine: &Machine, asked: internal::Limits, deadline: Instant) -> Result<SetLimits, Refusal> {
+    if owed_limits(machine)?.is_none() {
+        return Ok(SetLimits { limits: Some(asked) });
+    }
+    // A replica that is behind must not overwrite limits that it has not seen yet.
+    until_linearizable(&machine.host, &machine.group, &machine.node, deadline).await?;
+    Ok(SetLimits { limits: Some(owed_limits(machine)?.map_or(asked, |owed| Limits::from(&asked).or(owed).into())) })
+}
 
 /// The limits and the module for a new machine.
 pub struct Template {
@@ -46,7 +77,7 @@ impl Template {
             Some(active) => {
                 Self { limits: active.limits, module: Some((active.record.clone(), machine.reader.clone())) }
             }
-            None => Self { limits: read_blocking(|| machine.reader.limits())?.1, module: None },
+            None => Self { limits: limits_of(machine)?.1, module: None },
         })
     }
 
