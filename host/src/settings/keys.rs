@@ -53,7 +53,7 @@ macro_rules! keys {
 
 keys! {
     "cluster", cluster, text, "NAME", "Name of the cluster that is created with this host";
-    "host_id", host_id, count, "ID", "Id of this host in `hosts`; 0 if `hosts` is empty";
+    "host_id", host_id, count, "ID", "Id of this host in `hosts`, 1 if it is not set; 0 if `hosts` is empty";
     "zone", zone, text, "NAME", "Zone of this host: hosts in one zone may fail together, so replicas are placed in different ones";
     "join", join, texts, "ADDR,…", "Peer addresses of members of the cluster that this host joins";
     "data_dir", data_dir, path, "DIR", "Folder for the log, the databases and the module cache";

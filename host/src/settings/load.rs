@@ -124,7 +124,14 @@ pub fn load(sources: &Sources) -> Result<Loaded, Mistakes> {
         }
     }
 
-    let Merge { settings, origins, refused } = merge;
+    let Merge { mut settings, origins, refused } = merge;
+    let mut warnings = suspicious_variables(&sources.variables);
+    // The first release's default was 1, so the settings of its first host need not have the key.
+    if !origins.contains_key("host_id") && settings.hosts.iter().any(|host| host.id == 1) {
+        settings.host_id = 1;
+        warnings
+            .extend((settings.hosts.len() > 1).then(|| "host_id is not set, so this is host 1 of `hosts`".to_owned()));
+    }
     // An invalid value leaves the default in place, so findings about that key would be misleading.
     mistakes.extend(
         check::check(&settings).into_iter().filter(|found| !found.keys.iter().any(|key| refused.contains(key))).map(
@@ -134,11 +141,7 @@ pub fn load(sources: &Sources) -> Result<Loaded, Mistakes> {
             },
         ),
     );
-    if mistakes.is_empty() {
-        Ok(Loaded { settings, origins, warnings: suspicious_variables(&sources.variables) })
-    } else {
-        Err(Mistakes(mistakes))
-    }
+    if mistakes.is_empty() { Ok(Loaded { settings, origins, warnings }) } else { Err(Mistakes(mistakes)) }
 }
 
 fn read_file(sources: &Sources, mistakes: &mut Vec<Mistake>) -> Option<toml::Table> {
@@ -292,6 +295,14 @@ mod tests {
         let loaded = load(&Sources::default()).unwrap();
         assert_eq!(loaded.settings, Settings::default());
         assert!(loaded.origins.is_empty() && loaded.warnings.is_empty());
+    }
+
+    #[test]
+    fn a_listed_host_without_an_id_is_the_first() {
+        let listed = |hosts| from("", &[], &[("hosts", hosts)]).map(|one| (one.settings.host_id, one.warnings.len()));
+        assert_eq!(listed("1=a:1/a:2"), Ok((1, 0)));
+        assert_eq!(listed("2=b:1/b:2,1=a:1/a:2"), Ok((1, 1)));
+        assert!(listed("2=b:1/b:2").unwrap_err().to_string().contains("host_id: is not set"));
     }
 
     #[test]
