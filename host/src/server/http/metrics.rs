@@ -162,7 +162,7 @@ fn consensus(group: &GroupState) -> [Row; 11] {
 }
 
 /// Metrics of clients' calls: completed work and queues.
-fn work(group: &GroupState) -> [Row; 8] {
+fn work(group: &GroupState) -> [Row; 9] {
     let positions = &group.positions;
     [
         ("entries_applied_total", COUNTER, "Entries applied.", positions.entries_applied.load(Relaxed)),
@@ -195,6 +195,12 @@ fn work(group: &GroupState) -> [Row; 8] {
             "reads_canceled_total",
             COUNTER,
             "Reads that were ended early: canceled, or past their deadline or time limit.",
+            positions.reads_canceled.load(Relaxed),
+        ),
+        (
+            "reads_cancelled_total",
+            COUNTER,
+            "The first name of telegraft_reads_canceled_total.",
             positions.reads_canceled.load(Relaxed),
         ),
         (
