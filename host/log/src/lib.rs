@@ -23,7 +23,7 @@ mod tail;
 
 pub use error::{KEEP_DATA, OpenError};
 pub use memory::{MemoryReader, MemoryStore, MemoryWriter, memory};
-pub use rocks::{Options, RocksReader, RocksWriter, Store, open};
+pub use rocks::{Options, RocksReader, RocksWriter, Store, format_2, open};
 
 /// The size of a group's log, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use std::{path::Path, sync::Arc};
 
 use telegraft_ports::{FaultKind, Machine as _, MachineFault, chain};
 use telegraft_raft::Index;
-use telegraft_sqlite::{files::file_fault, on_large_stack};
+use telegraft_sqlite::{Database, fault, files::file_fault, on_large_stack};
 use telegraft_wasm::Compiler;
 
 use crate::{
@@ -82,6 +82,25 @@ pub fn open_or_rebuild(
         machine.await_data();
     }
     Ok((machine, reader, is_damaged))
+}
+
+/// Checks all of the database in `dir`, whatever its size, without changing it. Returns its applied index.
+///
+/// # Errors
+///
+/// If it cannot be read; with [`FaultKind::Damaged`] if it is damaged, or no machine's.
+pub fn check_database(dir: &Path) -> Result<Index, MachineFault> {
+    on_large_stack(|| {
+        let database = Database::open_reader(&dir.join(DATABASE_FILE))?;
+        let failed = |error| fault("cannot check the machine's database", error);
+        // A power loss may have undone even the creation of the tables.
+        if database.host().query_row("SELECT count(*) = 0 FROM sqlite_schema", [], |row| row.get(0)).map_err(failed)? {
+            return Ok(0);
+        }
+        let unsound = |why| MachineFault::new("the machine's database cannot be used").caused_by(why);
+        schema::check(&database, 0).map_err(failed)?.map_err(|why| unsound(why).of_kind(FaultKind::Damaged))?;
+        Ok(schema::read_meta(database.host())?.applied)
+    })
 }
 
 fn open_here(

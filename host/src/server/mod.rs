@@ -30,6 +30,7 @@
 //! | `api` | the gRPC services; the only room that creates gRPC statuses |
 //! | `webhooks` | sends the events of the machines that this host leads to HTTP endpoints |
 //! | `joining` | how a host becomes a member of a cluster |
+//! | `migration` | converts a data folder of the release 21d23c1 |
 //! | `recovery` | makes a cluster of one host whose cluster has lost its majority |
 //!
 //! ARCHITECTURE.md says which room may use which. This file starts them, and stops them when the
@@ -44,6 +45,7 @@ mod http;
 mod joining;
 mod listen;
 mod machines;
+mod migration;
 mod operations;
 mod peers;
 pub mod recovery;
@@ -191,6 +193,7 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     if settings.log == LogKind::Memory {
         start::forget(&settings.data_dir)?;
     }
+    migration::migrate(&settings)?;
     let known = Identity::read(&settings.data_dir)?;
     if known.as_ref().is_none_or(|identity| identity.member.is_none()) {
         start::refuse_unidentified_data(&settings.data_dir)?;

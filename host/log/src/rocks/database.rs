@@ -61,6 +61,12 @@ impl Held<'_> {
 impl Database {
     /// Opens or creates the database in a folder, and verifies everything that does not belong to one group.
     pub(super) fn open(path: &Path, options: &Options) -> Result<Self, OpenError> {
+        let database = Self::open_any_format(path, options)?;
+        database.check_format().map(|()| database)
+    }
+
+    /// Like [`Self::open`], without the check of the format.
+    pub(super) fn open_any_format(path: &Path, options: &Options) -> Result<Self, OpenError> {
         let exists = prepare_folder(path)?;
         let lock = lock(path)?;
         let db = open_database(path, options, exists, Merges::Automatic)?;
@@ -69,7 +75,6 @@ impl Database {
         if is_new {
             database.begin()?;
         }
-        database.check_format()?;
         Ok(database)
     }
 
@@ -118,7 +123,7 @@ impl Database {
 
     /// Writes the format record of a new database directly into a table file. So a database that has this record cannot
     /// look new, whatever happens to the write-ahead file later.
-    fn begin(&self) -> Result<(), OpenError> {
+    pub(super) fn begin(&self) -> Result<(), OpenError> {
         let held = self.hold();
         let (db, family) = held.with_state().map_err(|what| OpenError::corrupt(&self.path, what))?;
         let mut synced = WriteOptions::default();
@@ -128,7 +133,7 @@ impl Database {
         sync_folder(&self.path)
     }
 
-    fn check_format(&self) -> Result<(), OpenError> {
+    pub(super) fn check_format(&self) -> Result<(), OpenError> {
         let path = &self.path;
         let format = self.record(FORMAT_KEY)?.ok_or_else(|| {
             OpenError::corrupt(path, "the format record is missing: this is not a log, or its beginning is lost")

@@ -17,6 +17,7 @@
 mod cache;
 mod database;
 mod entries;
+pub mod format_2;
 mod load;
 mod manifest;
 mod options;

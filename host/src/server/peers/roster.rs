@@ -130,7 +130,8 @@ impl Roster {
 
     /// Connects to a host, or to its new address, unless a newer address is known.
     fn know(&self, address: &HostAddress, as_of: Index) {
-        if address.id == self.host.id() {
+        // The directory of a migrated cluster has no address of a host until that host has reported it.
+        if address.id == self.host.id() || address.peer.is_empty() {
             return;
         }
         let mut list = self.host.peers.write().unwrap_or_else(PoisonError::into_inner);

@@ -16,6 +16,7 @@ use std::{
 
 use anyhow::{Context as _, bail};
 use serde::{Deserialize, Serialize};
+use telegraft_ports::Digest;
 use telegraft_raft::{Index, NodeId};
 
 use crate::settings::HostAddress;
@@ -26,7 +27,7 @@ pub const FILE: &str = "identity";
 /// Version of the file's format.
 const FORMAT: u32 = 1;
 
-/// A random number that identifies a data folder or a cluster. As text it has 32 hexadecimal digits.
+/// A number that identifies a data folder or a cluster. As text it has 32 hexadecimal digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct Id(u128);
@@ -35,6 +36,12 @@ impl Id {
     /// Generates a new id.
     pub fn random() -> Self {
         Self(rand::random())
+    }
+
+    /// The id that every host derives from this text: the first half of its SHA-256.
+    pub fn derived(text: &str) -> Self {
+        let Digest(digest) = Digest::of(text.as_bytes());
+        Self(digest.iter().take(16).fold(0, |id, byte| id << 8 | u128::from(*byte)))
     }
 }
 
@@ -135,8 +142,16 @@ impl Identity {
     ///
     /// Fails if the file cannot be read, is damaged, or has a newer format.
     pub fn read(data_dir: &Path) -> anyhow::Result<Option<Self>> {
-        let path = data_dir.join(FILE);
-        match fs::read(&path) {
+        Self::read_file(&data_dir.join(FILE))
+    }
+
+    /// Like [`Self::read`], for a file with any name.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Self::read`].
+    pub fn read_file(path: &Path) -> anyhow::Result<Option<Self>> {
+        match fs::read(path) {
             Ok(bytes) => parse(&bytes).map(Some).with_context(|| {
                 format!(
                     "{} says which host this is, and is damaged. Put back a copy of this file alone; without one, see \
