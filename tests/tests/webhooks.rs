@@ -1,18 +1,19 @@
 //! Whole-cluster tests of webhooks, with the module `beacon` and an endpoint that speaks HTTP on loopback.
 
 use std::{
-    convert::Infallible,
     fs,
     path::Path,
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU16, Ordering::Relaxed},
+        atomic::{AtomicU16, AtomicUsize, Ordering::Relaxed},
     },
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 use anyhow::{Context as _, Result, ensure};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
+use http::HeaderMap;
 use http_body_util::{BodyExt as _, Full};
 use hyper::{Request, Response, body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
@@ -49,17 +50,25 @@ const SECRET: &str = "the-secret-of-the-tests";
 #[derive(Clone, Debug)]
 struct Seen {
     path: String,
-    signature: Option<String>,
+    headers: HeaderMap,
     body: Bytes,
     status: u16,
     at: Instant,
 }
 
-/// An HTTP server that answers all requests with one status, which the test changes.
+impl Seen {
+    fn header(&self, name: &str) -> &str {
+        self.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
+    }
+}
+
+/// An HTTP server that answers all requests with one status, which the test changes. With 429, it asks for a pause of ten
+/// minutes. A body above its limit gets the status that is its path, such as `/413`, or else a closed connection.
 #[derive(Clone)]
 struct Endpoint {
     url: String,
     status: Arc<AtomicU16>,
+    limit: Arc<AtomicUsize>,
     seen: Arc<Mutex<Vec<Seen>>>,
 }
 
@@ -67,7 +76,8 @@ impl Endpoint {
     async fn start(tls: Option<TlsAcceptor>) -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let url = format!("{}://{}", if tls.is_some() { "https" } else { "http" }, listener.local_addr()?);
-        let endpoint = Self { url, status: Arc::new(AtomicU16::new(204)), seen: Arc::default() };
+        let (status, limit) = (Arc::new(AtomicU16::new(204)), Arc::new(AtomicUsize::new(usize::MAX)));
+        let endpoint = Self { url, status, limit, seen: Arc::default() };
         let serving = endpoint.clone();
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
@@ -88,16 +98,15 @@ impl Endpoint {
         http1::Builder::new().serve_connection(TokioIo::new(socket), service).await.ok()
     }
 
-    async fn answer(&self, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
-        let ((head, body), mut response) = (request.into_parts(), Response::new(Full::default()));
-        let Ok(body) = body.collect().await else { return Ok(response) };
-        let signature =
-            head.headers.get("telegraft-signature").and_then(|value| value.to_str().ok()).map(str::to_owned);
-        let (path, status) = (head.uri.to_string(), self.status.load(Relaxed));
-        self.seen().push(Seen { path, signature, body: body.to_bytes(), status, at: Instant::now() });
-        *response.status_mut() = status.try_into().unwrap_or_default();
-        response.headers_mut().insert("location", http::HeaderValue::from_static("/redirected"));
-        Ok(response)
+    async fn answer(&self, request: Request<Incoming>) -> Result<Response<Full<Bytes>>> {
+        let (head, body) = request.into_parts();
+        let (path, body) = (head.uri.to_string(), body.collect().await?.to_bytes());
+        let fits = body.len() <= self.limit.load(Relaxed);
+        let status = if fits { self.status.load(Relaxed) } else { path[1..].parse()? };
+        self.seen().push(Seen { path, headers: head.headers, body, status, at: Instant::now() });
+        let response = Response::builder().status(status).header("location", "/redirected");
+        let response = if status == 429 { response.header("retry-after", "600") } else { response };
+        Ok(response.body(Full::default())?)
     }
 
     fn seen(&self) -> MutexGuard<'_, Vec<Seen>> {
@@ -127,10 +136,19 @@ impl Endpoint {
 }
 
 /// RFC 2104 with SHA-256, for a key of at most one block.
-fn hmac(key: &str, body: &[u8]) -> String {
+fn hmac(key: &str, body: &[u8]) -> Vec<u8> {
     let padded = |pad: u8| key.bytes().chain([0; 64]).take(64).map(|byte| byte ^ pad).collect::<Vec<u8>>();
     let inner = Sha256::digest([&padded(0x36)[..], body].concat());
-    Sha256::digest([&padded(0x5c)[..], &inner[..]].concat()).iter().map(|byte| format!("{byte:02x}")).collect()
+    Sha256::digest([&padded(0x5c)[..], &inner[..]].concat()).to_vec()
+}
+
+fn own_signature(secret: &str, seen: &Seen) -> String {
+    format!("sha256={}", hmac(secret, &seen.body).iter().map(|byte| format!("{byte:02x}")).collect::<String>())
+}
+
+fn standard_signature(key: &str, seen: &Seen) -> String {
+    let head = format!("{}.{}.", seen.header("webhook-id"), seen.header("webhook-timestamp"));
+    format!("v1,{}", STANDARD.encode(hmac(key, &[head.as_bytes(), &seen.body].concat())))
 }
 
 fn send(text: &str) -> Step {
@@ -226,7 +244,8 @@ async fn an_endpoint_gets_all_events_in_order_while_it_fails_and_the_leader_is_k
         endpoint.events(path, 7).await?.iter().map(|event| event["payload"]["text"].clone()).collect();
     assert_eq!(texts, ["0", "1", "2", "3", "4", "5", "6"]);
     for (number, seen) in endpoint.seen().iter().enumerate() {
-        assert_eq!(seen.signature, Some(format!("sha256={}", hmac(SECRET, &seen.body))));
+        assert_eq!(seen.header("telegraft-signature"), own_signature(SECRET, seen));
+        assert_eq!(seen.header("webhook-signature"), standard_signature(SECRET, seen));
         let repeats = String::from_utf8_lossy(&seen.body).contains(&format!("\"{}.0\"", first.index));
         ensure!(number < accepted || !repeats, "the new leader did not continue after the recorded position");
     }
@@ -279,12 +298,9 @@ async fn batches_are_bounded_and_decoded_and_go_only_to_a_verified_endpoint() ->
     ensure!(undecodable["payload_base64"] == "/w==" && undecodable["payload"].is_null(), "{undecodable}");
     assert_eq!(events[41]["position"], format!("{}.39", last.index));
     listed(&cluster, 1, "misnamed", |webhook| fails_with(webhook, "certificate")).await?;
-    ensure!(
-        endpoint
-            .seen()
-            .iter()
-            .all(|seen| seen.path == "/all" && seen.body.len() < 257 << 10 && seen.signature.is_none())
-    );
+    ensure!(endpoint.seen().iter().all(|seen| seen.path == "/all"
+        && seen.body.len() <= 256 << 10
+        && seen.header("telegraft-signature").is_empty()));
 
     // Writes without events do not change the directory.
     run(&cluster, 1, "webhook remove misnamed --json").await?.json()?;
@@ -353,5 +369,119 @@ async fn a_webhook_stops_at_a_gap_and_ends_with_its_machine() -> Result<()> {
     run(&cluster, 1, "machine drop renamed --yes --json").await?.json()?;
     let all = run(&cluster, 1, "webhook list --json").await?.json()?;
     ensure!(all["webhooks"].as_array().is_some_and(|all| all.len() == 1), "{all}");
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_shrink_until_the_endpoint_takes_them() -> Result<()> {
+    let (cluster, endpoint) = (one_host().await?, Endpoint::start(None).await?);
+    endpoint.limit.store(8 << 10, Relaxed);
+    let names = ["413", "500", "closes", "sized"];
+    for (name, option) in names.into_iter().zip(["--json", "--json", "--json", "--json --request-size 2KiB"]) {
+        run(&cluster, 1, &format!("webhook create {name} {}/{name} {option}", endpoint.url)).await?.json()?;
+    }
+    let backlog = write(&cluster, [Step { repeats: 49, ..emit("small", vec![0; 150]) }]).await?;
+    let expected: Vec<String> = (0..50).map(|number| format!("{}.{number}", backlog.index)).collect();
+    for name in names {
+        let events = endpoint.events(&format!("/{name}"), 50).await?;
+        assert_eq!(events.iter().filter_map(|event| event["position"].as_str()).collect::<Vec<_>>(), expected);
+        listed(&cluster, 1, name, |webhook| has_passed(webhook, backlog.index)).await?;
+    }
+    let largest = endpoint.seen().iter().filter(|seen| seen.path == "/sized").map(|seen| seen.body.len()).max();
+    ensure!(largest > Some(1 << 10) && largest <= Some(2 << 10), "{largest:?}");
+
+    // A single event that is too large waits, until the endpoint takes it or the operator gives up its payload.
+    let large = write(&cluster, [emit("large", vec![0; 9000]), emit("small", "after")]).await?;
+    let position = format!("{}.0", large.index);
+    listed(&cluster, 1, "413", |webhook| fails_with(webhook, &format!("event at position {position} alone"))).await?;
+    assert_eq!(endpoint.events("/413", 50).await?.len(), 50);
+    let updated = run(&cluster, 1, "webhook update 413 --oversized omit --json").await?.json()?;
+    ensure!(updated["omit_oversized"] == true && updated["request_bytes"] == 256 << 10, "{updated}");
+    let events = endpoint.events("/413", 52).await?;
+    let omitted = json!({ "position": position, "time_us": large.time_us, "topic": "large", "omitted_bytes": 9000 });
+    assert_eq!((&events[50], &events[51]["payload_base64"]), (&omitted, &json!("YWZ0ZXI=")));
+    endpoint.limit.store(usize::MAX, Relaxed);
+    run(&cluster, 1, "webhook resume sized --json").await?.json()?;
+    assert_eq!(endpoint.events("/sized", 52).await?[50]["payload_base64"], STANDARD.encode([0; 9000]));
+
+    for (rest, words) in [
+        ("413", "--request-size"),
+        ("413 --request-size 0", "at least 1"),
+        ("413 --request-size 1TiB", "at most 1 MiB"),
+        ("413 --request-size 1 --overlap 1h", "--secret-file"),
+        ("other --request-size 1", "there is no webhook"),
+    ] {
+        let ran = run(&cluster, 1, &format!("webhook update {rest}")).await?;
+        ensure!(ran.code != 0 && ran.stderr.contains(words), "{rest}: {ran:?}");
+    }
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_endpoint_can_ask_for_a_pause_or_for_the_end() -> Result<()> {
+    let (mut cluster, endpoint) = (one_host().await?, Endpoint::start(None).await?);
+    run(&cluster, 1, &format!("webhook create in {}/in --json", endpoint.url)).await?.json()?;
+    endpoint.status.store(429, Relaxed);
+    write(&cluster, [send("first")]).await?;
+    // The failure is recorded after a second. Without the pause, further attempts would have come before that.
+    listed(&cluster, 1, "in", |webhook| fails_with(webhook, "a pause of 10m")).await?;
+    assert_eq!(endpoint.seen().len(), 1);
+
+    endpoint.status.store(410, Relaxed);
+    run(&cluster, 1, "webhook resume in --json").await?.json()?;
+    listed(&cluster, 1, "in", |webhook| webhook["stopped"] == true && fails_with(webhook, "410 Gone")).await?;
+    endpoint.status.store(204, Relaxed);
+    cluster.kill(1)?;
+    cluster.start_host(1).await?;
+    // The new term leaves it stopped, while it delivers another webhook.
+    let last = write(&cluster, [send("second")]).await?;
+    run(&cluster, 1, &format!("webhook create other {}/other --after 1 --json", endpoint.url)).await?.json()?;
+    listed(&cluster, 1, "other", |webhook| has_passed(webhook, last.index)).await?;
+    assert_eq!(endpoint.seen().iter().filter(|seen| seen.path == "/in").count(), 2);
+    assert_eq!(run(&cluster, 1, "status").await?.code, 1);
+
+    run(&cluster, 1, "webhook resume in --json").await?.json()?;
+    let events = endpoint.events("/in", 2).await?;
+    assert_eq!([&events[0]["payload"]["text"], &events[1]["payload"]["text"]], ["first", "second"]);
+    let seen = endpoint.seen().clone();
+    for (one, other) in seen.iter().flat_map(|one| seen.iter().map(move |other| (one, other))) {
+        assert_eq!(one.header("webhook-id") == other.header("webhook-id"), one.body == other.body);
+    }
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_secrets_sign_while_they_overlap() -> Result<()> {
+    const KEY: &str = "the key that follows the first";
+    let (cluster, endpoint) = (one_host().await?, Endpoint::start(None).await?);
+    let (file, next) = (cluster.folder()?.join("secret"), format!("whsec_{}", STANDARD.encode(KEY)));
+    let with_secret = async |command: &str, secret: &str| {
+        fs::write(&file, secret)?;
+        run(&cluster, 1, &format!("webhook {command} --json --secret-file {}", file.display())).await?.json()
+    };
+    // An earlier delivery may still send a request after an update, so this waits for the expected one.
+    let signed = async |own: &str, keys: &[&str]| {
+        until("the signatures", PATIENCE, async || {
+            write(&cluster, [send("signed")]).await?;
+            let seen = endpoint.seen().last().cloned().context("no request")?;
+            let standard: Vec<String> = keys.iter().map(|key| standard_signature(key, &seen)).collect();
+            ensure!(seen.header("webhook-signature") == standard.join(" "), "{seen:?}");
+            ensure!(seen.header("telegraft-signature") == own_signature(own, &seen), "{seen:?}");
+            Ok(seen.header("webhook-timestamp").parse::<u64>()?)
+        })
+        .await
+    };
+    let now = || SystemTime::now().duration_since(UNIX_EPOCH).map(|time| time.as_secs());
+    let begun = now()?;
+    with_secret(&format!("create in {}/in", endpoint.url), SECRET).await?;
+    let timestamp = signed(SECRET, &[SECRET]).await?;
+    ensure!((begun..=now()?).contains(&timestamp), "{timestamp}");
+
+    ensure!(with_secret("update in", &next).await?["old_secret_until_us"].is_u64());
+    signed(SECRET, &[KEY, SECRET]).await?;
+    ensure!(with_secret("update in --overlap 0s", &next).await?["old_secret_until_us"].is_null());
+    signed(&next, &[KEY]).await?;
+    let audit = run(&cluster, 1, "audit").await?.stdout;
+    ensure!(audit.contains("webhook.update") && !audit.contains(&next) && !audit.contains(SECRET), "{audit}");
     cluster.passed()
 }

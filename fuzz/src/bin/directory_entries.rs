@@ -82,6 +82,7 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
             secret: digest(u)?,
             progress: u.arbitrary::<bool>()?.then(|| progress(u)).transpose()?,
             origin: name(u)?,
+            ..WebhookRecord::default()
         }),
         15 => Body::DropWebhook(DropWebhook { name: name(u)? }),
         16 => Body::ReportWebhooks(ReportWebhooks { reports: vec![progress(u)?] }),

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use prost::Message as _;
 use telegraft_proto::internal::{
-    AccessKind, AccessRecord, AuditRecord, BeginAction, DirectoryCommand, HostRecord, HostState, Limits,
+    AccessKind, AccessRecord, AuditRecord, BeginAction, ChangeWebhook, DirectoryCommand, HostRecord, HostState, Limits,
     directory_command::Body,
 };
 
@@ -96,6 +96,7 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
             let machine = &after.machines.get(&webhook.group)?.name;
             ("webhook.create", webhook.name, format!("from {machine} to {}", webhook.shown_url))
         }
+        Body::ChangeWebhook(change) => ("webhook.update", change.name.clone(), webhook_detail(&change)),
         Body::DropWebhook(dropped) => ("webhook.remove", dropped.name, String::new()),
         Body::StoreModule(_)
         | Body::RemoveModule(_)
@@ -111,6 +112,15 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
 pub fn limits_detail(limits: &Limits) -> String {
     let named = limits.named().into_iter().filter(|(_, value)| *value > 0);
     named.map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(", ")
+}
+
+fn webhook_detail(change: &ChangeWebhook) -> String {
+    let changes = [
+        (!change.secret.is_empty()).then(|| "secret".to_owned()),
+        (change.request_bytes > 0).then(|| format!("request_bytes={}", change.request_bytes)),
+        change.omit_oversized.map(|omits| format!("omit_oversized={omits}")),
+    ];
+    changes.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
 fn access_detail(record: &AccessRecord) -> String {

@@ -93,6 +93,7 @@ pub(crate) fn apply(state: &mut State, command: DirectoryCommand) -> Option<Outc
         Body::PutAccess(record) => state.access.put(record).map(|()| Bytes::new()),
         Body::RemoveAccess(remove) => state.access.remove(remove.kind(), &remove.name).map(|()| Bytes::new()),
         Body::CreateWebhook(webhook) => webhooks::create(state, webhook),
+        Body::ChangeWebhook(change) => webhooks::change(state, change),
         Body::DropWebhook(dropped) => webhooks::remove(state, &dropped.name),
         Body::ReportWebhooks(progress) => {
             webhooks::report(state, progress.reports);

@@ -57,4 +57,4 @@ pub use modules::ModuleFiles;
 pub use resumption::RESUMPTION_LEVEL;
 pub use roles::{ADMIN_ROLE, BUILT_IN_ROLES, Grant, Permission};
 pub use state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, State, StoredModule, has_replica, is_everywhere};
-pub use webhooks::lag_us;
+pub use webhooks::{WEBHOOK_OPTIONS_LEVEL, lag_us, old_secret, request_bytes};

@@ -42,7 +42,7 @@ pub struct State {
     pub access: Access,
     /// Who has changed what.
     pub audit: AuditLog,
-    /// The webhooks of all machines, by the index of the entry that created each.
+    /// The webhooks of all machines, by the index of the entry that created or last changed each.
     pub webhooks: OrdMap<u64, Arc<WebhookRecord>>,
     /// The limits of new machines, as far as they have been set: the other fields are 0.
     pub default_limits: Option<internal::Limits>,

@@ -4,10 +4,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use telegraft_ports::{Code, Outcome, Rejection, cut};
-use telegraft_proto::internal::{WebhookProgress, WebhookRecord};
+use telegraft_proto::internal::{ChangeWebhook, WebhookProgress, WebhookRecord};
 
 use crate::state::{DIRECTORY_GROUP, State};
 
+/// The feature level from which on a webhook can be changed, and has options for the size of its requests.
+pub const WEBHOOK_OPTIONS_LEVEL: u32 = 10;
+
+/// Default size of a request, in bytes.
+const REQUEST_BYTES_DEFAULT: u32 = 256 << 10;
+/// Maximum size of a request that a webhook may be given, in bytes. Its delivery keeps about twice as much in memory.
+const REQUEST_BYTES_MAX: u32 = 1 << 20;
 /// Maximum number of webhooks in a cluster. One host may deliver all of them, each with a batch in memory.
 const WEBHOOKS_MAX: usize = 256;
 /// Maximum length of a webhook's name, in bytes.
@@ -17,7 +24,7 @@ const SECRET_BYTES: (usize, usize) = (16, 256);
 /// Maximum length of a failure's text, in bytes. A longer one is cut.
 const FAILURE_BYTES_MAX: usize = 512;
 
-fn refuse(code: Code, message: impl Into<String>) -> Outcome {
+fn refuse<T>(code: Code, message: impl Into<String>) -> Result<T, Rejection> {
     Err(Rejection::module(code, message))
 }
 
@@ -25,6 +32,18 @@ fn refuse(code: Code, message: impl Into<String>) -> Outcome {
 #[must_use]
 pub fn lag_us(progress: &WebhookProgress, now_us: u64) -> u64 {
     if progress.waiting_us == 0 { 0 } else { now_us.saturating_sub(progress.waiting_us) }
+}
+
+/// Maximum size of the body of a webhook's request with several events, in bytes.
+#[must_use]
+pub fn request_bytes(webhook: &WebhookRecord) -> u32 {
+    if webhook.request_bytes == 0 { REQUEST_BYTES_DEFAULT } else { webhook.request_bytes }
+}
+
+/// The secret of a webhook before the last rotation, as long as it signs too.
+#[must_use]
+pub fn old_secret(webhook: &WebhookRecord, now_us: u64) -> Option<&[u8]> {
+    (!webhook.old_secret.is_empty() && now_us < webhook.old_secret_until_us).then_some(&webhook.old_secret[..])
 }
 
 impl State {
@@ -36,7 +55,8 @@ impl State {
 
     pub(crate) fn put_webhook(&mut self, webhook: WebhookRecord) {
         // A decoded secret shares its memory with the whole batch of entries.
-        let webhook = WebhookRecord { secret: Bytes::copy_from_slice(&webhook.secret), ..webhook };
+        let [secret, old_secret] = [&webhook.secret, &webhook.old_secret].map(|secret| Bytes::copy_from_slice(secret));
+        let webhook = WebhookRecord { secret, old_secret, ..webhook };
         self.webhooks.insert(webhook.progress.as_ref().map_or(0, |progress| progress.id), Arc::new(webhook));
     }
 
@@ -48,15 +68,13 @@ impl State {
 }
 
 pub(crate) fn create(state: &mut State, webhook: WebhookRecord) -> Outcome {
-    let (name, (secret_min, secret_max)) = (&webhook.name, SECRET_BYTES);
+    let name = &webhook.name;
     let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_.".contains(&byte);
     if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(allowed) {
         let message = format!("a webhook's name has 1 to {NAME_BYTES_MAX} lowercase letters, digits, '-', '_' or '.'");
         return refuse(Code::InvalidArgument, message);
     }
-    if !webhook.secret.is_empty() && !(secret_min..=secret_max).contains(&webhook.secret.len()) {
-        return refuse(Code::InvalidArgument, format!("a webhook's secret has {secret_min} to {secret_max} bytes"));
-    }
+    check_options(&webhook.secret, webhook.request_bytes)?;
     if webhook.group == DIRECTORY_GROUP || !state.machines.contains_key(&webhook.group) {
         return refuse(Code::NotFound, "the machine has been dropped");
     }
@@ -68,16 +86,58 @@ pub(crate) fn create(state: &mut State, webhook: WebhookRecord) -> Outcome {
         let message = format!("a cluster has at most {WEBHOOKS_MAX} webhooks: remove one first");
         return refuse(Code::ResourceExhausted, message);
     }
-    let WebhookProgress { index, number, .. } = webhook.progress.clone().unwrap_or_default();
-    let progress = WebhookProgress { id: state.index, index, number, ..WebhookProgress::default() };
-    state.put_webhook(WebhookRecord { progress: Some(progress), ..webhook });
+    begin(state, webhook);
     Ok(Bytes::new())
 }
 
-pub(crate) fn remove(state: &mut State, name: &str) -> Outcome {
-    if state.webhook(name).is_none() {
-        return refuse(Code::NotFound, format!("there is no webhook {:?}", cut(name, NAME_BYTES_MAX)));
+pub(crate) fn change(state: &mut State, change: ChangeWebhook) -> Outcome {
+    let ChangeWebhook { name, secret, old_secret_until_us, request_bytes, omit_oversized } = change;
+    let mut webhook = find(state, &name)?.clone();
+    check_options(&secret, request_bytes)?;
+    if !secret.is_empty() && secret == webhook.secret {
+        // A repeated rotation must neither lose the old secret, nor bring it back.
+        webhook.old_secret_until_us = webhook.old_secret_until_us.min(old_secret_until_us);
+    } else if !secret.is_empty() {
+        webhook.old_secret = std::mem::replace(&mut webhook.secret, secret);
+        webhook.old_secret_until_us = old_secret_until_us;
     }
+    if request_bytes > 0 {
+        webhook.request_bytes = request_bytes;
+    }
+    webhook.omit_oversized = omit_oversized.unwrap_or(webhook.omit_oversized);
+    state.drop_webhooks(|known| known.name == name);
+    begin(state, webhook);
+    Ok(Bytes::new())
+}
+
+/// Records a webhook under a new id, so that its delivery begins at its position, and no earlier report applies to it.
+fn begin(state: &mut State, webhook: WebhookRecord) {
+    let WebhookProgress { index, number, .. } = webhook.progress.clone().unwrap_or_default();
+    let progress = WebhookProgress { id: state.index, index, number, ..WebhookProgress::default() };
+    state.put_webhook(WebhookRecord { progress: Some(progress), ..webhook });
+}
+
+fn check_options(secret: &[u8], request_bytes: u32) -> Result<(), Rejection> {
+    let (secret_min, secret_max) = SECRET_BYTES;
+    if !secret.is_empty() && !(secret_min..=secret_max).contains(&secret.len()) {
+        return refuse(Code::InvalidArgument, format!("a webhook's secret has {secret_min} to {secret_max} bytes"));
+    }
+    if request_bytes > REQUEST_BYTES_MAX {
+        let message = format!("the size of a webhook's requests is at most {} MiB", REQUEST_BYTES_MAX >> 20);
+        return refuse(Code::InvalidArgument, message);
+    }
+    Ok(())
+}
+
+fn find<'s>(state: &'s State, name: &str) -> Result<&'s WebhookRecord, Rejection> {
+    match state.webhook(name) {
+        Some(webhook) => Ok(webhook),
+        None => refuse(Code::NotFound, format!("there is no webhook {:?}", cut(name, NAME_BYTES_MAX))),
+    }
+}
+
+pub(crate) fn remove(state: &mut State, name: &str) -> Outcome {
+    find(state, name)?;
     state.drop_webhooks(|webhook| webhook.name == name);
     Ok(Bytes::new())
 }
@@ -129,6 +189,46 @@ mod tests {
         remove(&mut state, "a").unwrap();
         add(&mut state, "a", 1).unwrap();
         assert_eq!(tell(&mut state, first, 4, 70, "503"), Some((0, String::new())));
+    }
+
+    #[test]
+    fn a_change_keeps_the_position_and_ends_a_stop_that_no_late_report_brings_back() {
+        let mut state = with_machines();
+        let id = add(&mut state, "a", 1).unwrap();
+        let stop =
+            WebhookProgress { id, term: 2, index: 50, stopped: true, failure: "410".into(), ..Default::default() };
+        report(&mut state, vec![stop.clone()]);
+        let sized =
+            |name: &str, request_bytes| ChangeWebhook { name: name.into(), request_bytes, ..Default::default() };
+        state.index += 1;
+        assert_eq!(change(&mut state, sized("b", 1)).unwrap_err().code(), Code::NotFound);
+        assert_eq!(change(&mut state, sized("a", REQUEST_BYTES_MAX + 1)).unwrap_err().code(), Code::InvalidArgument);
+        assert_eq!(state.webhooks[&id].progress.as_ref(), Some(&stop));
+        change(&mut state, sized("a", 1000)).unwrap();
+        report(&mut state, vec![stop]);
+        let progress = WebhookProgress { id: id + 1, index: 50, ..Default::default() };
+        let all: Vec<_> = state.webhooks.values().map(|one| (one.request_bytes, one.progress.clone())).collect();
+        assert_eq!(all, [(1000, Some(progress))]);
+    }
+
+    #[test]
+    fn a_repeated_rotation_keeps_the_old_secret_and_never_prolongs_it() {
+        let mut state = with_machines();
+        add(&mut state, "a", 1).unwrap();
+        let mut rotate = |byte, old_secret_until_us, now_us| {
+            let secret = vec![byte; 16].into();
+            state.index += 1;
+            change(&mut state, ChangeWebhook { name: "a".into(), secret, old_secret_until_us, ..Default::default() })
+                .unwrap();
+            let webhook = state.webhook("a").unwrap();
+            (webhook.secret[0], old_secret(webhook, now_us).map(|secret| secret[0]))
+        };
+        assert_eq!(rotate(1, 100, 0), (1, None));
+        assert_eq!(rotate(2, 100, 99), (2, Some(1)));
+        assert_eq!(rotate(2, 200, 99), (2, Some(1)));
+        assert_eq!(rotate(2, 200, 100), (2, None));
+        assert_eq!(rotate(3, 300, 100), (3, Some(2)));
+        assert_eq!(rotate(3, 100, 100), (3, None));
     }
 
     #[test]

@@ -1,11 +1,15 @@
 //! `telegraft webhook`: HTTP endpoints that get the events of a machine.
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::PathBuf,
+    time::{Duration, UNIX_EPOCH},
+};
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use comfy_table::Cell;
 use serde_json::{Value, json};
-use telegraft_proto::v1::{ListWebhooks, NewWebhook, RemoveWebhook, Webhook};
+use telegraft::settings::{format_size, parse_duration, parse_size};
+use telegraft_proto::v1::{ListWebhooks, NewWebhook, RemoveWebhook, UpdateWebhook, Webhook};
 
 use super::{
     connect::Target,
@@ -14,6 +18,9 @@ use super::{
     operation::Operation,
     output::{Output, number},
 };
+
+/// For how long a secret still signs after its rotation, in seconds, unless `--overlap` is given.
+const OVERLAP_SECONDS_DEFAULT: u32 = 24 * 60 * 60;
 
 /// `telegraft webhook`
 #[derive(Subcommand, Debug)]
@@ -29,6 +36,17 @@ The endpoint gets each event at least once, in order, as JSON in POST requests, 
     Create(CreateArgs),
     /// List the webhooks with their positions, lags and errors; those of all machines, unless --machine is given
     List,
+    /// Change a webhook's secret or its options; it continues at its position
+    #[command(after_help = "\
+Examples:
+  telegraft webhook update billing --secret-file new.key --overlap 2h
+  telegraft webhook update search --request-size 20KiB --oversized omit")]
+    Update(UpdateArgs),
+    /// Have a webhook try again now, also if the status 410 has stopped it
+    Resume {
+        /// The webhook's name
+        name: String,
+    },
     /// Remove a webhook
     Remove {
         /// The webhook's name
@@ -52,9 +70,56 @@ pub struct CreateArgs {
     /// Begin after this position [default: after the newest entry]
     #[arg(long, value_name = "POSITION")]
     after: Option<String>,
-    /// File with a secret of 16 to 256 bytes, with which requests are signed; line breaks at its end are ignored
+    #[command(flatten)]
+    options: Options,
+}
+
+/// `telegraft webhook update`
+#[derive(Args, Debug)]
+#[command(mut_group("Options", |group| group.required(true)))]
+pub struct UpdateArgs {
+    /// The webhook's name
+    name: String,
+    #[command(flatten)]
+    options: Options,
+    /// For how long the former secret signs too [default: 24h]
+    #[arg(long, value_name = "TIME", value_parser = overlap_seconds, requires = "secret_file")]
+    overlap: Option<u32>,
+}
+
+/// What `create` sets, and `update` changes.
+#[derive(Args, Debug)]
+struct Options {
+    /// File with a secret of 16 to 256 bytes, with which requests are signed; line breaks at its end are ignored. Libraries for
+    /// Standard Webhooks expect whsec_ and base64
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
+    /// Maximum size of a request with several events, up to 1MiB; with 1, each event is sent alone [at first: 256KiB]
+    #[arg(long, value_name = "SIZE", value_parser = request_bytes)]
+    request_size: Option<u32>,
+    /// What to do if the endpoint refuses a single event for its size [at first: retry]
+    #[arg(long, value_name = "ACTION")]
+    oversized: Option<Oversized>,
+}
+
+#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
+enum Oversized {
+    /// Send it again until the endpoint accepts it; later events wait
+    Retry,
+    /// Send it without its payload
+    Omit,
+}
+
+fn request_bytes(text: &str) -> Result<u32, String> {
+    match parse_size(text)? {
+        0 => Err("a size is at least 1, with which each event is sent alone".to_owned()),
+        // The cluster has the maximum, and names it.
+        bytes => Ok(u32::try_from(bytes).unwrap_or(u32::MAX)),
+    }
+}
+
+fn overlap_seconds(text: &str) -> Result<u32, String> {
+    u32::try_from(parse_duration(text)?.as_secs()).map_err(|_| format!("{text} is too long for an overlap"))
 }
 
 /// Runs a `webhook` command.
@@ -63,12 +128,23 @@ pub async fn run(target: &Target, command: &WebhookCommand, output: Output) -> R
         WebhookCommand::List => return list(target, output).await,
         WebhookCommand::Create(args) => {
             let (new, connection) = (args.request(&target.machine)?, target.connect().await?);
+            let has_options = new.request_bytes > 0 || new.omit_oversized;
             let operation = Operation::new("creating the webhook", "webhook list");
             let created = operation.wait(connection.webhooks().create(connection.request(new))).await;
             let created = created.map_err(|status| operation.failure(&status))?;
             let Webhook { name, machine, url, position, .. } = created.get_ref();
             let told = format!("the webhook {name} sends the events of {machine} after position {position} to {url}");
+            if has_options && created.get_ref().request_bytes == 0 {
+                return Err(Failure::refused(format!(
+                    "{told}, but without --request-size and --oversized, which the host's version does not have. Upgrade all \
+                     hosts, and set them with `telegraft webhook update`"
+                )));
+            }
             (created.into_inner(), told)
+        }
+        WebhookCommand::Update(args) => update(target, args.request()?).await?,
+        WebhookCommand::Resume { name } => {
+            update(target, UpdateWebhook { name: name.clone(), ..UpdateWebhook::default() }).await?
         }
         WebhookCommand::Remove { name } => {
             let connection = target.connect().await?;
@@ -87,21 +163,50 @@ pub async fn run(target: &Target, command: &WebhookCommand, output: Output) -> R
     Ok(())
 }
 
+async fn update(target: &Target, update: UpdateWebhook) -> Result<(Webhook, String), Failure> {
+    let connection = target.connect().await?;
+    let operation = Operation::new("updating the webhook", "webhook list");
+    let webhook = operation.run(connection.webhooks().update(connection.request(update))).await?;
+    let overlap = overlap(&webhook).map(|overlap| format!("; {overlap}")).unwrap_or_default();
+    let told = format!("the webhook {} continues after position {}{overlap}", webhook.name, webhook.position);
+    Ok((webhook, told))
+}
+
+/// Describes the overlap of two secrets, while it lasts.
+fn overlap(webhook: &Webhook) -> Option<String> {
+    let until = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_micros(webhook.old_secret_until_us));
+    (webhook.old_secret_until_us > 0).then(|| format!("its former secret signs too until {until}"))
+}
+
+/// Describes the options for the size of requests. A host of an earlier release reports none.
+fn size(webhook: &Webhook) -> String {
+    match (webhook.request_bytes, webhook.omit_oversized) {
+        (0, _) => String::new(),
+        (bytes, false) => format_size(bytes.into()),
+        (bytes, true) => format!("{}, omit", format_size(bytes.into())),
+    }
+}
+
+impl Options {
+    /// The secret; empty if none is given.
+    fn secret(&self) -> Result<Vec<u8>, Failure> {
+        let Some(file) = &self.secret_file else { return Ok(Vec::new()) };
+        let mut secret = files::bytes(file)?;
+        // A secret may be binary. It is a text only if an editor has marked it as one.
+        if [&b"\xef\xbb\xbf"[..], b"\xff\xfe", b"\xfe\xff"].iter().any(|mark| secret.starts_with(mark)) {
+            let text = telegraft_ports::input::decode(&secret).ok().filter(|text| text.is_ascii());
+            secret = text.map_or(secret, String::into_bytes);
+        }
+        while secret.pop_if(|last| b"\r\n".contains(last)).is_some() {}
+        if secret.is_empty() {
+            return Err(Failure::usage(format!("{} has no secret: it is empty", file.display())));
+        }
+        Ok(secret)
+    }
+}
+
 impl CreateArgs {
     fn request(&self, machine: &str) -> Result<NewWebhook, Failure> {
-        let mut secret = Vec::new();
-        if let Some(file) = &self.secret_file {
-            secret = files::bytes(file)?;
-            // A secret may be binary. It is a text only if an editor has marked it as one.
-            if [&b"\xef\xbb\xbf"[..], b"\xff\xfe", b"\xfe\xff"].iter().any(|mark| secret.starts_with(mark)) {
-                let text = telegraft_ports::input::decode(&secret).ok().filter(|text| text.is_ascii());
-                secret = text.map_or(secret, String::into_bytes);
-            }
-            while secret.pop_if(|last| b"\r\n".contains(last)).is_some() {}
-            if secret.is_empty() {
-                return Err(Failure::usage(format!("{} has no secret: it is empty", file.display())));
-            }
-        }
         Ok(NewWebhook {
             machine: machine.to_owned(),
             name: self.name.clone(),
@@ -109,7 +214,21 @@ impl CreateArgs {
             topics: self.topics.clone(),
             prefixes: self.prefixes.clone(),
             after: self.after.clone().unwrap_or_default(),
-            secret: secret.into(),
+            secret: self.options.secret()?.into(),
+            request_bytes: self.options.request_size.unwrap_or(0),
+            omit_oversized: self.options.oversized == Some(Oversized::Omit),
+        })
+    }
+}
+
+impl UpdateArgs {
+    fn request(&self) -> Result<UpdateWebhook, Failure> {
+        Ok(UpdateWebhook {
+            name: self.name.clone(),
+            secret: self.options.secret()?.into(),
+            overlap_seconds: self.overlap.unwrap_or(OVERLAP_SECONDS_DEFAULT),
+            request_bytes: self.options.request_size.unwrap_or(0),
+            omit_oversized: self.options.oversized.map(|action| action == Oversized::Omit),
         })
     }
 }
@@ -127,7 +246,7 @@ async fn list(target: &Target, output: Output) -> Result<(), Failure> {
         output.line("there are no webhooks");
         return Ok(());
     }
-    let mut table = output.table(&["webhook", "machine", "url", "topics", "position", "lag", "state"]);
+    let mut table = output.table(&["webhook", "machine", "url", "topics", "size", "position", "lag", "state"]);
     for webhook in &webhooks {
         let prefixes = webhook.prefixes.iter().map(|prefix| format!("{prefix}*"));
         let topics: Vec<String> = webhook.topics.iter().cloned().chain(prefixes).collect();
@@ -136,6 +255,7 @@ async fn list(target: &Target, output: Output) -> Result<(), Failure> {
             Cell::new(&webhook.machine),
             Cell::new(&webhook.url),
             Cell::new(if topics.is_empty() { "*".to_owned() } else { topics.join(", ") }),
+            number(size(webhook)),
             number(&webhook.position),
             number(humantime::format_duration(Duration::from_secs(webhook.lag_us / 1_000_000))),
             match (webhook.stopped, webhook.failure.is_empty()) {
@@ -146,6 +266,11 @@ async fn list(target: &Target, output: Output) -> Result<(), Failure> {
         ]);
     }
     output.print_table(&table);
+    for webhook in &webhooks {
+        if let Some(overlap) = overlap(webhook) {
+            output.line(&format!("\n{}: {overlap}", webhook.name));
+        }
+    }
     for Webhook { name, failure, .. } in webhooks.iter().filter(|webhook| !webhook.failure.is_empty()) {
         output.line(&format!("\n{name}: {failure}"));
     }
@@ -153,10 +278,25 @@ async fn list(target: &Target, output: Output) -> Result<(), Failure> {
 }
 
 fn to_json(webhook: &Webhook) -> Value {
-    let Webhook { name, machine, url, topics, prefixes, signed, position, lag_us, failure, stopped } = webhook;
+    let Webhook {
+        name,
+        machine,
+        url,
+        topics,
+        prefixes,
+        signed,
+        position,
+        lag_us,
+        failure,
+        stopped,
+        request_bytes,
+        omit_oversized,
+        old_secret_until_us,
+    } = webhook;
     json!({
         "name": name, "machine": machine, "url": url, "topics": topics, "prefixes": prefixes, "signed": signed,
         "position": position, "lag_us": lag_us, "failure": (!failure.is_empty()).then_some(failure),
-        "stopped": stopped,
+        "stopped": stopped, "request_bytes": (*request_bytes > 0).then_some(request_bytes),
+        "omit_oversized": omit_oversized, "old_secret_until_us": (*old_secret_until_us > 0).then_some(old_secret_until_us),
     })
 }

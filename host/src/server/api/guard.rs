@@ -94,7 +94,7 @@ fn need_of_own(method: &str) -> Option<Need> {
         ("Access", "WhoAmI") => Need::Valid,
         ("Access", "CreateToken" | "Set" | "Remove" | "List") => OfCluster(Access),
         // A webhook has hosts call any address, and sends a machine's events there.
-        ("Webhooks", "Create" | "Remove") => OfCluster(Access),
+        ("Webhooks", "Create" | "Update" | "Remove") => OfCluster(Access),
         ("Webhooks", "List") => OfCluster(Inspect),
         ("Access", "Audit") => OfCluster(Audit),
         _ => return None,

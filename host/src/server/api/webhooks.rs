@@ -3,11 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use reqwest::Url;
-use telegraft_directory::{DIRECTORY_GROUP, State, lag_us};
+use telegraft_directory::{DIRECTORY_GROUP, State, WEBHOOK_OPTIONS_LEVEL, lag_us, old_secret, request_bytes};
 use telegraft_machine::{Position, Subscription};
 use telegraft_proto::{
-    internal::{DropWebhook, WebhookProgress, WebhookRecord, directory_command::Body},
-    v1::{ListWebhooks, NewWebhook, RemoveWebhook, Webhook, WebhookList, webhooks_server::Webhooks},
+    internal::{ChangeWebhook, DropWebhook, WebhookProgress, WebhookRecord, directory_command::Body},
+    v1::{ListWebhooks, NewWebhook, RemoveWebhook, UpdateWebhook, Webhook, WebhookList, webhooks_server::Webhooks},
 };
 use tonic::{Request, Response, Status};
 
@@ -15,7 +15,7 @@ use super::{access::AccessService, request::timeout};
 use crate::server::{
     access::who::Who,
     machines::{Machine, Machines},
-    state::refusal::Refusal,
+    state::refusal::{Cause, Refusal},
 };
 
 /// The gRPC service `telegraft.v1.Webhooks`.
@@ -30,13 +30,30 @@ pub struct WebhooksService {
 impl Webhooks for WebhooksService {
     async fn create(&self, request: Request<NewWebhook>) -> Result<Response<Webhook>, Status> {
         let (who, timeout) = (Who::of(request.extensions()), timeout(request.metadata()));
-        let NewWebhook { machine, name, url, topics, prefixes, after, secret } = request.into_inner();
+        let NewWebhook { machine, name, url, topics, prefixes, after, secret, request_bytes, omit_oversized } =
+            request.into_inner();
+        if request_bytes > 0 || omit_oversized {
+            self.check_level(timeout).await?;
+        }
         let (url, shown_url) = urls(&url)?;
         let machine = self.machines.named_for_calls(&machine).await?;
         let Position { index, number } = first_position(&machine, &after, timeout).await?;
         let (group, progress) = (machine.group.id, Some(WebhookProgress { index, number, ..Default::default() }));
         let origin = self.access.host.origin(group);
-        let record = WebhookRecord { name, group, url, shown_url, topics, prefixes, secret, progress, origin };
+        let record = WebhookRecord {
+            name,
+            group,
+            url,
+            shown_url,
+            topics,
+            prefixes,
+            secret,
+            progress,
+            origin,
+            request_bytes,
+            omit_oversized,
+            ..WebhookRecord::default()
+        };
         self.access.change(&who, Body::CreateWebhook(record.clone()), timeout).await?;
         Ok(Response::new(self.shown(&record)))
     }
@@ -46,6 +63,21 @@ impl Webhooks for WebhooksService {
         let mut webhooks: Vec<Webhook> = directory.webhooks.values().map(|record| self.shown(record)).collect();
         webhooks.sort_by(|one, other| one.name.cmp(&other.name));
         Ok(Response::new(WebhookList { webhooks }))
+    }
+
+    async fn update(&self, request: Request<UpdateWebhook>) -> Result<Response<Webhook>, Status> {
+        let (who, timeout) = (Who::of(request.extensions()), timeout(request.metadata()));
+        let UpdateWebhook { name, secret, overlap_seconds, request_bytes, omit_oversized } = request.into_inner();
+        self.check_level(timeout).await?;
+        let old_secret_until_us = match u64::from(overlap_seconds) {
+            // The clock of the machine's leader may be behind this one.
+            0 => 0,
+            seconds => self.access.host.clock.now_us().saturating_add(seconds * 1_000_000),
+        };
+        let change = ChangeWebhook { name: name.clone(), secret, old_secret_until_us, request_bytes, omit_oversized };
+        self.access.change(&who, Body::ChangeWebhook(change), timeout).await?;
+        let changed = self.access.host.directory.current().webhook(&name).map(|record| self.shown(record));
+        Ok(Response::new(changed.unwrap_or_default()))
     }
 
     async fn remove(&self, request: Request<RemoveWebhook>) -> Result<Response<Webhook>, Status> {
@@ -67,6 +99,16 @@ impl WebhooksService {
         Ok(host.directory.current())
     }
 
+    /// Refuses what hosts of an earlier release would halt at.
+    async fn check_level(&self, timeout: Option<Duration>) -> Result<(), Refusal> {
+        if self.current(timeout).await?.level >= WEBHOOK_OPTIONS_LEVEL {
+            return Ok(());
+        }
+        let message = "a webhook can be updated or resumed, and have options for the size of its requests, when all hosts of \
+                       the cluster run this version. Until then, remove it and create it again, without such options";
+        Err(Refusal::new(Cause::NotChanged, message))
+    }
+
     fn shown(&self, record: &WebhookRecord) -> Webhook {
         let (host, progress) = (&self.access.host, record.progress.clone().unwrap_or_default());
         Webhook {
@@ -80,6 +122,9 @@ impl WebhooksService {
             lag_us: lag_us(&progress, host.clock.now_us()),
             failure: progress.failure,
             stopped: progress.stopped,
+            request_bytes: request_bytes(record),
+            omit_oversized: record.omit_oversized,
+            old_secret_until_us: old_secret(record, host.clock.now_us()).map_or(0, |_| record.old_secret_until_us),
         }
     }
 }

@@ -21,7 +21,7 @@ pub fn render(host: &HostState, page: &mut Page<'_>) {
     );
     page.many(
         "telegraft_webhook_stopped",
-        "1 if a webhook cannot continue without a gap, and sends nothing more; `telegraft webhook list` says what to do.",
+        "1 if a webhook sends nothing more, because of a gap or the status 410; `telegraft webhook list` says what to do.",
         all().map(|(labels, progress)| (labels, u8::from(progress.stopped))),
     );
     page.many(

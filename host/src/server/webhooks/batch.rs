@@ -1,12 +1,12 @@
-//! The next events of a webhook as the body of a request, and its signature. `docs/webhooks.md` has the format.
+//! The next events of a webhook as JSON, and the bodies of the requests that carry them. `docs/webhooks.md` has the format.
 
 use std::io::Write as _;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use prost_reflect::MessageDescriptor;
-use ring::hmac;
 use serde_json::json;
+use telegraft_directory::request_bytes;
 use telegraft_machine::{CHANGES_PREFIX, MachineReader, OutsideWindow, Position, Subscription};
 use telegraft_ports::MachineFault;
 use telegraft_proto::internal::{StoredEvent, WebhookRecord};
@@ -14,15 +14,17 @@ use telegraft_wasm::Service;
 
 use crate::server::api::{own, web::json};
 
-/// Maximum size of the events of one request as JSON, in bytes, unless it has only one. Also the size of a read.
-const BATCH_BYTES_MAX: usize = 256 << 10;
+/// Size of a read, and of its events as JSON, in bytes, unless the webhook's requests may be larger.
+const BATCH_BYTES: usize = 256 << 10;
 /// Maximum size of a decoded payload, in bytes. JSON repeats the names of fields, so a larger one is sent undecoded.
 const DECODED_BYTES_MAX: usize = 2 << 20;
 
 /// The next part of a machine's log.
 pub struct Batch {
-    /// The selected events, if it has any.
-    pub request: Option<Request>,
+    /// The selected events.
+    pub events: Vec<Event>,
+    /// The members that all bodies have.
+    head: serde_json::Value,
     /// Where it ends.
     pub position: Position,
     /// Whether it has events, selected or not.
@@ -31,14 +33,25 @@ pub struct Batch {
     pub is_last: bool,
 }
 
+/// A selected event.
+pub struct Event {
+    /// Where it is in the machine's log.
+    pub position: Position,
+    /// The time of its entry, in microseconds since the Unix epoch.
+    pub time_us: u64,
+    topic: String,
+    payload_bytes: usize,
+    json: Vec<u8>,
+}
+
 /// What is sent to an endpoint.
 pub struct Request {
     /// A JSON object.
     pub body: Bytes,
-    /// The value of the header with the signature, if the webhook has a secret.
-    pub signature: Option<String>,
-    /// The time of the first event, in microseconds since the Unix epoch.
-    pub oldest_us: u64,
+    /// Number of its events.
+    pub events: usize,
+    /// The position of the last one.
+    pub last: Position,
 }
 
 impl Batch {
@@ -53,7 +66,8 @@ impl Batch {
         machine: &str,
         after: Position,
     ) -> Result<Result<Self, OutsideWindow>, MachineFault> {
-        let range = match reader.events(after.complete_through(), BATCH_BYTES_MAX)? {
+        let bytes_max = BATCH_BYTES.max(request_bytes(webhook) as usize);
+        let range = match reader.events(after.complete_through(), bytes_max)? {
             Ok(range) => range,
             Err(outside) => return Ok(Err(outside)),
         };
@@ -67,39 +81,69 @@ impl Batch {
         let active = reader.active().filter(|_| !selected.is_empty());
         let service = active.as_ref().map(|active| &*active.service);
         let service = service.filter(|service| json::check_maps(&service.pool).is_ok());
-        let (mut events, mut last, mut is_cut) = (Vec::new(), after, false);
-        for (position, time_us, event) in &selected {
-            let text = event_json(service, *position, *time_us, event);
-            if !events.is_empty() {
-                is_cut = events.len() + text.len() >= BATCH_BYTES_MAX;
-                if is_cut {
-                    break;
-                }
-                events.push(b',');
+        let (mut events, mut json_bytes) = (Vec::new(), 0);
+        for &(position, time_us, event) in &selected {
+            let json = event_json(service, position, time_us, event);
+            json_bytes += json.len();
+            if json_bytes > bytes_max && !events.is_empty() {
+                break;
             }
-            events.extend(text);
-            last = *position;
-        }
-        let request = selected.first().map(|(_, oldest_us, _)| {
-            let head = json!({
-                "webhook": webhook.name, "machine": machine, "origin": webhook.origin, "position": last.to_string(),
+            events.push(Event {
+                position,
+                time_us,
+                topic: event.topic.clone(),
+                payload_bytes: event.payload.len(),
+                json,
             });
-            let body = with_member(&head, "events", &[b"[", &events, b"]"]);
-            Request { signature: signature(&webhook.secret, &body), body: body.into(), oldest_us: *oldest_us }
-        });
+        }
+        let cut = events.last().filter(|_| events.len() < selected.len()).map(|last| last.position);
         // The read counts a few bytes more for each event.
         let bytes: usize = range.entries.iter().flat_map(|entry| &entry.events).map(prost::Message::encoded_len).sum();
         Ok(Ok(Self {
-            request,
-            position: if is_cut { last } else { subscription.position() },
+            events,
+            head: json!({ "webhook": webhook.name, "machine": machine, "origin": webhook.origin }),
+            position: cut.unwrap_or(subscription.position()),
             has_passed_events: !range.entries.is_empty(),
-            is_last: !is_cut && bytes < BATCH_BYTES_MAX / 2,
+            is_last: cut.is_none() && bytes < bytes_max / 2,
         }))
+    }
+
+    /// A request with the event `first`, and as many of the events after it as fit into a body of `bytes_max`.
+    pub fn request(&self, first: &Event, after: &[Event], bytes_max: usize) -> Request {
+        // No position is longer than this one.
+        let frame_bytes = self.body(Position { index: self.position.index, number: u32::MAX - 1 }, b"").len();
+        let (mut json, mut events, mut last) = (first.json.clone(), 1, first.position);
+        for event in after {
+            if frame_bytes + json.len() + 1 + event.json.len() > bytes_max {
+                break;
+            }
+            json.push(b',');
+            json.extend_from_slice(&event.json);
+            (events, last) = (events + 1, event.position);
+        }
+        Request { body: self.body(last, &json), events, last }
+    }
+
+    /// A request with one event, which has the size of its payload instead of the payload.
+    pub fn request_without_payload(&self, event: &Event) -> Request {
+        let mut head = event_head(event.position, event.time_us, &event.topic);
+        head["omitted_bytes"] = event.payload_bytes.into();
+        Request { body: self.body(event.position, head.to_string().as_bytes()), events: 1, last: event.position }
+    }
+
+    fn body(&self, last: Position, events: &[u8]) -> Bytes {
+        let mut head = self.head.clone();
+        head["position"] = last.to_string().into();
+        with_member(&head, "events", &[b"[", events, b"]"]).into()
     }
 }
 
+fn event_head(position: Position, time_us: u64, topic: &str) -> serde_json::Value {
+    json!({ "position": position.to_string(), "time_us": time_us, "topic": topic })
+}
+
 fn event_json(service: Option<&Service>, position: Position, time_us: u64, event: &StoredEvent) -> Vec<u8> {
-    let mut head = json!({ "position": position.to_string(), "time_us": time_us, "topic": event.topic });
+    let mut head = event_head(position, time_us, &event.topic);
     if let Some(message) = payload_type(service, &event.topic)
         && let Ok(payload) = json::to_json(message.clone(), event.payload.clone())
         && payload.len() <= DECODED_BYTES_MAX
@@ -129,9 +173,4 @@ fn with_member(object: &serde_json::Value, name: &str, value: &[&[u8]]) -> Vec<u
     value.iter().for_each(|part| text.extend_from_slice(part));
     text.push(b'}');
     text
-}
-
-fn signature(secret: &[u8], body: &[u8]) -> Option<String> {
-    let tag = (!secret.is_empty()).then(|| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), body))?;
-    Some(format!("sha256={}", tag.as_ref().iter().map(|byte| format!("{byte:02x}")).collect::<String>()))
 }

@@ -3,6 +3,8 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use http::StatusCode;
+use telegraft_directory::request_bytes;
 use telegraft_machine::{MachineReader, OutsideWindow, Position};
 use telegraft_ports::{MachineFault, chain};
 use telegraft_proto::{
@@ -15,7 +17,12 @@ use tokio::{
     time::sleep,
 };
 
-use super::{batch::Batch, endpoints::Endpoints};
+use super::{
+    batch::{Batch, Event, Request},
+    endpoints::{Endpoints, Failure},
+    signatures,
+    size::Size,
+};
 use crate::server::{machines::Machine, state::refusal::Refusal};
 
 /// The pause after the first failed attempt, and the longest one. Each is twice as long as the one before.
@@ -67,6 +74,16 @@ impl Deliveries {
     }
 }
 
+/// Why a webhook sends nothing more.
+enum Stop {
+    /// Events that the endpoint needs have left the window.
+    Gap(OutsideWindow),
+    /// The endpoint has answered 410.
+    Gone,
+    /// The webhook's positions belong to another log.
+    Recovered,
+}
+
 /// The delivery of one webhook during one term.
 pub struct Delivery {
     all: Arc<Deliveries>,
@@ -75,28 +92,42 @@ pub struct Delivery {
     progress: WebhookProgress,
     /// The pause after the next failure.
     pause: Duration,
+    size: Size,
 }
 
 impl Delivery {
     /// Continues after the position that the directory has.
     pub fn new(all: Arc<Deliveries>, machine: Arc<Machine>, webhook: Arc<WebhookRecord>, term: Term) -> Self {
-        let progress = WebhookProgress { term, stopped: false, ..webhook.progress.clone().unwrap_or_default() };
-        Self { all, machine, webhook, progress, pause: RETRY_PAUSES.0 }
+        let progress = WebhookProgress { term, ..webhook.progress.clone().unwrap_or_default() };
+        let size = Size::new(request_bytes(&webhook) as usize);
+        Self { all, machine, webhook, progress, pause: RETRY_PAUSES.0, size }
     }
 
-    /// Delivers events until it is dropped. Stops where the endpoint would miss one.
+    /// Delivers events until it is dropped. Stops where the endpoint would miss one, or wants no more.
     pub async fn run(mut self) {
-        let why = if self.webhook.origin == self.machine.host.origin(self.webhook.group) {
-            let OutsideWindow { oldest } = self.deliver().await;
-            format!(
+        let stop = if self.webhook.origin != self.machine.host.origin(self.webhook.group) {
+            Stop::Recovered
+        } else if self.progress.stopped {
+            return std::future::pending().await;
+        } else {
+            self.deliver().await
+        };
+        let why = match stop {
+            Stop::Gap(OutsideWindow { oldest }) => format!(
                 "events after position {} have left the machine's window. Bring the endpoint up to date by other means, remove \
                  the webhook, and create it again; --after {oldest} was the oldest possible position when it stopped",
                 self.position()
-            )
-        } else {
-            "the cluster was recovered, so the machine may have lost events that the endpoint has, and use their positions \
-             again. Bring the endpoint up to date by other means, reset its position, remove the webhook, and create it again"
-                .to_owned()
+            ),
+            Stop::Gone => format!(
+                "the endpoint has answered 410 Gone. If it wants events again, run `telegraft webhook resume {}` before they \
+                 leave the machine's window. If not, remove the webhook",
+                self.webhook.name
+            ),
+            Stop::Recovered => {
+                "the cluster was recovered, so the machine may have lost events that the endpoint has, and use their positions \
+                 again. Bring the endpoint up to date by other means, reset its position, remove the webhook, and create it again"
+                    .to_owned()
+            }
         };
         tracing::error!(webhook = self.webhook.name, why, "a webhook has stopped");
         if self.progress.waiting_us == 0 {
@@ -107,8 +138,7 @@ impl Delivery {
         std::future::pending().await
     }
 
-    /// Delivers events until some that the endpoint needs have left the window.
-    async fn deliver(&mut self) -> OutsideWindow {
+    async fn deliver(&mut self) -> Stop {
         let (all, machine) = (self.all.clone(), self.machine.clone());
         let mut applied = machine.group.applied.subscribe();
         loop {
@@ -118,11 +148,16 @@ impl Delivery {
             let _ = applied.wait_for(|index| *index > after.complete_through()).await.map(drop);
             match self.read(after).await {
                 Ok(Ok(batch)) => tokio::select! {
-                    outside = all.until_outside(&machine, batch.position) => return outside,
-                    () = self.send(&batch) => {}
+                    outside = all.until_outside(&machine, batch.position) => return Stop::Gap(outside),
+                    sent = self.send(&batch) => if let Err(stop) = sent {
+                        return stop;
+                    }
                 },
-                Ok(Err(outside)) => return outside,
-                Err(refusal) => self.retry(format!("the machine's events cannot be read: {}", chain(&refusal))).await,
+                Ok(Err(outside)) => return Stop::Gap(outside),
+                Err(refusal) => {
+                    self.retry(format!("the machine's events cannot be read: {}", chain(&refusal)), Duration::ZERO)
+                        .await;
+                }
             }
         }
     }
@@ -136,36 +171,97 @@ impl Delivery {
         self.all.read(&self.machine, move |reader| Batch::read(reader, &webhook, &name, after)).await
     }
 
-    /// Sends a batch until the endpoint accepts it, and moves to its end.
-    async fn send(&mut self, batch: &Batch) {
-        if let Some(request) = &batch.request {
-            self.progress.waiting_us = request.oldest_us;
+    /// Sends the events of a batch until the endpoint has accepted all, and moves to its end.
+    async fn send(&mut self, batch: &Batch) -> Result<(), Stop> {
+        let mut waiting = &batch.events[..];
+        while let Some((first, after)) = waiting.split_first() {
+            self.progress.waiting_us = first.time_us;
             self.report();
-            while let Err(failure) = self.all.endpoints.post(&self.webhook.url, request).await {
-                self.retry(failure).await;
+            let accepted = self.send_some(batch, first, after).await?;
+            waiting = &waiting[accepted.events..];
+            if !waiting.is_empty() {
+                self.size.accept_full();
+                self.move_to(accepted.last);
             }
         }
-        let has_failed = !self.progress.failure.is_empty();
-        if has_failed {
-            tracing::info!(webhook = self.webhook.name, "a webhook works again");
-        }
         // Entries without any event are not reported: the window cannot pass a position unless there are events after it.
-        let is_news = batch.has_passed_events || has_failed || self.progress.waiting_us > 0;
-        let (Position { index, number }, WebhookProgress { id, term, .. }) = (batch.position, &self.progress);
-        self.progress = WebhookProgress { id: *id, term: *term, index, number, ..WebhookProgress::default() };
-        self.pause = RETRY_PAUSES.0;
+        let is_news = batch.has_passed_events || !self.progress.failure.is_empty() || self.progress.waiting_us > 0;
+        self.move_to(batch.position);
         if is_news {
             self.report();
         }
         if batch.is_last {
             sleep(BATCH_PAUSE).await;
         }
+        Ok(())
     }
 
-    /// Records a failure, and waits until the next attempt is due.
-    async fn retry(&mut self, failure: String) {
+    /// Sends requests that begin with the event `first`, and returns the one that the endpoint accepts.
+    async fn send_some(&mut self, batch: &Batch, first: &Event, after: &[Event]) -> Result<Request, Stop> {
+        let (mut request, mut attempts) = (batch.request(first, after, self.size.bytes()), 0);
+        loop {
+            let Err(mut failure) = self.post(&request).await else { return Ok(request) };
+            attempts += 1;
+            let is_too_large = |failure: &Failure| failure.status() == Some(StatusCode::PAYLOAD_TOO_LARGE);
+            let (bytes, is_single) = (request.body.len(), request.events == 1);
+            // A 413 with a pause is temporary (RFC 9110, 15.5.14).
+            let is_final = is_too_large(&failure) && failure.pause().is_zero();
+            if is_final && is_single && self.webhook.omit_oversized {
+                let short = batch.request_without_payload(first);
+                let Err(of_short) = self.post(&short).await else {
+                    let (webhook, position) = (&self.webhook.name, first.position);
+                    tracing::warn!(webhook, %position, bytes, "a webhook has sent an event without its payload");
+                    return Ok(short);
+                };
+                failure = of_short;
+            }
+            if failure.status() == Some(StatusCode::GONE) {
+                return Err(Stop::Gone);
+            }
+            if !is_single && failure.suggests_smaller(attempts) {
+                self.size.shrink(bytes);
+                (request, attempts) = (batch.request(first, after, self.size.bytes()), 0);
+                if is_final {
+                    continue;
+                }
+            }
+            let advice = if is_single && is_too_large(&failure) { self.too_large(first, bytes) } else { String::new() };
+            self.retry(format!("{failure}{advice}"), failure.pause()).await;
+        }
+    }
+
+    async fn post(&self, request: &Request) -> Result<(), Failure> {
+        let headers = signatures::headers(&self.webhook, &request.body, self.machine.host.clock.now_us());
+        self.all.endpoints.post(&self.webhook.url, headers, request.body.clone()).await
+    }
+
+    /// What to do about a single event whose request of `bytes` is too large for the endpoint.
+    fn too_large(&self, event: &Event, bytes: usize) -> String {
+        let omit = format!(
+            ", or have such events sent without their payloads: `telegraft webhook update {} --oversized omit`",
+            self.webhook.name
+        );
+        let omit = if self.webhook.omit_oversized { "" } else { &omit };
+        format!(
+            ". The event at position {} alone takes {bytes} bytes. Raise the endpoint's limit{omit}",
+            event.position
+        )
+    }
+
+    /// Notes that the endpoint has all events up to a position.
+    fn move_to(&mut self, Position { index, number }: Position) {
+        if !self.progress.failure.is_empty() {
+            tracing::info!(webhook = self.webhook.name, "a webhook works again");
+        }
+        let WebhookProgress { id, term, .. } = self.progress;
+        self.progress = WebhookProgress { id, term, index, number, ..WebhookProgress::default() };
+        self.pause = RETRY_PAUSES.0;
+    }
+
+    /// Records a failure, and waits until the next attempt is due, at least for the time that the endpoint has `asked` for.
+    async fn retry(&mut self, failure: String, asked: Duration) {
         self.fail(failure);
-        sleep(self.pause.mul_f64(rand::random_range(0.75..1.0))).await;
+        sleep(self.pause.mul_f64(rand::random_range(0.75..1.0)).max(asked)).await;
         self.pause = (self.pause * 2).min(RETRY_PAUSES.1);
     }
 

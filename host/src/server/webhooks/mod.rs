@@ -4,12 +4,16 @@
 //! | file | owns |
 //! |---|---|
 //! | `delivery` | one webhook: its position, its retries, and which changes are reported |
-//! | `batch` | the body of a request, and its signature |
+//! | `batch` | the next events, and the bodies of requests |
+//! | `size` | how large a request may be |
+//! | `signatures` | the headers that identify and sign a request |
 //! | `endpoints` | HTTP and TLS |
 
 mod batch;
 mod delivery;
 mod endpoints;
+mod signatures;
+mod size;
 
 use std::{
     collections::BTreeMap,

@@ -1,0 +1,67 @@
+//! The headers that identify and sign a request: those of Standard Webhooks, with its symmetric scheme `v1`, and
+//! `telegraft-signature`, which covers only the body.
+
+use base64::{
+    Engine as _,
+    engine::general_purpose::{STANDARD, STANDARD_NO_PAD},
+};
+use ring::hmac;
+use sha2::{Digest as _, Sha256};
+use telegraft_directory::old_secret;
+use telegraft_proto::internal::WebhookRecord;
+
+/// The headers of one attempt to send `body`.
+pub fn headers(webhook: &WebhookRecord, body: &[u8], now_us: u64) -> Vec<(&'static str, String)> {
+    // Endpoints drop a request whose id they know, so only equal bodies may share one, whichever host sends them.
+    let (id, timestamp) = (format!("msg_{}", hex(&Sha256::digest(body)[..16])), (now_us / 1_000_000).to_string());
+    let mut headers = Vec::new();
+    if !webhook.secret.is_empty() {
+        let (secret, old) = (&webhook.secret[..], old_secret(webhook, now_us));
+        let signatures: Vec<_> =
+            [secret].into_iter().chain(old).map(|one| standard(one, &id, &timestamp, body)).collect();
+        headers.push(("webhook-signature", signatures.join(" ")));
+        // This header has room for one signature. Until the overlap ends, the endpoint may have only the old secret.
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, old.unwrap_or(secret)), body);
+        headers.push(("telegraft-signature", format!("sha256={}", hex(tag.as_ref()))));
+    }
+    headers.extend([("webhook-id", id), ("webhook-timestamp", timestamp)]);
+    headers
+}
+
+fn standard(secret: &[u8], id: &str, timestamp: &str, body: &[u8]) -> String {
+    let key = serialized_key(secret);
+    let mut signing = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, key.as_deref().unwrap_or(secret)));
+    signing.update(format!("{id}.{timestamp}.").as_bytes());
+    signing.update(body);
+    format!("v1,{}", STANDARD.encode(signing.sign()))
+}
+
+/// The key of a secret that has the standard's form, `whsec_` and base64. Any other secret is its own key.
+fn serialized_key(secret: &[u8]) -> Option<Vec<u8>> {
+    let text = str::from_utf8(secret).ok()?.strip_prefix("whsec_")?;
+    STANDARD_NO_PAD.decode(text.trim_end_matches('=')).ok().filter(|key| !key.is_empty())
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The expected signature is that of the standard's library for Python.
+    #[test]
+    fn a_secret_signs_alike_in_each_of_its_forms() {
+        for secret in [
+            "whsec_YSBrZXkgb2YgdHdlbnR5LWZpdmUgYnl0ZQ==",
+            "whsec_YSBrZXkgb2YgdHdlbnR5LWZpdmUgYnl0ZQ",
+            "a key of twenty-five byte",
+        ] {
+            assert_eq!(
+                standard(secret.as_bytes(), "msg_1", "1769868300", b"{}"),
+                "v1,HnNdDLQsROIaNRqC/TYVnSmABjs5oyCnRIiVYGpyuNU="
+            );
+        }
+    }
+}

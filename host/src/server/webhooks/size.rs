@@ -1,0 +1,55 @@
+//! How large a webhook's requests may be. An endpoint does not say what it takes, so the size halves when it may have been the
+//! reason for a failure, and doubles again while the endpoint keeps up.
+
+/// Number of full requests that an endpoint must accept in a row before larger ones are tried. So an endpoint with a lower limit
+/// refuses at most one request in so many.
+const ACCEPTED_BEFORE_GROWTH: u32 = 16;
+
+/// The current maximum of a body with several events.
+pub struct Size {
+    bytes: usize,
+    bytes_max: usize,
+    accepted: u32,
+}
+
+impl Size {
+    /// Begins with the webhook's own maximum, and never exceeds it.
+    pub fn new(bytes_max: usize) -> Self {
+        Self { bytes: bytes_max, bytes_max, accepted: 0 }
+    }
+
+    /// The maximum, in bytes.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Notes that a body with several events may have been too large.
+    pub fn shrink(&mut self, body_bytes: usize) {
+        (self.bytes, self.accepted) = (body_bytes / 2, 0);
+    }
+
+    /// Notes that the endpoint has accepted a request for which more events were ready.
+    pub fn accept_full(&mut self) {
+        self.accepted += 1;
+        if self.accepted == ACCEPTED_BEFORE_GROWTH {
+            (self.bytes, self.accepted) = ((self.bytes * 2).min(self.bytes_max), 0);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_size_halves_at_once_and_grows_slowly_up_to_its_maximum() {
+        let mut size = Size::new(1000);
+        let after = |size: &mut Size, requests| {
+            (0..requests).for_each(|_| size.accept_full());
+            size.bytes()
+        };
+        assert_eq!(after(&mut size, 15), 1000);
+        size.shrink(600);
+        assert_eq!([0, 15, 1, 16, 16].map(|requests| after(&mut size, requests)), [300, 300, 600, 1000, 1000]);
+    }
+}
