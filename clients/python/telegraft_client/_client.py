@@ -9,7 +9,6 @@ import itertools
 import math
 import os
 import random
-import threading
 import time
 import uuid
 from collections.abc import Iterable
@@ -20,6 +19,7 @@ from google.protobuf.message import DecodeError, Message
 
 from . import _wire as wire
 from ._error import Applied, Error, is_transient
+from ._forks import GATE
 from ._host import PAUSES, Host
 from ._subscription import Event, Subscription
 
@@ -48,7 +48,7 @@ class _Machine:
 
 
 class Client:
-    """A client of one machine. Threads may share it."""
+    """A client of one machine. Threads may share it, and forked processes may continue to use it."""
 
     def __init__(
         self,
@@ -77,7 +77,6 @@ class Client:
         self._consistency = Consistency.AT_LEAST
         self._client_id, self._request_ids = uuid.uuid4().hex, itertools.count(1)
         self._machine = _Machine("", self._hosts[0])
-        self._lock = threading.Lock()
         # Gets the indexes of the replies to this view's reads.
         self._read_indexes: list[int] | None = None
 
@@ -100,7 +99,7 @@ class Client:
 
     def observe(self, index: int) -> None:
         """Makes later reads reflect at least `index`, which another client of the same machine has seen."""
-        with self._lock:
+        with GATE.lock:
             self._machine.index = max(self._machine.index, index)
 
     @property
@@ -117,7 +116,7 @@ class Client:
         call = wire.WriteCall(machine=self._machine.name, method=method, payload=request.SerializeToString())
         # A forked process has the same id and the same numbers.
         call.client_id = f"{self._client_id}-{os.getpid()}"
-        with self._lock:
+        with GATE.lock:
             call.request_id = next(self._request_ids)
         return _decoded(self._call(call), reply, Applied.YES)
 

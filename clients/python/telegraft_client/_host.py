@@ -2,14 +2,17 @@
 
 import contextlib
 import math
+import os
 import re
 import threading
 import time
+from collections.abc import Iterator
 
 import grpc
 
 from . import _wire as wire
 from ._error import Applied, Error, of_rpc
+from ._forks import GATE
 from ._stream import Stream
 
 # The pause after the first failed attempt, and the longest one. Each is twice as long as the one before.
@@ -32,8 +35,33 @@ _CHANNEL = {
 }
 
 
+class _Connection:
+    """A channel, and its methods."""
+
+    # Never used, and never closed. With its last channel, grpc would shut down in the background, and a child that is
+    # forked meanwhile could not start it again.
+    _idle: grpc.Channel | None = None
+
+    def __init__(self, address: str, tls: grpc.ChannelCredentials | None) -> None:
+        _Connection._idle = _Connection._idle or grpc.insecure_channel(address)
+        options = list(_CHANNEL.items())
+        self.channel = grpc.secure_channel(address, tls, options) if tls else grpc.insecure_channel(address, options)
+        self.locate = _method(self.channel.unary_unary, "Locate", wire.MachineLocation)
+        self.write = _method(self.channel.unary_unary, "ClientRequest", wire.CallReply)
+        self.read = _method(self.channel.unary_unary, "ClientQuery", wire.CallReply)
+        self.open = _method(self.channel.stream_stream, "ClientStream", wire.StreamReply)
+        self.watch = _method(self.channel.unary_stream, "Watch", wire.Event, "Events")
+        self.stream: Stream | None = None
+        # The process in which a stream or a subscription has started threads.
+        self.streaming_process: int | None = None
+
+    def has_lost_threads(self) -> bool:
+        """Whether the process has forked without Python's hooks, which would have closed this connection."""
+        return self.streaming_process is not None and self.streaming_process != os.getpid()
+
+
 class Host:
-    """One host. Connects on first use, and again after the connection has broken."""
+    """One host. Connects on first use, and again after the connection has broken or the process has forked."""
 
     def __init__(self, address: str, token: str | None, tls: grpc.ChannelCredentials | None) -> None:
         if not re.fullmatch(r"[^/\s]+:\d+", address):
@@ -41,39 +69,39 @@ class Host:
         if token is not None and not re.fullmatch(r"[ -~]*", token):
             raise ValueError("the token must be ASCII text without a line break")
         self.address = address
-        options = list(_CHANNEL.items())
-        self._channel = grpc.secure_channel(address, tls, options) if tls else grpc.insecure_channel(address, options)
+        self._tls = tls
         self._metadata = [] if token is None else [("authorization", f"Bearer {token}")]
-        self._locate = _method(self._channel.unary_unary, "Locate", wire.MachineLocation)
-        self._write = _method(self._channel.unary_unary, "ClientRequest", wire.CallReply)
-        self._read = _method(self._channel.unary_unary, "ClientQuery", wire.CallReply)
-        self._open = _method(self._channel.stream_stream, "ClientStream", wire.StreamReply)
-        self._watch = _method(self._channel.unary_stream, "Watch", wire.Event, "Events")
-        self._lock = threading.Lock()
-        self._stream: Stream | None = None
+        self._connection: _Connection | None = None
+        self._is_closed = False
         self._failed_at = -math.inf
+        GATE.add(self)
 
     def locate(self, machine: str, deadline: float):
-        return self._unary(self._locate, wire.LocateMachine(machine=machine), deadline)
+        with self._attempt() as connection:
+            return self._unary(connection.locate, wire.LocateMachine(machine=machine), deadline)
 
     def send(self, call, streamed: bool, deadline: float):
-        if not streamed or call.ByteSize() > _STREAMED_BYTES_MAX:
-            return self._unary(self._write if isinstance(call, wire.WriteCall) else self._read, call, deadline)
-        with self._attempt():
-            with self._lock:
-                if self._stream is None or self._stream.end:
-                    self._stream = Stream(lambda calls: self._open(calls, metadata=self._metadata))
-                stream = self._stream
+        with self._attempt() as connection:
+            if not streamed or call.ByteSize() > _STREAMED_BYTES_MAX:
+                method = connection.write if isinstance(call, wire.WriteCall) else connection.read
+                return self._unary(method, call, deadline)
+            with GATE.lock:
+                if connection.stream is None or connection.stream.end:
+                    connection.streaming_process = os.getpid()
+                    connection.stream = Stream(lambda calls: connection.open(calls, metadata=self._metadata))
+                stream = connection.stream
             return stream.send(call, deadline)
 
     def watch(self, asked):
         """Opens a stream of events, which its `cancel` ends."""
-        with self._attempt():
-            return self._watch(asked, metadata=self._metadata)
+        with self._attempt() as connection:
+            connection.streaming_process = os.getpid()
+            return connection.watch(asked, metadata=self._metadata)
 
     def next_event(self, stream):
         """Waits for the next message of such a stream. Pings end the wait if the host is gone."""
-        with self._attempt():
+        with self._named():
+            self._check_threads()
             try:
                 return next(stream)
             except StopIteration:
@@ -102,17 +130,45 @@ class Host:
         return time.monotonic() - self._failed_at < _AVOIDED
 
     def close(self) -> None:
-        self._channel.close()
+        self._is_closed = True
+        self.disconnect()
+
+    def disconnect(self) -> None:
+        """Cancels the calls and streams that are under way. Their callers try again, unless the client is closed."""
+        with GATE.lock:
+            # Closing would wait for the threads.
+            if self._connection is not None and not self._connection.has_lost_threads():
+                connection, self._connection = self._connection, None
+                connection.channel.close()
 
     def _unary(self, method, request, deadline: float):
-        with self._attempt():
-            try:
-                return method(request, timeout=deadline - time.monotonic(), metadata=self._metadata)
-            except grpc.RpcError as failed:
-                raise of_rpc(failed) from None
+        try:
+            return method(request, timeout=deadline - time.monotonic(), metadata=self._metadata)
+        except grpc.RpcError as failed:
+            raise of_rpc(failed) from None
+
+    def _check_threads(self) -> None:
+        connection = self._connection
+        if connection is not None and connection.has_lost_threads():
+            message = (
+                "this process was forked without Python's fork hooks, after the client had opened a stream or a "
+                "subscription, so grpc cannot work in it: make the first call after the fork"
+            )
+            raise Error(grpc.StatusCode.FAILED_PRECONDITION, message, Applied.NO)
 
     @contextlib.contextmanager
-    def _attempt(self):
+    def _attempt(self) -> Iterator[_Connection]:
+        with GATE.attempt():
+            self._check_threads()
+            with GATE.lock:
+                if self._is_closed:
+                    raise Error(grpc.StatusCode.FAILED_PRECONDITION, "the client is closed", Applied.NO)
+                connection = self._connection = self._connection or _Connection(self.address, self._tls)
+            with self._named():
+                yield connection
+
+    @contextlib.contextmanager
+    def _named(self) -> Iterator[None]:
         """Names this host in errors that are not its answer."""
         try:
             yield
@@ -122,7 +178,7 @@ class Host:
             raise
         except ValueError as closed:
             # This is how grpc reports a closed channel.
-            raise Error(grpc.StatusCode.FAILED_PRECONDITION, "the client is closed", Applied.NO) from closed
+            raise Error(grpc.StatusCode.UNAVAILABLE, "the connection was closed", Applied.NO) from closed
 
 
 def _method(kind, name: str, reply, service: str = "Telegraft"):

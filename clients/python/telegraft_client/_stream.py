@@ -19,6 +19,8 @@ class Stream:
 
     def __init__(self, open_stream) -> None:
         self.end: Error | None = None
+        # Keeps the host alive while the threads run, so that a fork ends them even if the client was dropped.
+        self._open_stream = open_stream
         self._changed = threading.Condition()
         self._ids = itertools.count(1)
         self._unsent: dict = {}

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 import grpc
 
 from ._error import Applied, Error, is_transient
+from ._forks import GATE
 from ._host import PAUSES
 
 if TYPE_CHECKING:
@@ -116,7 +117,7 @@ class Subscription(Generic[Item]):
                 except Error as error:
                     if error.reason == "OTHER_ORIGIN":
                         # The client's index may belong to the other log too, and reads would wait for it.
-                        with self._client._lock:
+                        with GATE.lock:
                             self._client._machine.index = _index_of(error.metadata.get("index", ""))
                         self._origin = error.metadata.get("origin", "")
                     elif error.reason in ("POSITION_TOO_OLD", "POSITION_AHEAD"):

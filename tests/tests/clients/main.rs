@@ -149,6 +149,12 @@ async fn the_python_library_applies_each_write_once() -> Result<()> {
     project.write_example(&cluster, "python", "example.py")?;
     assert_eq!(project.run(&python, &["example.py"]).await?, EXAMPLE_OUTPUT);
 
+    let hosts = addresses(&cluster);
+    let create = ["machine", "create", "forks", "--module", "beacon.wasm", "--host", &hosts[0]];
+    project.run(host::binary()?, &create).await?;
+    let forks = ["-c", include_str!("forks.py")].into_iter().chain(hosts.iter().map(String::as_str));
+    project.run(&python, &forks.collect::<Vec<_>>()).await?;
+
     fs::write(project.path("driver.py"), include_str!("driver.py"))?;
     let driver = Driver::process(&mut project.command(&python, &["driver.py"]))?;
     checks::all(&driver, &mut cluster).await?;
