@@ -5,6 +5,9 @@ tls: { hostsSecret: hosts, clientSecret: client }
 access: { adminTokenSecret: admin }
 settings: { raft.heartbeat: 100ms, raft.pre_vote: true, snapshots.entries: 1000000 }
 env: [{ name: AWS_SECRET_ACCESS_KEY, valueFrom: { secretKeyRef: { name: backups, key: secret } } }]
+volumes: [{ name: cas, configMap: { name: cas } }]
+volumeMounts: [{ name: cas, mountPath: /run/cas }]
+listenAddress: 0.0.0.0
 storage: { size: 100Gi, className: fast }
 networkPolicy: { clients: [], monitoring: [{ namespaceSelector: { matchLabels: { team: monitoring } } }] }
 antiAffinity: preferred

@@ -23,6 +23,17 @@ tls:
   # Only with the setting tls.require_client_cert: the secret with client.pem and client.key, for the job and for commands
   # in the hosts' pods.
   clientSecret: ""
+  # Instead of hostsSecret: cert-manager issues and renews the certificates. It must be installed.
+  certManager:
+    enabled: false
+    # The issuers for the client port and for the peer port, in the form of a certificate's `issuerRef`. For one that is
+    # empty, the chart creates a CA. The CA of the peers must sign nothing else.
+    clientIssuer: {}
+    peerIssuer: {}
+    # The secret with the CAs to trust, as client-ca.pem and peer-ca.pem. Empty: the ca.crt that the issuers provide.
+    caSecret: ""
+    # Further names at which clients reach the hosts.
+    dnsNames: []
 
 access:
   # The secret whose key `token` has the admin token. With it, calls need credentials.
@@ -33,6 +44,13 @@ settings: {}
 
 # Further environment variables of the hosts, in the form of a container's `env`; for example credentials of S3.
 env: []
+
+# Further volumes of the hosts' pods, and where they are mounted, in the form of a pod's `volumes` and `volumeMounts`.
+volumes: []
+volumeMounts: []
+
+# The IP address on which hosts listen. `::` stands for all addresses of IPv6 and IPv4, `0.0.0.0` for those of IPv4.
+listenAddress: "::"
 
 # Each host's volume. Neither `helm uninstall` nor fewer replicas delete it.
 storage:

@@ -1,5 +1,6 @@
 {{- $name := include "telegraft.name" . }}
-{{- $scheme := ternary "HTTP" "HTTPS" (empty .Values.tls.hostsSecret) }}
+{{- $scheme := ternary "HTTP" "HTTPS" (empty (include "telegraft.hasTls" .)) }}
+{{- $listen := ternary "0.0.0.0" "[::]" (eq (toString .Values.listenAddress) "0.0.0.0") }}
 {{- $domain := include "telegraft.domain" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -57,11 +58,11 @@ spec:
             - name: TELEGRAFT_CLUSTER
               value: {{ $name | quote }}
             - name: TELEGRAFT_CLIENT_LISTEN
-              value: 0.0.0.0:7400
+              value: "{{ $listen }}:7400"
             - name: TELEGRAFT_PEER_LISTEN
-              value: 0.0.0.0:7401
+              value: "{{ $listen }}:7401"
             - name: TELEGRAFT_HTTP_LISTEN
-              value: 0.0.0.0:7402
+              value: "{{ $listen }}:7402"
             - name: TELEGRAFT_CLIENT_ADDRESS
               value: $(POD_NAME).{{ $domain }}:7400
             - name: TELEGRAFT_PEER_ADDRESS
@@ -110,9 +111,15 @@ spec:
             - { name: data, mountPath: /var/lib/telegraft }
             - { name: tmp, mountPath: /tmp }
             {{- include "telegraft.secretMounts" . | indent 12 }}
+            {{- with .Values.volumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - { name: tmp, emptyDir: {} }
         {{- include "telegraft.secretVolumes" (dict "root" . "isHost" true) | indent 8 }}
+        {{- with .Values.volumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: data

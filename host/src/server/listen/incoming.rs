@@ -118,7 +118,9 @@ impl Incoming {
                 socket = self.listener.accept(), if self.handshakes.have_room(&self.port) => socket,
             };
             match socket {
-                Ok((stream, address)) => {
+                Ok((stream, mut address)) => {
+                    // A listener on `[::]` reports a client of IPv4 as `::ffff:10.0.0.1`.
+                    address.set_ip(address.ip().to_canonical());
                     self.make_room().await;
                     if let Some(place) = self.port.admit() {
                         // Replies are small and must not wait for each other. If the socket has already failed, reading

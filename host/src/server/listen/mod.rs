@@ -73,9 +73,15 @@ pub type Stopped = watch::Receiver<()>;
 ///
 /// Fails if the address is in use or does not belong to this computer.
 pub async fn bind(address: SocketAddr, key: &str) -> anyhow::Result<TcpListener> {
-    let listener = TcpListener::bind(address)
-        .await
-        .with_context(|| format!("cannot listen on {address} ({key}): is another process using it?"))?;
+    let listener = match TcpListener::bind(address).await {
+        // `[::]` stands for all addresses, also on a system without IPv6.
+        Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) && address.ip().is_unspecified() => {
+            TcpListener::bind((std::net::Ipv4Addr::UNSPECIFIED, address.port())).await
+        }
+        bound => bound,
+    };
+    let listener =
+        listener.with_context(|| format!("cannot listen on {address} ({key}): is another process using it?"))?;
     // Connections inherit the system's probes. Over HTTP/1.1, only they notice that the client of an idle stream has vanished.
     let socket = listener.as_fd().try_clone_to_owned().map(|copy| TcpSocket::from_std_stream(copy.into()));
     socket.and_then(|socket| socket.set_keepalive(true)).with_context(|| format!("cannot set up {address} ({key})"))?;
