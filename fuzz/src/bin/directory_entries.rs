@@ -120,7 +120,7 @@ fn host(u: &mut Unstructured<'_>) -> Result<HostRecord> {
         peer_address: format!("a:{}", u.int_in_range(4..=9)?),
         state: u.int_in_range(0..=5)?,
         version: String::new(),
-        level: u.int_in_range(0..=FEATURE_LEVEL)?,
+        level: u.int_in_range(9..=FEATURE_LEVEL)?,
         zone: u.choose(&["", "x", "y"])?.to_string(),
         certificate_name: u.choose(&["", "m", "n"])?.to_string(),
     })

@@ -4,8 +4,7 @@
 //! A hash is the first 16 bytes of the SHA-256 of the table's name and the row's values. Each value is a byte for its type, its
 //! length as `u64`, and its bytes. Numbers are big-endian, and the sum wraps.
 //!
-//! Earlier versions do not know the checksum, but each of their commits replaces the row of `head`. A trigger then sets the
-//! checksum to NULL, so that the next start computes it again.
+//! A new file has the checksum NULL, and the next start computes it. The trigger's definition counts in the sum of every file.
 
 use rusqlite::{Connection, OptionalExtension as _, Params, ToSql, types::ValueRef};
 use telegraft_ports::Digest;

@@ -12,7 +12,7 @@ use telegraft_raft::NodeId;
 
 use crate::{
     certificates::name_to_record,
-    placement::{PLACEMENT_LEVEL, balance, place_all, place_new, place_one},
+    placement::{balance, place_all, place_new, place_one},
     resumption,
     state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, State, StoredModule},
     webhooks,
@@ -22,26 +22,8 @@ use crate::{
 /// of its hosts understand, so that hosts of two versions keep equal replicas. Raise it with each new command or field
 /// that older versions do not know.
 pub const FEATURE_LEVEL: u32 = 10;
-/// The feature level from which on the directory keeps the machines' modules.
-pub const MODULES_LEVEL: u32 = 2;
-/// The feature level from which on logs are compacted, because all hosts can fetch snapshots.
-pub const SNAPSHOTS_LEVEL: u32 = 3;
-/// The feature level from which on a machine can move to another engine while the cluster serves.
-pub const ENGINES_LEVEL: u32 = 4;
-/// The feature level from which on the directory's log is compacted, and modules that no machine needs are removed.
-pub const COMPACTION_LEVEL: u32 = 5;
 /// The feature level from which on a checkpoint names the voters, so that the reports of learners do not count.
 pub const VOTERS_LEVEL: u32 = 10;
-/// The feature level from which on replicas can be balanced, and `main` has as many voters as the directory.
-pub const BALANCE_LEVEL: u32 = 5;
-/// The feature level from which on a machine can take the place of another one, such as `main`.
-pub const REPLACEMENT_LEVEL: u32 = 6;
-/// The feature level from which on entries name their caller, and the directory has tokens, roles, webhooks and the audit log.
-/// Level 7 has no features of its own.
-pub const ACCESS_LEVEL: u32 = 8;
-/// The feature level from which on a change of a host can have a condition, the voters of the directory and of `main` stay in
-/// different zones, and the cluster has default limits.
-pub const CONDITIONS_LEVEL: u32 = 9;
 
 /// Maximum number of voters of the directory's own group.
 const DIRECTORY_REPLICAS: u32 = 5;
@@ -49,8 +31,6 @@ const DIRECTORY_REPLICAS: u32 = 5;
 const REPLICAS_DEFAULT: u32 = 3;
 /// Maximum number of machines in a cluster. Each host knows all of them.
 pub const MACHINES_MAX: usize = 10_000;
-/// The same below [`MODULES_LEVEL`].
-const MACHINES_MAX_BEFORE: usize = 1_000;
 /// Maximum size of a module, in bytes: the most that a machine takes.
 const MODULE_BYTES_MAX: u64 = 256 << 20;
 /// Maximum id that a host may request.
@@ -109,9 +89,8 @@ fn found_cluster(state: &mut State, found: FoundCluster) -> Outcome {
     if !state.cluster_id.is_empty() {
         return refuse(Code::AlreadyExists, format!("the cluster {} exists already", state.name));
     }
-    let listed = u32::try_from(hosts.len()).unwrap_or(u32::MAX);
     // This version's own level must not count: a host that joins later replays this command with another version.
-    let level = hosts.iter().find(|host| host.id == founder).map_or(1, |host| host.level);
+    let level = hosts.iter().find(|host| host.id == founder).map_or(0, |host| host.level);
     (state.cluster_id, state.name, state.level) = (cluster_id, name, level);
     for host in hosts {
         let joins = if host.id == founder { HostState::Active } else { HostState::Invited };
@@ -129,11 +108,7 @@ fn found_cluster(state: &mut State, found: FoundCluster) -> Outcome {
         group: MAIN_GROUP,
         name: MAIN_NAME.to_owned(),
         // Other hosts may join later.
-        replicas: if level < BALANCE_LEVEL {
-            listed.clamp(REPLICAS_DEFAULT, DIRECTORY_REPLICAS)
-        } else {
-            DIRECTORY_REPLICAS
-        },
+        replicas: DIRECTORY_REPLICAS,
         first_voters,
         voters,
         ..MachineRecord::default()
@@ -179,13 +154,7 @@ fn admit(state: &mut State, host: HostRecord) -> Outcome {
     if now != before {
         place_all(state);
     }
-    let level = state.level.max(state.lowest_level());
-    let moves_replicas =
-        [PLACEMENT_LEVEL, CONDITIONS_LEVEL].iter().any(|first| state.level < *first && level >= *first);
-    state.level = level;
-    if moves_replicas {
-        place_all(state);
-    }
+    state.level = state.level.max(state.lowest_level());
     Ok(reply.into())
 }
 
@@ -259,14 +228,11 @@ fn set_host_state(state: &mut State, set: &SetHostState) -> Outcome {
 fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
     let CreateMachine { name, replicas, founder, restored, down } = create;
     check_name(&name)?;
-    if founder != 0 && state.level < SNAPSHOTS_LEVEL {
-        return refuse(Code::FailedPrecondition, "a machine can be restored when all hosts run this version");
-    }
     if founder != 0 && state.host(founder).is_none() {
         return refuse(Code::NotFound, format!("there is no host {founder}, which has the backup's files"));
     }
     let is_active = |id| state.hosts.get(&id).is_some_and(|host| host.state() == HostState::Active);
-    if founder != 0 && state.level >= PLACEMENT_LEVEL && !is_active(founder) {
+    if founder != 0 && !is_active(founder) {
         return refuse(
             Code::FailedPrecondition,
             format!("host {founder} gets no replicas: restore through another host"),
@@ -278,15 +244,17 @@ fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
     if state.machine(&name).is_some() {
         return refuse(Code::AlreadyExists, format!("the machine {name} already exists"));
     }
-    let max = if state.level >= MODULES_LEVEL { MACHINES_MAX } else { MACHINES_MAX_BEFORE };
-    if state.machines.len() > max {
-        return refuse(Code::ResourceExhausted, format!("a cluster has at most {max} machines: drop one first"));
+    if state.machines.len() > MACHINES_MAX {
+        return refuse(
+            Code::ResourceExhausted,
+            format!("a cluster has at most {MACHINES_MAX} machines: drop one first"),
+        );
     }
     let group = state.last_group + 1;
     state.last_group = group;
     let replicas = if replicas == 0 { REPLICAS_DEFAULT } else { replicas };
     // The host with the backup's files keeps the replica that it begins with.
-    let voters = if founder == 0 || state.level < PLACEMENT_LEVEL { Vec::new() } else { vec![founder] };
+    let voters = if founder == 0 { Vec::new() } else { vec![founder] };
     state.put_machine(MachineRecord { group, name, replicas, restored, voters, ..MachineRecord::default() });
     place_new(state, group, &down);
     let Some(placed) = state.machines.get(&group) else { return Ok(Bytes::new()) };
@@ -320,10 +288,6 @@ fn rename_machine(state: &mut State, rename: RenameMachine) -> Outcome {
         );
     }
     match state.machine(&to).map(|machine| machine.group) {
-        Some(_) if replace && state.level < REPLACEMENT_LEVEL => {
-            let message = "a machine can be replaced when all hosts of the cluster run this version";
-            return refuse(Code::FailedPrecondition, message);
-        }
         Some(old) if replace && old != group => state.drop_machine(old),
         Some(_) => return refuse(Code::AlreadyExists, format!("the machine {to} already exists")),
         None => {}

@@ -46,10 +46,7 @@ mod webhooks;
 pub use access::{Access, GRANTS_MAX, kind_name};
 pub use actions::limits_detail;
 pub use audit::{AUDIT_RECORDS_MAX, AuditLog, DONE};
-pub use commands::{
-    ACCESS_LEVEL, BALANCE_LEVEL, COMPACTION_LEVEL, CONDITIONS_LEVEL, ENGINES_LEVEL, FEATURE_LEVEL, MACHINES_MAX,
-    MODULES_LEVEL, REPLACEMENT_LEVEL, SNAPSHOTS_LEVEL, VOTERS_LEVEL, bad_name,
-};
+pub use commands::{FEATURE_LEVEL, MACHINES_MAX, VOTERS_LEVEL, bad_name};
 pub use hosts::{Duty, GroupMembers, NotMember, RefusedChange, Stored};
 pub use machine::{Directory, command, command_by};
 pub use members::{Leader, Members, Step, first_leader};

@@ -23,7 +23,7 @@ use telegraft_raft::{Entry, EntryKind, Index, Snapshot, SnapshotMeta, Storage};
 use crate::{
     actions,
     checksum::Checksum,
-    commands::{self, ACCESS_LEVEL, FEATURE_LEVEL},
+    commands::{self, FEATURE_LEVEL},
     modules::ModuleFiles,
     state::{State, StoredModule},
 };
@@ -50,6 +50,9 @@ const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS webhooks (id INTEGER PRIMARY KEY, record BLOB NOT NULL) STRICT;
 ";
 
+/// The feature level of the first release with a directory. Lower ones had other rules, which this version lacks.
+const RELEASED_LEVEL: u32 = 9;
+
 /// Bytes of the log that are read at once to find a module.
 const READ_BYTES: u64 = 4 << 20;
 
@@ -62,7 +65,7 @@ pub fn command(body: Body) -> Command {
     command_by(None, body)
 }
 
-/// Like [`command()`], with the actor for the audit log. Hosts below [`ACCESS_LEVEL`] halt at a command that has one.
+/// Like [`command()`], with the actor for the audit log.
 #[must_use]
 pub fn command_by(actor: Option<Actor>, body: Body) -> Command {
     let payload = DirectoryCommand { body: Some(body), actor }.encode_to_vec().into();
@@ -107,17 +110,6 @@ impl Directory {
         }
         let checksum = Checksum::verify(&file).map_err(fault)?.ok_or_else(|| damaged(": its checksum is wrong"))?;
         let (applied, state, restored_from) = load(&file).map_err(fault)?;
-        // Versions below `ACCESS_LEVEL` leave this row alone, and would have skipped changes such as a token's revocation.
-        let written: Option<i64> =
-            file.query_row("SELECT applied FROM writer", [], |row| row.get(0)).optional().map_err(fault)?;
-        if state.level >= ACCESS_LEVEL && written != Some(applied.cast_signed()) {
-            return Err(MachineFault::new(format!(
-                "a version that is too old for this cluster has changed {}, so its tokens and roles may be outdated. If a \
-                 majority of the other hosts is up, move this host's data folder away and keep it, start the host with an \
-                 empty one, and run `telegraft cluster replace` with its id",
-                path.display()
-            )));
-        }
         check_level(&state)?;
         let modules = ModuleFiles::of(folder);
         on_change(&state);
@@ -164,7 +156,7 @@ impl Directory {
         self.modules.keep_only(&self.state.modules);
     }
 
-    /// Writes the files of modules that only the directory's log has: earlier versions left the bytes there.
+    /// Writes the files of modules that are missing, as far as the directory's log has their bytes.
     ///
     /// # Errors
     ///
@@ -205,6 +197,7 @@ impl Directory {
             };
             let meta = restored_from.as_ref().map(encode_meta);
             rows.put(("head", "id"), &0, params![applied.cast_signed(), head.encode_to_vec(), meta])?;
+            // The release with feature level 9 refuses a file without this, and a host may return to it during an upgrade.
             rows.put(("writer", "id"), &0, params![applied.cast_signed()])?;
             let checksum = rows.checksum;
             checksum.store(&transaction)?;
@@ -260,6 +253,7 @@ impl Machine for Directory {
             outcomes.push(outcome);
             applied = entry.index;
         }
+        check_released(&next)?;
         self.modules.sync(written.iter())?;
         if applied > self.applied {
             self.save(next, applied, self.restored_from.clone())?;
@@ -302,10 +296,21 @@ impl Machine for Directory {
 /// Refuses a state of which this version would keep only the parts that it knows.
 fn check_level(state: &State) -> Result<(), MachineFault> {
     if state.level <= FEATURE_LEVEL {
-        return Ok(());
+        return check_released(state);
     }
     Err(MachineFault::new(
         "this cluster uses features that only a newer version of Telegraft has: run that version on this host",
+    ))
+}
+
+/// Refuses a state to which this version would apply commands differently than the cluster's other hosts have.
+fn check_released(state: &State) -> Result<(), MachineFault> {
+    if !(1..RELEASED_LEVEL).contains(&state.level) {
+        return Ok(());
+    }
+    Err(MachineFault::new(
+        "a version of Telegraft that was never released has created this cluster: run that version again, take backups, and \
+         restore them in a new cluster",
     ))
 }
 
@@ -333,9 +338,7 @@ fn apply(state: &mut State, entry: &Entry) -> Option<(Outcome, Option<StoreModul
     let chunk = if let Some(Body::StoreModule(chunk)) = &inner.body { Some(chunk.clone()) } else { None };
     let before = state.clone();
     let mut outcome = commands::apply(state, inner.clone())?;
-    if let Ok(reply) = &mut outcome
-        && state.level >= ACCESS_LEVEL
-    {
+    if let Ok(reply) = &mut outcome {
         actions::record(&before, state, inner, command.time_us, reply);
     }
     let is_stored = outcome.is_ok();
@@ -389,7 +392,6 @@ fn save_hosts(rows: &mut Rows<'_>, old: &State, new: &State) -> rusqlite::Result
 
 /// Writes new and changed modules, and deletes removed ones.
 fn save_modules(rows: &mut Rows<'_>, old: &State, new: &State) -> rusqlite::Result<()> {
-    // Earlier versions do not know the second table, and may open the file again.
     let (modules, retired) = (("modules", "digest"), ("retired", "digest"));
     for change in old.modules.diff(&new.modules) {
         let (digest, module) = match change {

@@ -6,13 +6,7 @@ use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 use telegraft_proto::internal::{HostRecord, HostState, MachineRecord};
 use telegraft_raft::NodeId;
 
-use crate::{
-    commands::CONDITIONS_LEVEL,
-    state::{State, has_replica, is_everywhere},
-};
-
-/// The feature level from which on a machine has replicas only on the hosts that vote. Before, all other hosts followed.
-pub(crate) const PLACEMENT_LEVEL: u32 = 4;
+use crate::state::{State, has_replica, is_everywhere};
 
 /// Recomputes the placement of all machines after a change of the hosts.
 pub(crate) fn place_all(state: &mut State) {
@@ -59,7 +53,6 @@ fn place(state: &mut State, group: u64, votes: &mut BTreeMap<NodeId, usize>, dow
     }
     // All hosts have these replicas, so their votes move without a copy.
     while is_everywhere(machine)
-        && state.level >= CONDITIONS_LEVEL
         && let Some((from, to)) = best_move(state, &voters).filter(|(from, to)| spreads(state, &voters, (*from, *to)))
     {
         voters.retain(|voter| *voter != from);
@@ -68,7 +61,7 @@ fn place(state: &mut State, group: u64, votes: &mut BTreeMap<NodeId, usize>, dow
     voters.sort_unstable();
     // All hosts have the directory and `main`: those that do not vote are learners. A host that drains also keeps its other
     // replicas as learners, because it may be resumed soon.
-    let is_everywhere = is_everywhere(machine) || state.level < PLACEMENT_LEVEL;
+    let is_everywhere = is_everywhere(machine);
     let follows = |host: &&Arc<HostRecord>| match host.state() {
         _ if voters.contains(&host.id) => false,
         HostState::Active => is_everywhere,
@@ -145,7 +138,7 @@ mod tests {
     use super::*;
 
     fn state_of(zones: &[&str], replicas: u32) -> State {
-        let mut state = State { level: PLACEMENT_LEVEL, ..State::default() };
+        let mut state = State::default();
         for (id, zone) in (1..).zip(zones) {
             let zone = (*zone).to_owned();
             state.put_host(HostRecord { id, zone, state: HostState::Active.into(), ..HostRecord::default() });
@@ -210,9 +203,6 @@ mod tests {
         assert_eq!(members(&state), (vec![2, 3, 4], vec![1]));
         set(&mut state, 1, HostState::Active);
         assert_eq!(members(&state), (vec![2, 3, 4], vec![]));
-        state.level = PLACEMENT_LEVEL - 1;
-        place_all(&mut state);
-        assert_eq!(members(&state), (vec![2, 3, 4], vec![1]), "an older version would have it everywhere");
     }
 
     #[test]
@@ -223,7 +213,7 @@ mod tests {
 
     #[test]
     fn the_voters_of_main_stay_in_different_zones_when_hosts_come_and_go() {
-        let mut state = State { level: CONDITIONS_LEVEL, ..state_of(&["a", "a", "b"], 5) };
+        let mut state = state_of(&["a", "a", "b"], 5);
         let zones = |state: &State| members(state).0.iter().map(|id| &*state.hosts[id].zone).collect::<String>();
         for (id, zone, expected) in [(4, "c", "abc"), (5, "b", "aabcb")] {
             state.put_host(HostRecord { id, zone: zone.to_owned(), ..HostRecord::default() });

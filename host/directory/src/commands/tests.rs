@@ -140,8 +140,6 @@ fn a_machine_can_take_the_place_of_another_one_and_of_main() {
     assert_eq!(state.machine("orders").unwrap().group, 2);
 
     assert_eq!(refused(replace(&mut state, "main", "old")).0, Code::FailedPrecondition);
-    let old = State { level: REPLACEMENT_LEVEL - 1, ..state.clone() };
-    assert_eq!(refused(replace(&mut old.clone(), "orders", "main")).0, Code::FailedPrecondition);
     let reply = replace(&mut state, "orders", "main").unwrap();
     let main = MachineRecord::decode(reply).unwrap();
     assert_eq!((main.group, &main.voters[..], state.machine("").unwrap().group), (2, &[1, 2][..], 2));

@@ -83,7 +83,7 @@ fn a_module_is_stored_in_chunks() {
     assert_eq!(outcomes.iter().map(Result::is_ok).collect::<Vec<_>>(), [false, true, true]);
     drop(directory);
 
-    // The files of modules that earlier versions left in the log are written at the start.
+    // The files of modules that are missing are written from the log at the start.
     std::fs::remove_file(files.path(&Digest::of(MODULE))).unwrap();
     let (directory, seen) = open(folder.path());
     assert!(seen.lock().unwrap().offers_module(&Digest::of(MODULE)));
@@ -163,13 +163,14 @@ fn changes_are_in_the_audit_log_and_refused_ones_are_not() {
 }
 
 #[test]
-fn a_file_that_an_older_version_has_advanced_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let (mut directory, _) = open(folder.path());
-    directory.apply(&entries()).unwrap();
-    directory.file.execute("INSERT OR REPLACE INTO head SELECT 0, 9, state, restored_from FROM head", []).unwrap();
-    drop(directory);
-    assert!(Directory::open(folder.path(), |_| {}).is_err_and(|fault| fault.to_string().contains("too old")));
+fn a_cluster_of_a_level_before_the_first_release_is_refused() {
+    for (level, is_refused) in [(RELEASED_LEVEL - 1, true), (RELEASED_LEVEL, false)] {
+        let folder = tempfile::tempdir().unwrap();
+        let hosts = vec![HostRecord { level, ..host(1) }];
+        let found = FoundCluster { cluster_id: "c".into(), name: "n".into(), hosts, founder: 1 };
+        let applied = open(folder.path()).0.apply(&[entry(1, Body::FoundCluster(found))]);
+        assert_eq!(applied.is_err_and(|fault| fault.to_string().contains("never released")), is_refused);
+    }
 }
 
 /// Whether the directory in a folder is found to be damaged. Otherwise it must have this state.
@@ -218,21 +219,6 @@ fn a_lost_or_outdated_row_is_noticed() {
         fs::write(&path, &bytes).unwrap();
         Connection::open(&path).unwrap().execute(change, []).unwrap();
         assert!(is_damaged(folder.path(), &state), "{change}");
-    }
-}
-
-#[test]
-fn a_file_that_a_version_without_checksums_has_written_gets_one() {
-    let folder = tempfile::tempdir().unwrap();
-    let ((bytes, mut state), path) = (written(folder.path()), Directory::file(folder.path()));
-    state.modules[&Digest::of(MODULE)].retired = 0;
-    let commit = "DELETE FROM retired; INSERT OR REPLACE INTO head SELECT * FROM head;";
-    for before in ["", "DROP TRIGGER unchecked; DROP TABLE checksum;"] {
-        fs::write(&path, &bytes).unwrap();
-        Connection::open(&path).unwrap().execute_batch(&format!("{before}{commit}")).unwrap();
-        assert!(!is_damaged(folder.path(), &state));
-        Connection::open(&path).unwrap().execute("DELETE FROM hosts", []).unwrap();
-        assert!(is_damaged(folder.path(), &state));
     }
 }
 

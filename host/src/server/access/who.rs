@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, sync::Arc};
 
 use prost::Message as _;
-use telegraft_directory::{ACCESS_LEVEL, Access, BUILT_IN_ROLES, Grant, MAIN_NAME, Permission};
+use telegraft_directory::{Access, BUILT_IN_ROLES, Grant, MAIN_NAME, Permission};
 use telegraft_ports::cut;
 use telegraft_proto::internal::{Actor, Caller, Identity, caller::Kind};
 use tonic::{
@@ -101,11 +101,6 @@ impl Who {
         Some(Actor { address: address.map_or(actor.address, |address| address.to_string()), ..actor })
     }
 
-    /// The caller, for a command of the directory. `None` while some host would not understand it.
-    pub fn actor_in(&self, host: &HostState) -> Option<Actor> {
-        self.actor().filter(|_| host.directory.current().level >= ACCESS_LEVEL)
-    }
-
     /// The caller's own grants, and those of everyone.
     pub fn grants<'a>(&'a self, settings: &'a AccessSettings) -> impl Iterator<Item = &'a String> {
         self.identity().into_iter().flat_map(|identity| &identity.grants).chain(&settings.anonymous)
@@ -162,7 +157,7 @@ impl Who {
         let here = grants.filter(|grant| Scope::Machine(machine).is_within(*grant));
         let mut roles: Vec<String> = here.map(|grant| grant.role.to_owned()).collect();
         let identity = self.identity();
-        if (identity.is_none() && roles.is_empty()) || host.directory.current().level < ACCESS_LEVEL {
+        if identity.is_none() && roles.is_empty() {
             return Ok(None);
         }
         roles.sort_unstable();

@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use telegraft_directory::{ACCESS_LEVEL, BUILT_IN_ROLES, command_by};
+use telegraft_directory::{BUILT_IN_ROLES, command_by};
 use telegraft_proto::{
     internal::{AccessKind, AccessRecord, Actor, AuditRecord, RemoveAccess, directory_command::Body},
     v1::{
@@ -48,11 +48,6 @@ pub struct AccessService {
 impl AccessService {
     /// Has the directory make a change, and waits until this host has applied it.
     pub(super) async fn change(&self, who: &Who, body: Body, timeout: Option<Duration>) -> Result<(), Refusal> {
-        if self.host.directory.current().level < ACCESS_LEVEL {
-            let message =
-                "tokens, roles, signers and webhooks can be changed when all hosts of the cluster run this version";
-            return Err(Refusal::new(Cause::NotChanged, message));
-        }
         let deadline = self.directory.deadline(timeout);
         let (index, _) = self.directory.submit(command_by(who.actor(), body), deadline).await?;
         let mut directory = self.host.directory.subscribe();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_directory::{ACCESS_LEVEL, Permission};
+use telegraft_directory::Permission;
 use telegraft_machine::{AlarmKey, MachineReader};
 use telegraft_ports::MachineFault;
 use telegraft_proto::{
@@ -18,12 +18,7 @@ use super::{
     client::Calls,
     request::{read_blocking, timeout},
 };
-use crate::server::{
-    access::who::Who,
-    calls::writes::Writes,
-    machines::Machines,
-    state::refusal::{Cause, Refusal},
-};
+use crate::server::{access::who::Who, calls::writes::Writes, machines::Machines, state::refusal::Refusal};
 
 /// Default and maximum number of alarms on a page. The default is also the most that are read at once, with their payloads.
 const PAGE: usize = 100;
@@ -74,11 +69,6 @@ impl Alarms for AlarmsService {
         if name.len() > NAME_BYTES_MAX || name.contains(char::is_control) {
             let message = format!("the name of an alarm has at most {NAME_BYTES_MAX} bytes, and no control characters");
             return Err(Refusal::bad_call(message).into());
-        }
-        // Hosts of older versions would halt at the entry.
-        if host.directory.current().level < ACCESS_LEVEL {
-            let message = "machines can have alarms when all hosts of the cluster run this version";
-            return Err(Refusal::new(Cause::NotChanged, message).into());
         }
         let calls = Calls(self.machines.named(&machine).await?);
         calls.check_not_halted()?;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use prost::Message as _;
-use telegraft_directory::{ACCESS_LEVEL, DONE, MAIN_NAME, command, command_by};
+use telegraft_directory::{DONE, MAIN_NAME, command, command_by};
 use telegraft_ports::{chain, cut};
 use telegraft_proto::internal::{Actor, AuditRecord, BeginAction, EndAction, directory_command::Body};
 
@@ -46,7 +46,7 @@ impl Action<'_> {
         work: impl Future<Output = Result<T, Refusal>>,
     ) -> Result<T, Refusal> {
         let is_named = self.who.identity().is_some() || host.settings.access.required;
-        let actor = self.who.actor().filter(|_| is_named && host.directory.current().level >= ACCESS_LEVEL);
+        let actor = self.who.actor().filter(|_| is_named);
         if actor.is_none() {
             return work.await;
         }

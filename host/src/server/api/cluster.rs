@@ -128,7 +128,7 @@ impl Cluster for ClusterService {
 
     async fn change_host(&self, request: Request<ChangeHost>) -> Result<Response<ChangedHost>, Status> {
         let deadline = deadline(&self.host.settings, timeout(request.metadata()));
-        let hosts = self.hosts.by(Who::of(request.extensions()).actor_in(&self.host));
+        let hosts = self.hosts.by(Who::of(request.extensions()).actor());
         let ChangeHost { host_id, change, continues } = request.into_inner();
         let change = match WireChange::try_from(change) {
             Ok(WireChange::Drain) => Change::Drain,
@@ -153,7 +153,7 @@ impl Cluster for ClusterService {
 
     async fn balance(&self, request: Request<BalanceMachines>) -> Result<Response<BalancedMachines>, Status> {
         let deadline = deadline(&self.host.settings, timeout(request.metadata()));
-        let hosts = self.hosts.by(Who::of(request.extensions()).actor_in(&self.host));
+        let hosts = self.hosts.by(Who::of(request.extensions()).actor());
         let moving = hosts.balance(&self.machines.members_now(deadline).await?, deadline).await?;
         Ok(Response::new(BalancedMachines { moving }))
     }

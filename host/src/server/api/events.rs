@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
-use telegraft_directory::{ACCESS_LEVEL, Permission};
+use telegraft_directory::Permission;
 use telegraft_machine::{Live, Position, Selected, Subscription, Value, WATCHED_TABLES_MAX, Window, can_be_watched};
 use telegraft_proto::{
     internal::{Command, SetEvents, command::Body},
@@ -23,7 +23,7 @@ use crate::{
         access::who::Who,
         calls::writes::Writes,
         machines::Machines,
-        state::refusal::{Applied, Cause, Refusal},
+        state::refusal::{Applied, Refusal},
     },
     settings::{format_duration, format_size},
 };
@@ -83,10 +83,6 @@ impl Events for EventsService {
         let timeout = timeout(request.metadata());
         let ConfigureEvents { machine, events_bytes, events_age_us, add_tables, remove_tables } = request.into_inner();
         let set = SetEvents { events_bytes, events_age_us, add_tables, remove_tables };
-        if host.directory.current().level < ACCESS_LEVEL {
-            let message = "not all hosts of the cluster know events yet: upgrade the remaining hosts";
-            return Err(Refusal::new(Cause::NotChanged, message).into());
-        }
         let calls = Calls(self.machines.named_for_calls(&machine).await?);
         let deadline = calls.writes.deadline(timeout);
         check_settings(&set, &settings(&calls, Consistency::Linearizable, 0, deadline).await?.tables)?;

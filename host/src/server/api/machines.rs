@@ -7,9 +7,7 @@ use std::{
 };
 
 use prost::Message as _;
-use telegraft_directory::{
-    ACCESS_LEVEL, CONDITIONS_LEVEL, DIRECTORY_GROUP, Permission, command_by, has_replica, limits_detail,
-};
+use telegraft_directory::{DIRECTORY_GROUP, Permission, command_by, has_replica, limits_detail};
 use telegraft_machine::{HistoryPart, HistoryRecord, Limits};
 use telegraft_proto::{
     WARNING_METADATA,
@@ -87,7 +85,7 @@ impl MachinesService {
             Change::RenameMachine(rename) => (rename.name.clone(), rename.to.clone()),
             _ => Default::default(),
         };
-        let command = command_by(who.actor_in(&self.machines.shared().host), body);
+        let command = command_by(who.actor(), body);
         match self.directory.submit(command, self.directory.deadline(timeout)).await {
             Ok((_, reply)) => MachineRecord::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e)),
             Err(refusal) => Err(match refusal.cause.code() {
@@ -141,12 +139,11 @@ impl MachinesService {
         directory.until_current(host, self.directory.deadline(timeout)).await
     }
 
-    /// The hosts that a new machine should avoid, if all hosts understand that.
+    /// The hosts that a new machine should avoid.
     fn hosts_down(&self) -> Vec<u64> {
         let host = &self.machines.shared().host;
-        let is_understood = host.directory.current().level >= CONDITIONS_LEVEL;
         let is_down = |peer: &PeerState| !peer.connected() || host.silence(peer) > SILENCE_MAX;
-        host.peers().iter().filter(|(_, (peer, _))| is_understood && is_down(peer)).map(|(id, _)| *id).collect()
+        host.peers().iter().filter(|(_, (peer, _))| is_down(peer)).map(|(id, _)| *id).collect()
     }
 
     /// Waits until this host knows of a new machine, for which the client may send its next call.
@@ -312,11 +309,7 @@ impl MachinesApi for MachinesService {
         let (who, host) = (Who::of(request.extensions()), &self.machines.shared().host);
         let deadline = self.directory.deadline(timeout(request.metadata()));
         let asked = limits::checked(request.into_inner().limits)?;
-        if host.directory.current().level < CONDITIONS_LEVEL {
-            let message = "default limits can be set when all hosts of the cluster run this version";
-            return Err(Refusal::new(Cause::NotChanged, message).into());
-        }
-        let command = command_by(who.actor_in(host), Change::SetDefaultLimits(asked));
+        let command = command_by(who.actor(), Change::SetDefaultLimits(asked));
         let (index, reply) = self.directory.submit(command, deadline).await?;
         let set = internal::Limits::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e))?;
         // The client's next call may ask this host for them.
@@ -367,11 +360,6 @@ impl MachinesApi for MachinesService {
         let host = &self.machines.shared().host;
         who.permit(host, Permission::Restore, &name)?;
         let directory = host.directory.current();
-        // The backup may have a module of a contract that older hosts cannot run.
-        if directory.level < ACCESS_LEVEL {
-            let message = "a machine can be restored when all hosts of the cluster run this version";
-            return Err(Refusal::new(Cause::NotChanged, message).into());
-        }
         if !directory.active().any(|active| active.id == host.id()) {
             let message = "this host is draining, and gets no new replicas: restore through another one";
             return Err(Refusal::new(Cause::NotChanged, message).into());

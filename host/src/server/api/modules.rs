@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_directory::{ACCESS_LEVEL, MODULES_LEVEL, Permission, command};
+use telegraft_directory::{Permission, command};
 use telegraft_machine::{Limits, ModuleRecord, engine_name};
 use telegraft_ports::{Cause as Rejected, Digest, cause::Limit, cut};
 use telegraft_proto::{
@@ -23,7 +23,7 @@ use telegraft_proto::{
     },
 };
 use telegraft_raft::Index;
-use telegraft_wasm::{Compiler, Contract, Inspection};
+use telegraft_wasm::{Compiler, Inspection};
 use tokio::task::block_in_place;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -84,8 +84,6 @@ impl Modules for ModulesService {
         let bytes = upload::module(&of, first, stream).await?;
         let signer = if is_host { None } else { block_in_place(|| check_signature(&of.host, &bytes))? };
         let inspection = self.inspect(bytes.clone()).await?;
-        let streams = inspection.methods.iter().any(|method| method.stream.is_some());
-        check_contract(inspection.contract, streams, of.host.directory.current().level)?;
         let mut uploaded = UploadedModule {
             digest: inspection.digest.to_string(),
             size: inspection.size,
@@ -295,22 +293,6 @@ fn chunks_of(bytes: &Bytes) -> impl Iterator<Item = (u64, Bytes)> {
     starts.map(|start| (start as u64, bytes.slice(start..bytes.len().min(start + CHUNK_BYTES))))
 }
 
-/// Refuses a module that some hosts of a cluster with this feature level cannot run. They would reject its activation while
-/// the others apply it. The level never falls, so a module that was accepted can be activated at any later time.
-fn check_contract(contract: Contract, streams: bool, level: u32) -> Result<(), Refusal> {
-    if (contract == Contract::V0_1 && !streams) || level >= ACCESS_LEVEL {
-        return Ok(());
-    }
-    let what = match contract {
-        Contract::V0_1 => "has a streaming method".to_owned(),
-        _ => format!("is built for {}", contract.world()),
-    };
-    let message = format!(
-        "the module {what}, which not all hosts of the cluster can run yet: upgrade the remaining hosts, and upload it again"
-    );
-    Err(Refusal::new(Cause::BadModule, message))
-}
-
 /// Whether machines can get a module without storing it again. A file that is lost on this host is replaced by storing it.
 fn is_stored(host: &HostState, digest: &Digest) -> bool {
     let (state, files) = (host.directory.current(), module_files(&host.settings.data_dir));
@@ -351,31 +333,20 @@ impl Calls {
         bytes: impl FnOnce() -> Result<Bytes, Refusal>,
         timeout: Option<Duration>,
     ) -> Result<Index, Refusal> {
-        let state = self.host.directory.current();
-        if state.level >= MODULES_LEVEL {
-            // The directory does not know the machine's limit.
-            let max = limits.module_bytes;
-            if head.size > max {
-                let cause = Rejected::LimitReached { limit: Limit::ModuleBytes, max, actual: Some(head.size) };
-                return Err(Refusal::rejected(cause.into()));
-            }
-            if let Ok(digest) = Digest::try_from(&*head.digest)
-                && !is_stored(&self.host, &digest)
-            {
-                store_in_directory(&self.host, directory, &digest, bytes()?, timeout).await?;
-            }
-            let stored = Body::ModuleChunk(ModuleChunk { stored: true, ..head.clone() });
-            let command = Command { body: Some(stored), ..Command::default() };
-            return Ok(self.writes.submit(command, self.writes.deadline(timeout)).await?.0);
+        // The directory does not know the machine's limit.
+        let max = limits.module_bytes;
+        if head.size > max {
+            let cause = Rejected::LimitReached { limit: Limit::ModuleBytes, max, actual: Some(head.size) };
+            return Err(Refusal::rejected(cause.into()));
         }
-        // An older host of the cluster does not know the directory's modules.
-        let mut index = 0;
-        for (offset, data) in chunks_of(&bytes()?) {
-            let chunk = ModuleChunk { offset, data, ..head.clone() };
-            let command = Command { body: Some(Body::ModuleChunk(chunk)), ..Command::default() };
-            (index, _) = self.writes.submit(command, self.writes.deadline(timeout)).await?;
+        if let Ok(digest) = Digest::try_from(&*head.digest)
+            && !is_stored(&self.host, &digest)
+        {
+            store_in_directory(&self.host, directory, &digest, bytes()?, timeout).await?;
         }
-        Ok(index)
+        let stored = Body::ModuleChunk(ModuleChunk { stored: true, ..head.clone() });
+        let command = Command { body: Some(stored), ..Command::default() };
+        Ok(self.writes.submit(command, self.writes.deadline(timeout)).await?.0)
     }
 
     /// Activates a module when all hosts have compiled it. A machine without limits gets `limits`. Returns the activation's index.
@@ -527,17 +498,4 @@ fn nothing_before(active: Option<&ModuleRecord>, from: Option<Digest>) -> String
         )
     });
     format!("{first}there is no earlier module to roll back to: `telegraft machine history` shows which were active")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_module_is_refused_until_all_hosts_know_its_contract() {
-        assert!(check_contract(Contract::V0_1, false, 1).is_ok() && check_contract(Contract::V0_1, true, 1).is_err());
-        assert!(check_contract(Contract::V0_2, true, ACCESS_LEVEL).is_ok());
-        let refusal = Status::from(check_contract(Contract::V0_2, false, ACCESS_LEVEL - 1).unwrap_err());
-        assert!(refusal.message().contains("upgrade the remaining hosts"), "{refusal}");
-    }
 }

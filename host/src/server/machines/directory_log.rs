@@ -8,7 +8,7 @@ use std::{
 };
 
 use prost::Message as _;
-use telegraft_directory::{COMPACTION_LEVEL, DIRECTORY_GROUP};
+use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_proto::internal::DirectoryState;
 use telegraft_raft::Snapshot;
 
@@ -41,8 +41,7 @@ async fn compact(machines: &Machines) {
     let is_due = snapshots.is_wanted()
         || entries >= settings.entries.min(ENTRIES_MAX)
         || snapshots.bytes_since(applied_bytes) >= settings.log_bytes.min(BYTES_MAX);
-    // An older host finds the modules in the log only.
-    if !is_due || state.level < COMPACTION_LEVEL || state.index <= before {
+    if !is_due || state.index <= before {
         return;
     }
     let Some(meta) = directory.node.snapshot_meta(state.index).await else { return };

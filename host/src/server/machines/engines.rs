@@ -16,7 +16,6 @@ use std::{
 };
 
 use futures::StreamExt as _;
-use telegraft_directory::ENGINES_LEVEL;
 use telegraft_machine::{engine_name, files_of, is_first_engine};
 use telegraft_node::engines::Standing;
 use telegraft_ports::{WaitsFor, chain};
@@ -83,7 +82,7 @@ fn decide<T>(Machine { group, reader, .. }: &Machine, by: impl FnOnce(&Standing<
 async fn set_engine(machine: &Machine) {
     let (host, group) = (&machine.host, &machine.group);
     // While replicas differ, it is unknown whose state is right.
-    if !group.leads() || group.unsettled().is_some() || host.directory.current().level < ENGINES_LEVEL {
+    if !group.leads() || group.unsettled().is_some() {
         return;
     }
     let Some(active) = machine.reader.active() else { return };

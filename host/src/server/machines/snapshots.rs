@@ -8,7 +8,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use telegraft_directory::SNAPSHOTS_LEVEL;
 use telegraft_machine::{SnapshotFolder, files_of, in_files};
 use telegraft_ports::{FaultKind, MachineFault, WaitsFor, chain, conf_state};
 use telegraft_proto::internal::SnapshotInfo;
@@ -94,10 +93,6 @@ pub async fn take_now(machines: &Arc<Machines>, machine: Arc<Machine>) -> Result
     }
     if let Some(why) = machine.group.unsettled() {
         return Err(Refusal::new(Cause::Unsettled, why));
-    }
-    if machine.host.directory.current().level < SNAPSHOTS_LEVEL {
-        let message = "a snapshot can be taken when all hosts of the cluster run this version";
-        return Err(Refusal::new(Cause::NotChanged, message));
     }
     let machines = machines.clone();
     // If the client leaves now, this ends all the same: no other one may be taken meanwhile.
@@ -223,9 +218,9 @@ fn bytes_of(info: &SnapshotInfo) -> u64 {
     info.files.iter().map(|file| file.bytes).sum()
 }
 
-/// Whether the machine's state is sound, and all hosts can fetch snapshots.
-fn may_take(Machine { host, group, .. }: &Machine) -> bool {
-    group.halted().is_none() && group.unsettled().is_none() && host.directory.current().level >= SNAPSHOTS_LEVEL
+/// Whether the machine's state is sound.
+fn may_take(Machine { group, .. }: &Machine) -> bool {
+    group.halted().is_none() && group.unsettled().is_none()
 }
 
 /// Takes a snapshot and publishes it. Returns `None` if that was not possible at this moment.

@@ -13,7 +13,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use telegraft_directory::{COMPACTION_LEVEL, DIRECTORY_GROUP, Stored, command, has_replica};
+use telegraft_directory::{DIRECTORY_GROUP, Stored, command, has_replica};
 use telegraft_ports::{Digest, chain};
 use telegraft_proto::internal::{
     HostState as Standing, NeededModulesRequest, RemoveModule, directory_command::Body, peer_client::PeerClient,
@@ -50,7 +50,7 @@ pub async fn remove_from_directory(machines: Arc<Machines>, directory: Writes) {
     loop {
         tokio::time::sleep(host.settings.requests.timeout_max).await;
         let leads = machines.replica(DIRECTORY_GROUP).is_some_and(|directory| directory.group.leads());
-        if !leads || host.directory.current().level < COMPACTION_LEVEL {
+        if !leads {
             known.clear();
             continue;
         }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use prost::Message as _;
-use telegraft_directory::{ACCESS_LEVEL, BALANCE_LEVEL, CONDITIONS_LEVEL, GroupMembers, State, command, command_by};
+use telegraft_directory::{GroupMembers, State, command, command_by};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{
     Actor, AdmitHost, BalanceReplicas, BalancedReplicas, HostRecord, HostState as Standing, JoinReply, JoinRequest,
@@ -103,8 +103,7 @@ impl Hosts {
         if certificate_name.is_some() && state.cluster_id.is_empty() {
             return Err(Refusal::new(Cause::Stopping, "it is a member and is still starting"));
         }
-        // Members with an older version could not read the name.
-        let certificate_name = certificate_name.filter(|_| state.level >= ACCESS_LEVEL).unwrap_or_default().to_owned();
+        let certificate_name = certificate_name.unwrap_or_default().to_owned();
         let host = HostRecord { certificate_name, ..host.unwrap_or_default() };
         let is_known = state.present().any(|known| known.folder_id == host.folder_id);
         if !is_known && state.present().count() >= HOSTS_MAX {
@@ -307,10 +306,6 @@ impl Hosts {
     /// Returns the refusal to send to the operator.
     pub async fn balance(&self, groups: &[GroupMembers], deadline: Instant) -> Result<u32, Refusal> {
         let state = self.host.directory.current();
-        if state.level < BALANCE_LEVEL {
-            let message = "replicas can be balanced when all hosts of the cluster run this version";
-            return Err(Refusal::new(Cause::NotChanged, message));
-        }
         if let Some(down) = state.active().find(|host| !self.is_up(host.id)) {
             let message = format!(
                 "host {0} is down, and could get no replicas: start it first, or remove it (telegraft cluster remove {0}, or \
@@ -350,7 +345,7 @@ impl Hosts {
     /// Sets a host's state, also if this host's copy of the directory has it already: that copy may be outdated. Fails if another
     /// operator has changed hosts since the state in which the request was `checked`.
     async fn set(&self, id: NodeId, to: Standing, checked: Option<&State>, deadline: Instant) -> Result<(), Refusal> {
-        let active = checked.filter(|state| state.level >= CONDITIONS_LEVEL).map(State::active_ids).unwrap_or_default();
+        let active = checked.map(State::active_ids).unwrap_or_default();
         let set = Body::SetHostState(SetHostState { host_id: id, state: to.into(), active });
         self.directory.submit(command_by(self.actor.clone(), set), deadline).await.map(drop)
     }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use imbl::ordmap::DiffItem;
-use telegraft_directory::{DIRECTORY_GROUP, Leader, Members, SNAPSHOTS_LEVEL, Step, is_everywhere};
+use telegraft_directory::{DIRECTORY_GROUP, Leader, Members, Step, is_everywhere};
 use telegraft_node::{ReadOutcome, WriteOutcome};
 use telegraft_raft::{Index, NodeId};
 use tokio::sync::SemaphorePermit;
@@ -129,7 +129,7 @@ fn choose_pace(host: &HostState, group: &GroupState, is_young: bool) {
 fn is_large(host: &HostState, group: &GroupState) -> bool {
     // The newest writes are not in the database's file yet.
     let bytes = database_bytes(&host.settings, group.id).max(group.positions.applied_bytes.load(Relaxed));
-    bytes >= SNAPSHOT_BYTES_MIN && host.directory.current().level >= SNAPSHOTS_LEVEL
+    bytes >= SNAPSHOT_BYTES_MIN
 }
 
 /// Waits until a move may begin, and returns its permit.

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use telegraft_directory::{ACCESS_LEVEL, State};
+use telegraft_directory::State;
 use telegraft_raft::NodeId;
 use tokio::sync::watch;
 
@@ -68,12 +68,11 @@ pub fn own(host: &HostState) -> Option<Arc<str>> {
     host.ports.peer.tls()?.current().own.name.clone()
 }
 
-/// The name that this host's record should have. It is never one that the directory would refuse, or that a member with an
-/// older version could not read.
+/// The name that this host's record should have. It is never one that the directory would refuse.
 pub fn to_record(host: &HostState, state: &State) -> String {
     let recorded = state.hosts.get(&host.id()).map(|known| known.certificate_name.clone()).unwrap_or_default();
     let can_be_set = |name: &Arc<str>| {
-        recorded.is_empty() && state.level >= ACCESS_LEVEL && state.holder_of_certificate(name).is_none()
+        recorded.is_empty() && !state.cluster_id.is_empty() && state.holder_of_certificate(name).is_none()
     };
     own(host).filter(can_be_set).map_or(recorded, |name| name.to_string())
 }
