@@ -45,7 +45,8 @@ pub async fn resume(target: &Target, args: &ResumeArgs, output: Output) -> Resul
     let asked =
         ResumeMachine { machine: machine.to_owned(), skip: args.skip.unwrap_or(0), new_engine: args.new_engine };
     let request = connection.request_within(asked, TIMEOUT);
-    let resumed = Operation::within(machine, "resuming the machine", "status").run(connection.machines().resume(request)).await?;
+    let resumed =
+        Operation::within(machine, "resuming the machine", "status").run(connection.machines().resume(request)).await?;
     let ResumedMachine { host_id, first_index, last_index } = resumed;
     let machine = if machine.is_empty() { MAIN_NAME } else { machine };
     if output.json {
