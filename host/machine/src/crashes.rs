@@ -1,13 +1,20 @@
 //! What a machine does about entries and reads that end its process: it says which entry a thread is applying, halts where
 //! it is told to, and treats an entry as failed that is marked so. The host records the crashes, and decides.
 
-use std::{cell::Cell, hint::black_box};
+use std::{
+    cell::Cell,
+    hint::black_box,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+};
 
 use bytes::BytesMut;
 use prost::Message as _;
 use telegraft_ports::MachineFault;
 use telegraft_proto::internal::Command;
 use telegraft_raft::{Entry, EntryKind, Index};
+
+/// Whether a [`Failpoint`] of the kind `commit` was reached.
+static ABORTS_IN_COMMIT: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
     static APPLYING: Cell<Index> = const { Cell::new(0) };
@@ -51,7 +58,8 @@ pub fn mark_skipped(entry: &mut Entry) {
 pub struct Failpoint {
     /// Applies to the writes, reads and alarms whose payload contains this text.
     pub text: String,
-    /// How the process ends: `panic`, `stack` (an overflow), `fault`, or otherwise by an abort.
+    /// How the process ends: `panic`, `stack` (an overflow), `fault`, or otherwise by an abort. With `commit`, the abort comes
+    /// with the next commit.
     pub how: String,
 }
 
@@ -66,7 +74,18 @@ impl Failpoint {
             "panic" => panic!("a failpoint was reached"),
             "stack" => Err(MachineFault::new(format!("the stack has held {} frames", overflow(0)))),
             "fault" => Err(MachineFault::new("a failpoint was reached")),
+            "commit" => {
+                ABORTS_IN_COMMIT.store(true, Relaxed);
+                Ok(())
+            }
             _ => std::process::abort(),
+        }
+    }
+
+    /// Returns unless an earlier call has reached the failpoint `commit`.
+    pub(crate) fn pass_commit() {
+        if ABORTS_IN_COMMIT.load(Relaxed) {
+            std::process::abort();
         }
     }
 }

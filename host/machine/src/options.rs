@@ -72,6 +72,8 @@ pub struct MachineOptions {
     /// The entries that this replica applies although they were written for another engine. No other replica may apply them:
     /// the others continue from its state.
     pub stands_in: Option<RangeInclusive<Index>>,
+    /// Each entry up to this one gets a transaction of its own, so that a crash in a commit can be blamed on its entry.
+    pub commits_singly_through: Index,
     /// Crashes the process in tests.
     pub failpoint: Option<Failpoint>,
 }
@@ -88,6 +90,7 @@ impl Default for MachineOptions {
             modules: None,
             stop: None,
             stands_in: None,
+            commits_singly_through: 0,
             failpoint: None,
         }
     }

@@ -18,7 +18,7 @@ use crate::{
     limits::{HOSTCALL_BYTES_MAX, InstanceLimits},
     prepared::{Functions, Prepared},
     slots::{KeptSlot, KeptSlots},
-    state::{Call, GuestState},
+    state::{Call, GuestState, lacking},
     traps::{self, engine_fault, refused, trapped},
     watch,
 };
@@ -208,9 +208,9 @@ impl Guest {
                 None => match error.downcast_ref::<Trap>() {
                     Some(trap) => trapped(*trap, true).into(),
                     None if error.is::<PoolConcurrencyLimitError>() => {
-                        MachineFault::new("too many guest instances at once").caused_by(error).into()
+                        lacking("too many guest instances at once", error)
                     }
-                    None => MachineFault::new("a guest could not be instantiated").caused_by(error).into(),
+                    None => lacking("a guest could not be instantiated", error),
                 },
             }),
         }

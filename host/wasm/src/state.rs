@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use telegraft_ports::{Cause, Ended, MachineFault, cause::Limit};
+use telegraft_ports::{Cause, Ended, FaultKind, MachineFault, cause::Limit};
 use telegraft_sqlite::Database;
 use wasmtime::ResourceLimiter;
 
@@ -66,7 +66,7 @@ impl ResourceLimiter for GuestState {
     fn memory_grow_failed(&mut self, error: wasmtime::Error) -> wasmtime::Result<()> {
         // `memory_growing` has allowed the growth, so the operating system refused it. (Only memories with pages of one
         // byte could fail earlier, and the engine does not accept these.)
-        Err(self.end(MachineFault::new("this host could not give a guest memory").caused_by(error).into()))
+        Err(self.end(lacking("this host could not give a guest memory", error)))
     }
 
     fn table_growing(&mut self, _current: usize, desired: usize, maximum: Option<usize>) -> wasmtime::Result<bool> {
@@ -76,8 +76,13 @@ impl ResourceLimiter for GuestState {
     }
 
     fn table_grow_failed(&mut self, error: wasmtime::Error) -> wasmtime::Result<()> {
-        Err(self.end(MachineFault::new("this host could not give a guest a table").caused_by(error).into()))
+        Err(self.end(lacking("this host could not give a guest a table", error)))
     }
+}
+
+/// The end of a call for which this host lacks memory. Another host may have enough.
+pub(crate) fn lacking(what: &str, error: wasmtime::Error) -> Ended {
+    MachineFault::new(what).caused_by(error).of_kind(FaultKind::Exhausted).into()
 }
 
 #[cfg(test)]

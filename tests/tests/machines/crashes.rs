@@ -147,8 +147,8 @@ async fn an_entry_that_another_replica_has_applied_is_only_tried_again() -> Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn panics_and_defects_count_as_crashes() -> Result<()> {
-    for how in ["panic", "fault"] {
+async fn panics_defects_and_aborts_in_a_commit_count_as_crashes() -> Result<()> {
+    for how in ["panic", "fault", "commit"] {
         let mut cluster = start(1, &[1], how).await?;
         boom(&cluster, "kv.v1.Kv/Put").await?;
         let entry = until_halted(&mut cluster, &[1]).await?;

@@ -38,7 +38,7 @@ use self::{
 };
 use crate::{
     core::{Committed, Halt, batch::Batch},
-    crashes::set_entry_being_applied,
+    crashes::{Failpoint, entry_being_applied, set_entry_being_applied},
     modules::catalog,
 };
 
@@ -197,7 +197,7 @@ impl SqliteMachine {
                     // schema: in such a transaction SQLite reads the whole schema again after each undone entry.
                     let settled = self.reuse.is_settled_by(entry.index) || batch.is_halting() || replaces;
                     run.record(batch, &entry, decoded.body(), outcome);
-                    if settled || self.core.database()?.has_changed_schema() {
+                    if settled || self.commits_singly(entry.index) || self.core.database()?.has_changed_schema() {
                         break true;
                     }
                     continue;
@@ -217,11 +217,18 @@ impl SqliteMachine {
                 run.batch = Some(batch);
             }
         };
-        set_entry_being_applied(0);
+        if !self.commits_singly(entry_being_applied()) {
+            set_entry_being_applied(0);
+        }
         if ends {
             self.end_transaction(run, halting)?;
         }
+        set_entry_being_applied(0);
         Ok(missing)
+    }
+
+    fn commits_singly(&self, index: Index) -> bool {
+        index <= self.core.options().commits_singly_through
     }
 
     /// Commits the open transaction, if there is one, and halts the machine if it has to.
@@ -248,6 +255,9 @@ impl SqliteMachine {
 
     /// Commits the transaction, then does what it has queued. Returns why the machine halts; `None` if it does not.
     fn commit(&mut self, mut batch: Batch) -> Result<Option<String>, MachineFault> {
+        if self.core.options().failpoint.is_some() {
+            Failpoint::pass_commit();
+        }
         if let Some(end) = self.reuse.commit() {
             batch.ask_for(Body::EndReuse(end));
         }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use telegraft_ports::{
-    Cause, Digest, Ended, MachineFault, Rejection,
+    Cause, Digest, Ended, FaultKind, MachineFault, Rejection,
     cause::{Flaw, Limit, Migration},
     chain, cut,
 };
@@ -129,6 +129,10 @@ impl Core {
         };
         // The activation may have left a kept state.
         batch.leave_kept_states();
+        // A skipped entry has its line already.
+        if rejection.cause == Cause::Skipped {
+            return Ok(());
+        }
         let conn = self.conn()?;
         let record = match Digest::try_from(&**digest) {
             Ok(digest) => catalog::module(conn, &digest)?,
@@ -166,7 +170,8 @@ const DETAILS_BYTES_MAX: usize = 2 << 10;
 fn unusable(digest: &Digest, bad: BadModule) -> Ended {
     let flaw = match &bad {
         BadModule::NotChecked(..) | BadModule::TooExpensive(_) => {
-            return MachineFault::new(format!("this host cannot run module {digest}")).caused_by(bad).into();
+            let fault = MachineFault::new(format!("this host cannot run module {digest}"));
+            return fault.caused_by(bad).of_kind(FaultKind::Exhausted).into();
         }
         BadModule::Invalid(..) | BadModule::WrongTypes(..) => {
             tracing::warn!(%digest, bad = %chain(&bad), "a module cannot be activated");

@@ -409,7 +409,7 @@ impl MachinesApi for MachinesService {
             (index, false) => Way::Skip(index),
             (_, true) => return Err(Refusal::bad_call("set either `skip` or `new_engine`").into()),
         };
-        let actor = who.actor_in(&self.machines.shared().host);
+        let actor = who.actor();
         let order = resume::resume(&self.machines, &machine, (way, actor), deadline).await?;
         let answer =
             |by: StandIn| v1::ResumedMachine { host_id: by.host, first_index: by.after + 1, last_index: by.through };

@@ -110,7 +110,7 @@ async fn leave_first_engine(machines: &Arc<Machines>, Machine { host, group, rea
         let name = host.machine_name(group.id);
         match resume(machines, &name, (Way::NewEngine, None), writes.deadline(None)).await {
             Ok(order) => {
-                tracing::info!(group = group.id, by = ?order.stand_in, "one replica applies the rest of the old log")
+                tracing::warn!(group = group.id, by = ?order.stand_in, "no host of the release 21d23c1 has applied these entries: one replica applies them with its own engine")
             }
             Err(refusal) => tracing::debug!(group = group.id, why = %chain(&refusal), "the rest of the old log waits"),
         }

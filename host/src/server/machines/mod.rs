@@ -254,7 +254,8 @@ impl Machines {
             restores::place(&host.settings.data_dir, record, &folder)?;
         }
         let blame = Blame::begin(record.group, orders::count_of(record), Work::Open);
-        let (machine, reader) = self.open_or_rebuild(record.group, &folder, &log, &self.options_for(record)?)?;
+        let options = self.options_for(record, log.last_index())?;
+        let (machine, reader) = self.open_or_rebuild(record.group, &folder, &log, &options)?;
         drop(blame);
         let begins = (&*record.first_voters, given_up, record.resumption.clone());
         let next_alarm = NextAlarm::of(reader.clone());

@@ -1,5 +1,5 @@
 //! How this host's replica follows its crashes and the directory's orders to [resume](super::resume): it starts with them as
-//! options, and starts again when a new order finds it halted.
+//! options, and starts again when a new order concerns it.
 
 use std::sync::Arc;
 
@@ -19,8 +19,8 @@ pub(super) fn count_of(record: &MachineRecord) -> u64 {
 }
 
 impl Machines {
-    /// The options with which a machine starts on this host. Fails if opening it has crashed the host repeatedly.
-    pub(super) fn options_for(&self, record: &MachineRecord) -> anyhow::Result<MachineOptions> {
+    /// The options with which a machine starts on this host, whose log ends at `last_index`. Fails if opening it has crashed the host repeatedly.
+    pub(super) fn options_for(&self, record: &MachineRecord, last_index: Index) -> anyhow::Result<MachineOptions> {
         let host = &self.shared.host;
         let crash = self.shared.crashes.repeated(record.group, count_of(record));
         if let Some(crash) = crash.filter(|crash| crash.work == Work::Open) {
@@ -34,15 +34,19 @@ impl Machines {
             modules: Some(self.modules.clone()),
             stop: crash.map(|crash| crash.stop(&record.name)),
             stands_in: stand_in.map(|by| by.after + 1..=by.through),
+            commits_singly_through: if self.shared.crashes.was_in_commit(record.group) { last_index } else { 0 },
             failpoint: Simulated::failpoint(),
             ..MachineOptions::default()
         })
     }
 
-    /// Whether the replica of a machine is halted, and was started before the newest order.
+    /// Whether the replica of a machine was started before the newest order, and that concerns it. One that runs may still be on
+    /// its way to the entry.
     pub(super) fn is_to_resume(&self, record: &MachineRecord) -> bool {
-        let group = self.replica(record.group).map(|replica| replica.group.clone());
-        group.is_some_and(|group| group.resumption.count < count_of(record) && group.halted().is_some())
+        let (Some(replica), Some(newest)) = (self.replica(record.group), &record.resumption) else { return false };
+        let (group, own) = (&replica.group, &replica.group.resumption);
+        let may_halt = group.halted().is_some() || self.shared.crashes.repeated(group.id, own.count).is_some();
+        own.count < newest.count && (may_halt || own.skipped != newest.skipped || own.stand_in != newest.stand_in)
     }
 
     /// Stops a machine, and starts it with the newest order. Returns whether it runs again.

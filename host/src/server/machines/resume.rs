@@ -58,7 +58,7 @@ impl Machines {
         let Some(replica) = self.replica(group) else {
             let resumed = count_of(host.directory.current().machines.get(&group)?);
             crashes.repeated(group, resumed).filter(|crash| crash.work == Work::Open)?;
-            return Some(ReplicaStanding { halt: Halt::Crashes.into(), resumed, ..known });
+            return Some(ReplicaStanding { halt: Halt::Unopened.into(), resumed, ..known });
         };
         let group = &replica.group;
         let (resumed, applied_index) = (group.resumption.count, group.applied_ahead());
@@ -71,6 +71,9 @@ impl Machines {
             None if crash.is_some() => Halt::Crashes,
             None => Halt::Other,
         };
+        // A replica that has lost its data has applied what its snapshots and its compacted log had.
+        let known_applied = group.snapshots.index().max(group.positions.first.load(Relaxed).saturating_sub(1));
+        let applied_index = if halt == Halt::Data { applied_index.max(known_applied) } else { applied_index };
         Some(ReplicaStanding {
             halt: halt.into(),
             crashed_at: crash.map_or(0, |crash| crash.entry),
@@ -129,7 +132,8 @@ pub async fn resume(
     }
     let order = order(record, way, &machines.standings(record).await).map_err(refuse)?;
     directory.writes.submit(command_by(actor, Body::ResumeMachine(order.clone())), deadline).await?;
-    let has_followed = |it: &ReplicaStanding| it.resumed > order.count || it.halt() == Halt::None;
+    let has_followed =
+        |it: &ReplicaStanding| it.resumed > order.count || (way == Way::Again && it.halt() == Halt::None);
     while Instant::now() + ANSWER_TIMEOUT < deadline {
         tokio::time::sleep(INTERVAL).await;
         if machines.standings(record).await.values().flatten().all(has_followed) {
@@ -145,7 +149,7 @@ fn order(record: &MachineRecord, way: Way, standings: &Standings) -> Result<Resu
     let order = ResumeMachine { group, count, hosts: standings.keys().copied().collect(), ..ResumeMachine::default() };
     let answered = || standings.values().flatten();
     match way {
-        Way::Again if answered().any(|it| it.halt() == Halt::Crashes) => Ok(order),
+        Way::Again if answered().any(|it| matches!(it.halt(), Halt::Crashes | Halt::Unopened)) => Ok(order),
         Way::Again if answered().any(|it| it.halt() == Halt::Engine) => Err(format!(
             "no crash has halted {name}, but it waits for another engine: see `telegraft status --machine {name}`"
         )),
@@ -169,7 +173,10 @@ fn order(record: &MachineRecord, way: Way, standings: &Standings) -> Result<Resu
             Ok(ResumeMachine { skip, ..order })
         }
         Way::NewEngine => {
-            let all = all_halted(standings, count, &[Halt::Engine, Halt::Data])?;
+            // A new replica without a log waits for the others, and cannot apply the old entries either.
+            let mut with_log = standings.clone();
+            with_log.retain(|_, it| it.as_ref().is_none_or(|it| it.last_index > 0 || it.halt() != Halt::None));
+            let all = all_halted(&with_log, count, &[Halt::Engine, Halt::Data])?;
             if let Some((id, _)) = all.iter().find(|(_, it)| it.engine != engine_name()) {
                 return Err(format!("host {id} has another engine than this host: upgrade all hosts first"));
             }
@@ -230,6 +237,7 @@ mod tests {
             (replica(Halt::Crashes, 8), "host 3 has applied entry 7"),
             (replica(Halt::None, 6), "host 3 may still continue"),
             (replica(Halt::Other, 6), "host 3 may still continue"),
+            (replica(Halt::Unopened, 0), "host 3 may still continue"),
             (outdated, "host 3 may still continue"),
             (None, "host 3 has a replica and does not answer"),
         ] {

@@ -92,9 +92,9 @@ impl Blame {
         Self(())
     }
 
-    /// Records a fault that stops the host, if an entry has caused it and not the disk or the system.
+    /// Records a fault that stops the host, if a bug has caused it and not the disk or the system.
     pub fn fault(&self, fault: &MachineFault) {
-        if fault.is_defect() && entry_being_applied() > 0 {
+        if fault.is_defect() {
             record();
         }
     }

@@ -74,6 +74,10 @@ impl Crash {
         })
     }
 
+    fn is_in_commit(&self) -> bool {
+        self.work == Work::Apply && self.entry == 0
+    }
+
     /// Where the machine with this name halts because of a repeated crash, and what to do.
     pub fn stop(&self, name: &str) -> Stop {
         let Self { entry, work, .. } = *self;
@@ -120,12 +124,17 @@ impl Crashes {
         Self(text.lines().filter_map(Crash::parse).collect())
     }
 
+    /// Whether the newest crash for the machine of a group, or the one before it, was in a commit, which has many entries.
+    pub fn was_in_commit(&self, group: u64) -> bool {
+        self.0.iter().rev().filter(|crash| crash.group == group).take(2).any(Crash::is_in_commit)
+    }
+
     /// The crash that halts the machine of a group, which has been `resumed` so many times. Crashes from before the newest
-    /// resumption do not count. It names an entry only if the crash before it was at the same one.
+    /// resumption do not count. It names an entry only if the crash before it was at the same one, or in a commit.
     pub fn repeated(&self, group: u64, resumed: u64) -> Option<Crash> {
         let mut own = self.0.iter().rev().filter(|crash| crash.group == group && crash.resumed >= resumed);
         let (newest, before) = (*own.next()?, own.next()?);
-        if newest.entry > 0 && newest.entry == before.entry {
+        if newest.entry > 0 && (newest.entry == before.entry || before.is_in_commit()) {
             return Some(newest);
         }
         (newest.time_s.abs_diff(before.time_s) <= REPEATED_WITHIN_S).then_some(Crash { entry: 0, ..newest })
@@ -144,6 +153,7 @@ mod tests {
         assert_eq!(halts("10 2 0 apply 7\n11 2 0 app\n\n99999 2 0 apply 7\n", 0), Some((Work::Apply, 7)));
         assert_eq!(halts("10 2 0 apply 7\n11 2 0 apply 7\n12 2 1 apply 7\n", 1), None);
         assert_eq!(halts("10 2 0 apply 7\n11 2 0 apply 9\n", 0), Some((Work::Apply, 0)), "neither is to blame");
+        assert_eq!(halts("10 2 0 apply 0\n11 2 0 apply 9\n", 0), Some((Work::Apply, 9)));
         assert_eq!(halts("10 2 0 read 0\n3610 2 0 read 0\n", 0), Some((Work::Read, 0)));
         assert_eq!(halts("10 2 0 read 0\n3611 2 0 read 0\n", 0), None);
     }
