@@ -26,8 +26,8 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 
-pub use self::bucket::Listed;
 use self::bucket::{Bucket, Object, PART_BYTES, Upload};
+pub use self::{bucket::Listed, patience::wait_quietly};
 
 /// How much of a file a [`Reader`] gets at a time, in bytes.
 const READ_BYTES: usize = 256 << 10;

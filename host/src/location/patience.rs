@@ -2,6 +2,7 @@
 
 use std::{
     io::{self, Write as _},
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
@@ -47,12 +48,22 @@ where
     }
 }
 
+/// Whether this process is a command that shows no progress.
+static IS_QUIET: AtomicBool = AtomicBool::new(false);
+
+/// Keeps a command's waiting off its stderr from now on.
+pub fn wait_quietly() {
+    IS_QUIET.store(true, Relaxed);
+}
+
 /// Says why nothing happens: in a host's log, or on the stderr of a command, which has none.
 fn report(why: &str, left: Duration) {
     let (why, left) = (why.replace(char::is_control, " "), left.as_secs());
     let line = format!("waiting for the object store, at most {left} s more: {why}");
     if tracing::dispatcher::get_default(|log| log.is::<NoSubscriber>()) {
-        let _ = writeln!(io::stderr(), "{line}");
+        if !IS_QUIET.load(Relaxed) {
+            let _ = writeln!(io::stderr(), "{line}");
+        }
     } else {
         tracing::warn!("{line}");
     }

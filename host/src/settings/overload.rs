@@ -31,6 +31,8 @@ pub struct OverloadSettings {
     /// Time after which an HTTP/1.1 connection is closed if the head of its next request has not arrived.
     #[serde(serialize_with = "units::serialize_duration")]
     pub idle_time: Duration,
+    /// Whether the messages of gRPC errors are cut, so that their headers pass through a proxy.
+    pub short_errors: bool,
     /// Expected time in a machine's queue above which calls of busy connections are refused.
     #[serde(serialize_with = "units::serialize_duration")]
     pub queue_time_max: Duration,
@@ -51,6 +53,7 @@ impl Default for OverloadSettings {
             // Load balancers usually keep an idle connection for 60 s, and must be the ones to close it.
             idle_time: Duration::from_secs(75),
             queue_time_max: Duration::from_millis(500),
+            short_errors: true,
             urgent_threads: true,
         }
     }

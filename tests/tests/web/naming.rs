@@ -98,8 +98,8 @@ async fn no_method_takes_a_call_for_another_machine_as_one_for_main() -> Result<
         let cases: [(&[&str], &str, &str); 6] = [
             (&["nowhere"], "", if needs_field { "needs the machine in its field" } else { "nowhere" }),
             (&["nowhere", "nowhere"], "nowhere", "nowhere"),
-            (&["nowhere"], "main", "names two machines"),
-            (&["main"], "nowhere", "names two machines"),
+            (&["other"], "nowhere", if needs_field { "nowhere" } else { "names two machines" }),
+            (&["main"], "nowhere", if needs_field { "nowhere" } else { "names two machines" }),
             (&["main", "nowhere"], "", "different values"),
             (&["", "nowhere"], "", "different values"),
         ];

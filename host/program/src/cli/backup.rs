@@ -132,7 +132,7 @@ pub async fn backup(target: &Target, args: &BackupArgs, output: Output) -> Resul
 pub async fn restore(target: &Target, args: &RestoreArgs, output: Output) -> Result<(), Failure> {
     let (Some(point), Some(into)) = (args.at, &args.into) else { return restore_file(target, args, output).await };
     let replay = Replay::plan(&args.file, args.origin.as_deref(), point).await?;
-    let connection = target.connect().await?;
+    let connection = Connection { machine: String::new(), ..target.connect().await? };
     if args.replace {
         warn_of_unarchived(&connection, into, replay.newest_index()).await;
     }

@@ -104,10 +104,13 @@ impl Session {
     /// A write of the method in this session.
     fn write(&self, method: &str) -> Operation {
         let advice = match self.client_id {
-            Some(_) => "repeat it with the same --client-id and --request-id, which never applies it twice",
+            Some(_) => {
+                "repeat it with the same --client-id and --request-id, which does not apply it twice within the machine's next \
+                 65,536 entries. If there may have been more, read the data first"
+            }
             None => {
                 "read the data before you repeat it, or it may be applied twice. A write that has had --client-id and \
-                 --request-id from its first attempt on is safe to repeat"
+                 --request-id from its first attempt on can be repeated for a while"
             }
         };
         Operation::advised(method, advice)

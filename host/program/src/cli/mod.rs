@@ -273,6 +273,7 @@ pub fn run() -> ExitCode {
     let output = Output::new(global.json);
     if output.json {
         keep_stderr_for_json();
+        telegraft::location::wait_quietly();
     }
     if command.has_target()
         && let Err(failure) = global.tls.apply().and_then(|()| token::load(global.token_file.as_deref()))

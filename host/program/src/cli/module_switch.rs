@@ -125,8 +125,11 @@ fn unless_refused<M>((entry, module): (HistoryEntry, M), what: &str) -> Result<(
         return Ok((entry, module));
     }
     let (index, why) = (entry.index, marked_lines(&entry.detail));
-    let mut failure = Failure::refused(format!("{what} was refused at log index {index}: {why}"));
-    (failure.details["reason"], failure.details["applied"]) = ("REJECTED".into(), "no".into());
+    let mut failure = Failure::refused(format!(
+        "{what} was refused at log index {index}: {why}\n  If an earlier command was still under way, this may be its result, \
+         and this one may follow: see `telegraft machine history`"
+    ));
+    (failure.details["reason"], failure.details["applied"]) = ("REJECTED".into(), "unknown".into());
     Err(failure)
 }
 

@@ -121,6 +121,8 @@ pub async fn settle(request: Request, settings: &Settings) -> Result<(Request, O
 /// A message with the machine's name in its field, and that name. `named` is the one in the metadata.
 fn completed(message: Bytes, (field, used): (u32, Use), named: &str) -> Result<(Bytes, String), Refusal> {
     let in_field = text_field(message.clone(), field)?;
+    // The command line sends the metadata of --machine also when it renames a machine that it has made on the way.
+    let named = if used == Use::Explicit && !in_field.is_empty() { "" } else { named };
     let name = agreed(named, &in_field)?.to_owned();
     if name == in_field {
         return Ok((message, name));

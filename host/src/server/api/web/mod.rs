@@ -75,6 +75,8 @@ struct Shared {
     body_time_max: Duration,
     /// Maximum size of a request's headers, in bytes. HTTP/1.1 itself would accept far more.
     header_bytes_max: u64,
+    /// Whether errors in headers are cut for proxies.
+    short_errors: bool,
 }
 
 impl Web {
@@ -85,6 +87,7 @@ impl Web {
             methods: Arc::new(Methods::new(machines, message_bytes_max(settings))),
             body_time_max: settings.requests.timeout_max,
             header_bytes_max: settings.overload.metadata_bytes_max,
+            short_errors: settings.overload.short_errors,
         };
         Self { front, shared: Arc::new(shared) }
     }
@@ -120,9 +123,10 @@ impl Web {
             request.headers_mut().insert(header::ACCEPT, HeaderValue::from_static(known));
         }
         let inside = Inside { timeout: timeout(&MetadataMap::from_headers(request.headers().clone())), ..inside };
+        let is_cut = self.shared.short_errors;
         let grpc = service_fn(|request: Request<Body>| -> Answer {
             let (head, body) = request.into_parts();
-            inside.clone().call(head, inside.timed(body)).map(for_proxies).map(Ok).boxed()
+            inside.clone().call(head, inside.timed(body)).map(move |reply| for_proxies(reply, is_cut)).map(Ok).boxed()
         });
         GrpcWebLayer::new().layer(grpc).call(request).map_ok(unbuffered).boxed()
     }
@@ -131,12 +135,17 @@ impl Web {
     fn pass_on(&self, request: Request<Body>) -> Answer {
         let deadline = timeout_in(request.headers()).and_then(|time| Instant::now().checked_add(time));
         let answer = until(deadline, self.front.call(request));
-        answer.map(|answer| answer.unwrap_or_else(|late| Ok(late.into_http())).map(for_proxies)).boxed()
+        let is_cut = self.shared.short_errors;
+        let fit = move |reply| for_proxies(reply, is_cut);
+        answer.map(move |answer| answer.unwrap_or_else(|late| Ok(late.into_http())).map(fit)).boxed()
     }
 }
 
-/// Makes the status of a response short enough for proxies, in its headers or its trailers.
-fn for_proxies(mut response: Response<Body>) -> Response<Body> {
+/// Makes the status of a response short enough for proxies, in its headers or its trailers, if it `is_cut`.
+fn for_proxies(mut response: Response<Body>, is_cut: bool) -> Response<Body> {
+    if !is_cut {
+        return response;
+    }
     if response.headers().contains_key(Status::GRPC_STATUS) {
         fit_for_proxies(response.headers_mut());
         return response;
