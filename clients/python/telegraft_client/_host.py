@@ -55,10 +55,6 @@ class _Connection:
         # The process in which a stream or a subscription has started threads.
         self.streaming_process: int | None = None
 
-    def has_lost_threads(self) -> bool:
-        """Whether the process has forked without Python's hooks, which would have closed this connection."""
-        return self.streaming_process is not None and self.streaming_process != os.getpid()
-
 
 class Host:
     """One host. Connects on first use, and again after the connection has broken or the process has forked."""
@@ -129,6 +125,11 @@ class Host:
     def has_failed_lately(self) -> bool:
         return time.monotonic() - self._failed_at < _AVOIDED
 
+    def has_lost_threads(self) -> bool:
+        """Whether the process has forked without Python's hooks, which would have ended this host's streams."""
+        connection = self._connection
+        return connection is not None and connection.streaming_process not in (None, os.getpid())
+
     def close(self) -> None:
         self._is_closed = True
         self.disconnect()
@@ -137,7 +138,7 @@ class Host:
         """Cancels the calls and streams that are under way. Their callers try again, unless the client is closed."""
         with GATE.lock:
             # Closing would wait for the threads.
-            if self._connection is not None and not self._connection.has_lost_threads():
+            if self._connection is not None and not self.has_lost_threads():
                 connection, self._connection = self._connection, None
                 connection.channel.close()
 
@@ -148,8 +149,7 @@ class Host:
             raise of_rpc(failed) from None
 
     def _check_threads(self) -> None:
-        connection = self._connection
-        if connection is not None and connection.has_lost_threads():
+        if self.has_lost_threads():
             message = (
                 "this process was forked without Python's fork hooks, after the client had opened a stream or a "
                 "subscription, so grpc cannot work in it: make the first call after the fork"

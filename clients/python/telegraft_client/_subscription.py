@@ -167,6 +167,9 @@ class Subscription(Generic[Item]):
         self._host = hosts[(hosts.index(self._host) + 1) % len(hosts)]
 
     def _drop_stream(self) -> None:
+        # Canceling the stream, as its destructor does too, could hang.
+        if self._host.has_lost_threads():
+            return
         stream, self._stream = self._stream, None
         if stream is not None:
             stream.cancel()

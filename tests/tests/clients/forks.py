@@ -81,6 +81,8 @@ def writes_of_other_threads_are_applied_once(stream: bool) -> None:
 
 
 def a_fork_without_hooks_is_reported() -> None:
+    # The child would wait for a thread that has asked for the interpreter's lock, so none may ask.
+    sys.setswitchinterval(PATIENCE)
     with connect(True, HOSTS[:1]) as client, client.watch("raw") as events:
 
         def child() -> None:
@@ -94,8 +96,6 @@ def a_fork_without_hooks_is_reported() -> None:
             client.close()
 
         emit(client, "other", "parent")
-        # A thread that has asked for the interpreter's lock would not be there to take it.
-        sys.setswitchinterval(PATIENCE)
         in_child(child, ctypes.PyDLL(None).fork)
 
 
