@@ -198,17 +198,36 @@ async fn the_log_waits_for_a_failing_archive_and_a_gap_ends_with_a_backup() -> R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn entries_of_another_engine_are_not_replayed() -> Result<()> {
+async fn entries_are_replayed_across_changes_of_the_engine() -> Result<()> {
     let (files, mut cluster, alice) = Files::start(1).await?;
-    let before = files.send(&cluster, &alice).await?;
-    cluster.kill(1)?;
-    cluster.host_mut(1)?.upgrade_to("version two");
-    cluster.start_host(1).await?;
-    until("a backup with the new engine", PATIENCE, async || {
-        files.until_archived(0).await?[0]["backups"].get(1).map(drop).context("there is only one")
-    })
-    .await?;
-    files.expect_refusal(&cluster, files.send(&cluster, &alice).await?, "version two").await?;
-    files.expect(&cluster, before, "before-the-upgrade", 1).await?;
-    cluster.passed()
+    let mut sent = vec![files.send(&cluster, &alice).await?];
+    let mut backups = Value::Null;
+    for (before, engine) in [(1, "version two"), (2, "version three")] {
+        cluster.kill(1)?;
+        cluster.host_mut(1)?.upgrade_to(engine);
+        cluster.start_host(1).await?;
+        backups = until("a backup with the new engine", PATIENCE, async || {
+            let backups = files.until_archived(0).await?[0]["backups"].clone();
+            ensure!(backups.get(before).is_some(), "{backups}");
+            Ok(backups)
+        })
+        .await?;
+        sent.push(files.send(&cluster, &alice).await?);
+    }
+    cluster.passed()?;
+
+    let new = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    // Without this backup, the way to the second message leads through the first change.
+    let remove = |at: usize| fs::remove_file(format!("{}/{}", files.main, backups[at].as_str().unwrap_or_default()));
+    remove(1)?;
+    let confirmed = files.restore(&new, sent[1], &["confirmed"]).await?;
+    ensure!(confirmed.code == 0 && !confirmed.stderr.contains("warning"), "{confirmed:?}");
+    ensure!(select(&new, "confirmed", "SELECT count(*) FROM messages").await? == "2");
+    // A single replica writes no checkpoints, so no digest is left.
+    remove(2)?;
+    let unconfirmed = files.restore(&new, sent[2], &["unconfirmed"]).await?;
+    let warning = format!("version three] applied the entries up to {}", sent[2]);
+    ensure!(unconfirmed.code == 0 && unconfirmed.stderr.contains(&warning), "{unconfirmed:?}");
+    ensure!(select(&new, "unconfirmed", "SELECT count(*) FROM messages").await? == "3");
+    new.passed()
 }

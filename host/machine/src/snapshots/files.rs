@@ -393,7 +393,7 @@ impl SnapshotFolder {
 
 /// What a copy of the state does about a kept state that is damaged or missing.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum DamagedKept {
+pub(crate) enum DamagedKept {
     Fail,
     /// The copy cannot be rolled back to that state.
     GiveUp,
@@ -403,7 +403,7 @@ pub(super) enum DamagedKept {
 /// least `left` bytes of the disk stay free.
 /// Returns its index and its files, synced; `None` if it must be tried again, because a rollback removed a kept state
 /// meanwhile, or the machine's database is to be replaced, and if it was stopped.
-pub(super) fn copy_state(
+pub(crate) fn copy_state(
     live: &MachineReader,
     to: &Path,
     left: u64,

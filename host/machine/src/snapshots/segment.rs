@@ -175,6 +175,15 @@ impl Segment {
         }
     }
 
+    /// The newest of these entries that may change the effect digest.
+    pub(crate) fn last_with_effects(&self, among: RangeInclusive<Index>) -> Option<Index> {
+        among.rev().find(|index| {
+            let command = index.checked_sub(self.first).and_then(|at| self.commands.get(at as usize));
+            let body = command.and_then(|command| decoded(command).body);
+            !matches!(body, None | Some(Body::Checkpoint(_) | Body::DigestReport(_)))
+        })
+    }
+
     /// The entries, for a machine, to which terms mean nothing.
     pub(crate) fn entries(&self) -> impl Iterator<Item = Entry> {
         let entry = |(index, data)| Entry { term: 1, index, kind: EntryKind::Normal, data };

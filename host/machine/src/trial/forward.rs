@@ -1,5 +1,9 @@
 //! Later states than that of a backup: a machine is opened on the backup, applies segments of the log, and is backed up again.
-//! This needs no cluster. The checkpoints among the entries compare its effects with those that the replicas had.
+//! This needs no cluster.
+//!
+//! A host never applies the entries of another engine. This copy does, because the program with that engine may be gone: it
+//! takes the name of whichever engine the next entry needs. The effect digests that the hosts have recorded, in their reports
+//! of checkpoints and in later backups, show whether it gets the same results.
 
 use std::{
     fs,
@@ -21,6 +25,7 @@ use crate::{
     read::reader::MachineReader,
     snapshots::{
         backup::{BackupInfo, back_up, module_entry},
+        files::{DamagedKept, copy_state},
         segment::Segment,
     },
 };
@@ -29,10 +34,43 @@ use crate::{
 pub struct RollForward {
     machine: SqliteMachine,
     reader: MachineReader,
+    /// The folder of the machine's database.
     folder: PathBuf,
+    progress: Progress,
+}
+
+/// What outlasts the machine when that is opened again, or copied.
+#[derive(Clone)]
+struct Progress {
+    compiler: Compiler,
     backup: BackupInfo,
+    /// The folder of the backup, to which segments add their modules.
+    unpacked: PathBuf,
     /// The digest of the newest applied command; `None` before the first segment.
     newest: Option<Digest>,
+    /// The newest index at which the effects are known to be those of the hosts.
+    confirmed: Index,
+    unconfirmed: Option<Unconfirmed>,
+}
+
+/// Entries that another engine applied on the hosts, and whose replay no recorded digest has confirmed.
+#[derive(Clone, Debug)]
+pub struct Unconfirmed {
+    /// The engine of the newest one.
+    pub engine: String,
+    /// The index of the newest one that has effects.
+    pub last: Index,
+}
+
+/// Why a replay has ended early.
+#[derive(Debug)]
+pub struct Stopped {
+    /// The reason, with what can be restored.
+    pub why: MachineFault,
+    /// Whether a recorded digest contradicts the replayed state.
+    pub differs: bool,
+    /// See [`RollForward::confirmed`].
+    pub confirmed: Index,
 }
 
 /// The modules in the folder of an unpacked backup.
@@ -58,10 +96,27 @@ impl RollForward {
     ///
     /// If its database or its active module cannot be used.
     pub fn open(compiler: &Compiler, folder: &Path, backup: BackupInfo) -> Result<Self, MachineFault> {
-        let options =
-            MachineOptions { modules: Some(Arc::new(Unpacked(folder.to_owned()))), ..MachineOptions::default() };
-        let (machine, reader) = open_unsynced(compiler, folder, options)?;
-        Ok(Self { machine, reader, folder: folder.to_owned(), backup, newest: None })
+        let (compiler, unpacked, confirmed) = (compiler.clone(), folder.to_owned(), backup.index);
+        let progress = Progress { compiler, backup, unpacked, newest: None, confirmed, unconfirmed: None };
+        Self::open_as(engine_name().to_owned(), folder.to_owned(), progress)
+    }
+
+    fn open_as(engine: String, folder: PathBuf, progress: Progress) -> Result<Self, MachineFault> {
+        let modules = Arc::new(Unpacked(progress.unpacked.clone()));
+        let options = MachineOptions { engine, modules: Some(modules), ..MachineOptions::default() };
+        let (machine, reader) = open_unsynced(&progress.compiler, &folder, options)?;
+        Ok(Self { machine, reader, folder, progress })
+    }
+
+    /// A copy in the empty `folder`, which can apply later entries to reach the next recorded digest.
+    ///
+    /// # Errors
+    ///
+    /// If the state cannot be copied.
+    pub fn copy_to(&self, folder: &Path) -> Result<Self, MachineFault> {
+        copy_state(&self.reader, folder, 0, DamagedKept::GiveUp, &|| false)?
+            .ok_or_else(|| MachineFault::new("the replayed state was replaced while it was copied"))?;
+        Self::open_as(self.engine().to_owned(), folder.to_owned(), self.progress.clone())
     }
 
     /// The newest applied entry.
@@ -76,58 +131,110 @@ impl RollForward {
         self.reader.time_us()
     }
 
+    /// The newest index at which the effects are known to be those of the hosts: that of the backup, or of a checkpoint.
+    #[must_use]
+    pub fn confirmed(&self) -> Index {
+        self.progress.confirmed
+    }
+
+    /// The applied entries of other engines after [`confirmed`](Self::confirmed); `None` if there are none with effects.
+    #[must_use]
+    pub fn unconfirmed(&self) -> Option<&Unconfirmed> {
+        self.progress.unconfirmed.as_ref()
+    }
+
+    /// The name under which the machine is open.
+    fn engine(&self) -> &str {
+        &self.reader.options().engine
+    }
+
     /// Applies the new entries of a segment, up to and including `through`. Reports the index after each transaction.
     ///
     /// # Errors
     ///
-    /// If the segment leaves a gap or continues another log, an entry needs another engine, or the machine halts or fails.
-    pub fn apply(&mut self, segment: &Segment, through: Index, on: &dyn Fn(Index)) -> Result<(), MachineFault> {
+    /// If the segment leaves a gap or continues another log, a checkpoint has other effects, or the machine halts or fails.
+    pub fn apply(mut self, segment: &Segment, through: Index, on: &dyn Fn(Index)) -> Result<Self, Stopped> {
+        self.prepare_for(segment).map_err(|why| self.progress.failed(why))?;
+        let entries: Vec<Entry> = segment.entries().take_while(|entry| entry.index <= through).collect();
+        for entries in entries.chunks(ENTRIES_PER_TRANSACTION as usize) {
+            while !self.apply_some(segment, entries).map_err(|why| self.progress.failed(why))? {
+                let engine = self.needed_engine().ok_or_else(|| self.halted())?;
+                let Self { machine, reader, folder, progress } = self;
+                drop((machine, reader));
+                self = Self::open_as(engine, folder, progress.clone()).map_err(|why| progress.failed(why))?;
+            }
+            on(self.index());
+        }
+        self.progress.newest = segment.digest_at(self.index());
+        Ok(self)
+    }
+
+    /// Checks that a segment continues the applied entries, and stores its modules.
+    fn prepare_for(&self, segment: &Segment) -> Result<(), MachineFault> {
         let index = self.index();
-        if self.newest.zip(segment.digest_at(index)).is_some_and(|(applied, expected)| applied != expected) {
+        if self.progress.newest.zip(segment.digest_at(index)).is_some_and(|(applied, expected)| applied != expected) {
             return Err(MachineFault::new(format!(
                 "the archive mixes two logs, which differ at entry {index}: the cluster was cloned, or reset to an earlier \
                  state. Restore an index up to {index}, or a backup without --at"
             )));
         }
         for module in segment.modules() {
-            let path = self.folder.join(module_entry(&Digest::of(module)));
+            let path = self.progress.unpacked.join(module_entry(&Digest::of(module)));
             fs::write(&path, module).map_err(|e| file_fault("write", &path, e))?;
         }
-        let entries: Vec<Entry> = segment.entries().take_while(|entry| entry.index <= through).collect();
-        for entries in entries.chunks(ENTRIES_PER_TRANSACTION as usize) {
-            let outcomes = self.machine.apply(entries)?;
-            self.machine.take_proposals();
-            if outcomes.len() != entries.len() || self.machine.halted().is_some() {
-                return Err(self.halted());
-            }
-            on(self.index());
-        }
-        self.newest = segment.digest_at(self.index());
         Ok(())
     }
 
-    fn halted(&self) -> MachineFault {
-        let (index, next) = (self.index(), self.index() + 1);
+    /// Applies entries of the segment until the machine halts. Returns whether it has applied all, and still runs.
+    fn apply_some(&mut self, segment: &Segment, entries: &[Entry]) -> Result<bool, MachineFault> {
+        let first = self.index() + 1;
+        let outcomes = self.machine.apply(entries)?;
+        self.machine.take_proposals();
+        if self.engine() != engine_name()
+            && let Some(last) = segment.last_with_effects(first..=self.index())
+        {
+            self.progress.unconfirmed = Some(Unconfirmed { engine: self.engine().to_owned(), last });
+        }
+        let confirmed = self.progress.confirmed.max(self.reader.verified_index());
+        self.progress.confirmed = confirmed;
+        self.progress.unconfirmed.take_if(|entries| entries.last <= confirmed);
+        Ok(outcomes.len() == entries.len() && self.machine.halted().is_none())
+    }
+
+    /// The engine for which the machine has halted; `None` if it has halted for another reason.
+    fn needed_engine(&self) -> Option<String> {
+        let engine = match self.machine.waits_for()? {
+            WaitsFor::Named(engine) => engine,
+            _ => self.reader.active()?.record.engine.clone(),
+        };
+        (engine != self.engine()).then_some(engine)
+    }
+
+    fn halted(&self) -> Stopped {
         // The machine's own reason tells the operator to remove the data of hosts.
         if matches!(self.machine.core().conn().and_then(checkpoints::halted), Ok(Some(_))) {
-            return MachineFault::new(format!(
-                "a checkpoint before entry {index} does not confirm the replayed state: no majority of the replicas had its \
-                 effects. Change nothing on the hosts. Restore an earlier point, or one from the next backup on"
+            let index = self.index();
+            return self.progress.differs(&format!(
+                "a checkpoint before entry {index} does not confirm the replayed state: no majority of the replicas had its effects"
             ));
         }
-        let engine = match (self.machine.waits_for(), self.reader.active()) {
-            (Some(WaitsFor::Named(engine)), _) => engine,
-            (Some(_), Some(active)) => active.record.engine.clone(),
-            _ => {
-                let why = why_halted(&self.machine);
-                return MachineFault::new(format!("a copy of the machine halts before entry {next}: {why}"));
-            }
-        };
-        MachineFault::new(format!(
-            "entry {next} needs the engine [{engine}], and this program has [{}], whose results could differ. It can restore \
-             index {index}, and the index of each backup. Other points need the program with the engine of their backup",
-            engine_name()
-        ))
+        let (next, why) = (self.index() + 1, why_halted(&self.machine));
+        self.progress.failed(MachineFault::new(format!("a copy of the machine halts before entry {next}: {why}")))
+    }
+
+    /// Compares the effects so far with those that a later backup has recorded. Returns whether that confirms them, which only
+    /// a backup of this index can.
+    ///
+    /// # Errors
+    ///
+    /// If they differ.
+    pub fn compare_with(&self, backup: &BackupInfo) -> Result<bool, Stopped> {
+        let Some(recorded) = backup.state.as_ref().filter(|_| backup.index == self.index()) else { return Ok(false) };
+        if recorded.effect_digest == Digest(self.machine.core().committed().meta.effects).to_string() {
+            return Ok(true);
+        }
+        let index = backup.index;
+        Err(self.progress.differs(&format!("the backup of index {index} has other effects than the replayed state")))
     }
 
     /// Writes a backup of the state. Its index is at least `index`, as if entries without effects had followed.
@@ -140,6 +247,29 @@ impl RollForward {
         self.machine.core().conn()?.execute(raise, [index as i64]).map_err(|e| fault("cannot raise the index", e))?;
         let copy = self.folder.join("copy");
         fs::create_dir(&copy).map_err(|e| file_fault("make the folder", &copy, e))?;
-        back_up(&self.reader, (&copy, 0), (&self.backup.cluster, &self.backup.machine), to, &|| false)
+        let BackupInfo { cluster, machine, .. } = &self.progress.backup;
+        back_up(&self.reader, (&copy, 0), (cluster, machine), to, &|| false)
+    }
+}
+
+impl Progress {
+    fn failed(&self, why: MachineFault) -> Stopped {
+        Stopped { why, differs: false, confirmed: self.confirmed }
+    }
+
+    fn differs(&self, found: &str) -> Stopped {
+        let confirmed = self.confirmed;
+        let mut why = format!(
+            "{found}. Change nothing on the hosts. The replay is confirmed up to index {confirmed}: restore that or an earlier \
+             point, or one from the next backup on"
+        );
+        if let Some(Unconfirmed { engine, .. }) = &self.unconfirmed {
+            why += &format!(
+                ". For the points between, try the program with the engine [{engine}], which applied these entries; this one \
+                 has [{}]",
+                engine_name()
+            );
+        }
+        Stopped { why: MachineFault::new(why), differs: true, confirmed }
     }
 }

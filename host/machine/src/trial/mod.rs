@@ -29,7 +29,7 @@ mod window;
 pub use self::{
     candidate::{Activation, Candidate},
     dry_run::DryRun,
-    forward::RollForward,
+    forward::{RollForward, Stopped, Unconfirmed},
     rehearse::{Rehearsal, RehearsalEvent, RehearsalStage},
     replay::{Answer, Difference, ReplayCost},
     schema_changes::{Change, SchemaChange},

@@ -99,7 +99,7 @@ pub struct Past {
     /// The segments, sorted.
     pub segments: Vec<Archived>,
     /// The backups, by index.
-    backups: Vec<Kept>,
+    pub backups: Vec<Kept>,
 }
 
 impl Past {

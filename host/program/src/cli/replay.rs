@@ -5,7 +5,10 @@ use std::path::Path;
 use anyhow::{Context as _, anyhow, ensure};
 use indicatif::{ProgressBar, ProgressStyle};
 use telegraft::location::names::{Archived, Kept, archive_in};
-use telegraft_machine::{BadBackup, Segment, read_backup, trial::RollForward};
+use telegraft_machine::{
+    BadBackup, Segment, engine_name, inspect_backup, read_backup,
+    trial::{RollForward, Unconfirmed},
+};
 use telegraft_raft::Index;
 use telegraft_wasm::Compiler;
 use tokio::task::spawn_blocking;
@@ -13,6 +16,7 @@ use tokio::task::spawn_blocking;
 use super::{
     failure::Failure,
     points::{Past, Point},
+    streams::stderr_line,
 };
 
 /// The files from which a point is restored.
@@ -53,7 +57,8 @@ impl Replay {
         self.past.newest_index()
     }
 
-    /// Computes the state in `folder`, which must be empty.
+    /// Computes the state in `folder`, which must be empty. Warns if it has results that no recorded digest confirms, of entries
+    /// that another engine applied.
     ///
     /// # Errors
     ///
@@ -73,11 +78,11 @@ impl Replay {
 
     async fn apply_all(&mut self, compiler: Compiler, folder: &Path, bar: &ProgressBar) -> anyhow::Result<RollForward> {
         bar.set_message("reading the backup");
-        let (to, folder, from) = (folder.to_owned(), folder.to_owned(), self.backup.index);
+        let (to, unpacked, from) = (folder.to_owned(), folder.to_owned(), self.backup.index);
         let content = self.past.location.read(&self.backup.name()).await?;
         let info = content.read(move |backup| read_backup(backup, Some((&to, 0)))).await?;
         let info = info.map_err(|bad| self.past.unusable(&self.backup, bad))?;
-        let mut state = spawn_blocking(move || RollForward::open(&compiler, &folder, info)).await??;
+        let mut state = spawn_blocking(move || RollForward::open(&compiler, &unpacked, info)).await??;
         if state.index() != from {
             let bad = BadBackup::Damaged("it has another index than its name says".to_owned());
             return Err(self.past.unusable(&self.backup, bad));
@@ -91,10 +96,48 @@ impl Replay {
                 self.through = later - 1;
             }
             let (through, bar) = (self.through, bar.clone());
-            let apply = move || state.apply(&segment, through, &|index| bar.set_position(index - from)).map(|()| state);
-            state = spawn_blocking(apply).await??;
+            let apply = move || state.apply(&segment, through, &|index| bar.set_position(index - from));
+            state = spawn_blocking(apply).await?.map_err(|stopped| stopped.why)?;
+        }
+        let Some(Unconfirmed { engine, last }) = state.unconfirmed().cloned() else { return Ok(state) };
+        bar.set_message("comparing with the recorded results");
+        let ahead = tempfile::tempdir_in(folder).context("cannot make a folder for a copy of the state")?;
+        let to = ahead.path().to_owned();
+        let (copy, state) = spawn_blocking(move || (state.copy_to(&to), state)).await?;
+        if !self.is_confirmed_later(copy?, last).await? {
+            bar.finish_and_clear();
+            stderr_line(format_args!(
+                "warning: the engine [{}] applied the entries up to {last}, and this program has [{}]. The archive has no \
+                 digest that confirms the replay after index {}, so the results may differ from those that clients got. \
+                 Check the restored data, or restore with the program that has that engine.",
+                engine.escape_debug(),
+                engine_name(),
+                state.confirmed()
+            ));
         }
         Ok(state)
+    }
+
+    /// Replays beyond the point, on a copy, until a checkpoint or the next backup confirms the entries up to `last`. Returns false if
+    /// the usable files end before, and an error if the results differ.
+    async fn is_confirmed_later(&mut self, mut copy: RollForward, last: Index) -> anyhow::Result<bool> {
+        let next = self.past.backups.iter().find(|kept| kept.index >= copy.index()).cloned();
+        let through = next.as_ref().map_or(Index::MAX, |kept| kept.index);
+        while copy.index() < through {
+            let Ok(segment) = self.segment_with(copy.index() + 1).await else { return Ok(false) };
+            copy = match spawn_blocking(move || copy.apply(&segment, through, &|_| {})).await? {
+                Ok(copy) if copy.confirmed() >= last => return Ok(true),
+                Ok(copy) => copy,
+                Err(stopped) if stopped.confirmed >= last => return Ok(true),
+                Err(stopped) if stopped.differs => return Err(stopped.why.into()),
+                Err(_) => return Ok(false),
+            };
+        }
+        let Some(next) = next else { return Ok(false) };
+        let Ok(info) = self.past.location.read(&next.name()).await?.read(inspect_backup).await? else {
+            return Ok(false);
+        };
+        Ok(copy.compare_with(&info).map_err(|stopped| stopped.why)?)
     }
 
     /// Reads a segment that has this entry. Forgets those that cannot be used: another host may have written the entry too.

@@ -145,7 +145,8 @@ impl Progress {
         self.ask_after_engine_change(machine, applied).await.map(|()| true)
     }
 
-    /// Asks for a backup after the newest change of the engine: no program can apply the entries of both engines.
+    /// Asks for a backup after the newest change of the engine. Its digest confirms a replay of the old engine's entries, and
+    /// later points need no such replay.
     async fn ask_after_engine_change(&mut self, machine: &Machine, applied: Index) -> anyhow::Result<()> {
         // Such a change counts as an activation.
         let activated = machine.reader.active().map_or(0, |active| active.record.activated_index).min(applied);
