@@ -154,6 +154,21 @@ faults: setup announce ## Break the hosts, networks and disks of real clusters u
 	@$(BIN)/faults --rounds $(ROUNDS) $(if $(SEED),--seed $(SEED)) $(if $(JSON),--json) \
 	  $(if $(ONLY),--only "$(ONLY)") $(if $(IGNORE_LOG_SYNCS),--ignore-log-syncs) $(if $(PROXIES),--proxies)
 
+# The releases, the oldest first. Each has a folder in tests/releases (docs/releases.md).
+RELEASES := 21d23c1 021b4586
+# PREVIOUS may name a folder with a build of the newest one. Otherwise that is built from git, once.
+BUILT_RELEASE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/telegraft/releases/$(lastword $(RELEASES))
+
+.PHONY: upgrade-check
+upgrade-check: setup-node programs ## Upgrade hosts of the previous release under load, then run its clients: make upgrade-check [PREVIOUS=DIR] [ARGS=--help]
+	$(if $(PREVIOUS),,CARGO=$(CARGO) tests/releases/build $(lastword $(RELEASES)) $(BUILT_RELEASE) $(TARGET_DIR))
+	tests/releases/upgrade.py $(or $(PREVIOUS),$(BUILT_RELEASE)) $(BIN)/telegraft $(ARGS)
+
+.PHONY: proto-check
+proto-check: setup-node ## Fail on a change of the protobuf files that breaks a release (needs Node.js)
+	cd console && npm ci --ignore-scripts --no-audit --no-fund
+	tests/releases/check-proto console/node_modules/.bin/buf $(RELEASES)
+
 # Seconds for each target. TARGET: one of fuzz/src/bin; without it, all run.
 SECONDS ?= 60
 

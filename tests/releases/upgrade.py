@@ -1,0 +1,291 @@
+#!/usr/bin/env python3
+"""Upgrades a cluster of the previous release under load, and runs that release's programs against the new hosts.
+
+PREVIOUS has the release's `telegraft`, `modules/` and `clients`, as the script `build` leaves them.
+"""
+
+import argparse
+import json
+import shlex
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from http.client import HTTPException
+from pathlib import Path
+from typing import Any
+
+from hosts import ENVIRONMENT, HTTP, PATIENCE_S, Cluster, Failed, Program, ensure, until
+
+TABLES = '[machine]\ndigest_interval = "1s"\n[backups]\nfolder = "backups"\nlog_interval = "1s"\n'
+# The machines with the key-value module, and their numbers of replicas.
+MACHINES = {"main": 3, "orders": 3, "orders/eu": 3, "solo": 1}
+WRITERS_PER_MACHINE = 2
+LANGUAGES = ["rust", "python", "javascript"]
+# Commands that only read, so that both programs can run them.
+READS = """
+status --digest
+cluster hosts
+machine list
+machine limits
+machine limits --defaults
+machine history
+machine events
+machine alarms --machine signals
+module list
+module inspect kv.wasm
+call Get '{"key": "a"}' --consistency linearizable
+query kv.v1.Kv/Scan '{"limit": 1}'
+sql --schema
+sql 'SELECT 1 AS one'
+watch --machine signals --after 0 --count 1
+token list
+role list
+grant list
+signer list
+webhook list
+whoami
+audit --last 2
+backup inspect cluster.tar
+backup verify cluster.tar
+backup list backups/main
+"""
+WRITES = """
+call Put '{"key": "a", "value": "YQ=="}'
+request kv.v1.Kv/Put '{"key": "b"}' --client-id old --request-id 1
+machine create new --from main
+machine limits --machine new --set fuel=500000000
+machine events --machine new --age 7d
+module activate beacon.wasm --machine new --dry-run
+module activate beacon.wasm --machine new
+module rollback --machine new --discard-since-activation --yes
+module prune --machine new --rollbacks 0
+machine snapshot new
+machine rename new newer
+cluster transfer-leader
+role set analyst --permissions read,sql
+token create ada --role analyst
+grant set billing --role write
+webhook create idle http://ENDPOINT/ --topic never
+backup cluster.tar
+restore cluster.tar --machine orders --into restored
+machine drop newer --yes
+debug bundle
+"""
+
+
+def say(text: str) -> None:
+    print(time.strftime("%H:%M:%S"), text, flush=True)
+
+
+class Writer(threading.Thread):
+    """Writes one key again and again, each write in a session. The key's version counts how often writes were applied."""
+
+    def __init__(self, cluster: Cluster, machine: str, number: int) -> None:
+        super().__init__(daemon=True)
+        self.cluster, self.machine, self.key, self.turn = cluster, machine, f"writer-{number}", number
+        self.acknowledged, self.longest_s, self.is_stopped = 0, 0.0, False
+        self.failure: BaseException | None = None
+        # Held during a write.
+        self.writing = threading.Lock()
+
+    def run(self) -> None:
+        try:
+            while not self.is_stopped:
+                with self.writing:
+                    begun, number = time.monotonic(), self.acknowledged + 1
+                    version = until(f"write {number} of {self.machine}", lambda: self.attempt(number))
+                    ensure(version == number, f"write {number} of {self.key} in {self.machine} has version {version}")
+                    self.acknowledged, self.longest_s = number, max(self.longest_s, time.monotonic() - begun)
+                time.sleep(0.005)
+        except BaseException as failure:
+            self.failure = failure
+
+    def attempt(self, number: int) -> int:
+        self.turn += 1
+        host = self.cluster.address(self.cluster.ids[self.turn % len(self.cluster.ids)])
+        headers = {"content-type": "application/json", "telegraft-machine": self.machine}
+        headers |= {"telegraft-client-id": self.key, "telegraft-request-id": str(number)}
+        put = urllib.request.Request(f"http://{host}/kv.v1.Kv/Put", json.dumps({"key": self.key}).encode(), headers)
+        try:
+            with HTTP.open(put, timeout=PATIENCE_S) as reply:
+                return int(json.load(reply)["version"])
+        except urllib.error.HTTPError as error:
+            refusal = f"{host} has answered a write to {self.machine} with {error.read()!r}"
+            # Clients retry only calls that were unavailable, late, or too many.
+            raise (Failed if error.code in (429, 503, 504) else RuntimeError)(refusal) from None
+        except HTTPException as error:
+            raise Failed(repr(error)) from None
+
+
+def wait_for_writes(writers: list[Writer]) -> None:
+    for writer, before in [(writer, writer.acknowledged) for writer in writers]:
+        until("more writes", lambda: writer.failure is not None or writer.acknowledged >= before + 10, 2 * PATIENCE_S)
+        if writer.failure:
+            raise writer.failure
+
+
+def create_machines(cluster: Cluster) -> None:
+    cluster.create()
+    until("a backup", lambda: cluster.program.run("backup", "list", "backups/main"))
+    cluster.ask("module", "activate", "kv.wasm")
+    for machine, replicas in list(MACHINES.items())[1:]:
+        cluster.ask("machine", "create", machine, "--from", "main", "--replicas", replicas)
+    cluster.ask("machine", "create", "signals", "--module", "beacon.wasm")
+    steps = [{"emit": {"topic": "before"}}, {"setAlarm": {"name": "late", "inUs": 10**12}}]
+    cluster.ask("call", "Run", json.dumps({"steps": steps}), "--machine", "signals")
+
+
+def upgrade(cluster: Cluster, new: Program) -> None:
+    """Follows the steps in docs/releases.md."""
+    writers = [Writer(cluster, machine, number) for machine in MACHINES for number in range(WRITERS_PER_MACHINE)]
+    alone = [writer for writer in writers if MACHINES[writer.machine] == 1]
+    for writer in writers:
+        writer.start()
+    wait_for_writes(writers)
+    for host in cluster.ids:
+        say(f"upgrading host {host}, after {sum(writer.acknowledged for writer in writers)} writes")
+        for writer in alone:
+            writer.writing.acquire()
+        cluster.stop(host)
+        for writer in alone:
+            writer.writing.release()
+        cluster.start(host, new)
+        cluster.wait_until_healthy()
+        wait_for_writes(writers)
+    for writer in writers:
+        writer.is_stopped = True
+    for writer in writers:
+        writer.join()
+        ensure(writer.failure is None, writer.failure)
+    check_versions(cluster, new, writers)
+    check_archive(cluster, new, [writer for writer in writers if writer.machine == "main"])
+    longest_s, writes = max(writer.longest_s for writer in writers), sum(writer.acknowledged for writer in writers)
+    say(f"each of {writes} acknowledged writes was applied once; the slowest took {longest_s:.1f} s")
+
+
+def check_versions(cluster: Cluster, new: Program, writers: list[Writer]) -> None:
+    until("equal replicas", lambda: cluster.ask("status", "--digest", program=new))
+    for host in cluster.ids:
+        for writer in writers:
+            get = ["call", "Get", json.dumps({"key": writer.key}), "--consistency", "linearizable"]
+            got = until("a read", lambda: new.run(f"--host={cluster.address(host)}", *get, "--machine", writer.machine))
+            version = int(json.loads(got)["version"])
+            ensure(version == writer.acknowledged, f"{writer.machine}: {version} of {writer.acknowledged} writes")
+    engines = {module["engine"] for name in [*MACHINES, "signals"] for module in modules_of(cluster, name)}
+    ensure(len(engines) == 1, f"the machines run on several engines: {engines}")
+    say(f"all machines run on [{engines.pop()}]")
+
+
+def modules_of(cluster: Cluster, machine: str) -> list[dict[str, Any]]:
+    return [module for module in cluster.ask("module", "list", "--machine", machine)["modules"] if module["active"]]
+
+
+def check_archive(cluster: Cluster, new: Program, writers: list[Writer]) -> None:
+    """Replays the entries of both releases from the first backup."""
+    index = cluster.ask("call", "Put", '{"key": "last"}')["index"]
+    archived = lambda: json.loads(new.run("--json", "backup", "list", "backups/main"))["ranges"][0]
+    until("the last write in the archive", lambda: archived()["to"]["index"] >= index)
+    later = archived()["backups"][1:]
+    shutil.copytree(new.folder / "backups/main", new.folder / "archive", ignore=shutil.ignore_patterns(*later, "unf*"))
+    ran = new.attempt(f"--host={cluster.address(1)}", "restore", "archive", "--at", index, "--into", "replayed")
+    ensure(ran.returncode == 0 and "warning" not in ran.stderr, ran)
+    for writer in writers:
+        get = ["call", "Get", json.dumps({"key": writer.key}), "--machine", "replayed", "--consistency", "linearizable"]
+        version = int(until("a read", lambda: cluster.ask(*get))["reply"]["version"])
+        ensure(version == writer.acknowledged, f"the archive has {version} of {writer.acknowledged} writes")
+
+
+def keys(value: Any, path: str = "") -> Iterator[str]:
+    """The paths of all keys in a JSON document."""
+    for key, inner in value.items() if isinstance(value, dict) else []:
+        yield f"{path}.{key}"
+        yield from keys(inner, f"{path}.{key}")
+    for inner in value if isinstance(value, list) else []:
+        yield from keys(inner, path)
+
+
+def check_commands(cluster: Cluster, new: Program) -> None:
+    """Runs the old command line. The new one must print all keys that the old one prints."""
+    for line in WRITES.strip().replace("ENDPOINT", cluster.address(1, 2)).splitlines():
+        cluster.ask(*shlex.split(line))
+    for line in READS.strip().splitlines():
+        old = until(line, lambda: cluster.ask(*shlex.split(line)))
+        gone = set(keys(old)) - set(keys(until(line, lambda: cluster.ask(*shlex.split(line), program=new))))
+        ensure(not gone, f"`telegraft --json {line}` no longer prints {sorted(gone)}")
+
+
+def check_modules(cluster: Cluster, new: Program, languages: list[str]) -> None:
+    """Has the old program create and build a project in each language. The new one must run, test and build it."""
+    old = cluster.program
+    for language in languages:
+        say(f"a module in {language}")
+        name = f"poll-{language}"
+        old.run("module", "new", name, "--language", language)
+        old.run("module", "build", name)
+        cluster.ask("machine", "create", name, "--replicas", "1")
+        old.run(f"--host={cluster.address(1)}", "module", "activate", f"{name}/{name}.wasm", "--machine", name)
+        call = lambda method, request: cluster.ask("call", method, json.dumps(request), "--machine", name)["reply"]
+        poll = call("CreatePoll", {"question": "Tea or coffee?", "options": ["tea", "coffee"]})["pollId"]
+        call("Vote", {"pollId": poll, "voter": "ada", "option": 1})
+        options = call("GetPoll", {"pollId": poll})["options"]
+        ensure([int(option.get("votes", 0)) for option in options] == [0, 1], options)
+        new.run("module", "test", f"{name}/{name}.wasm", "--scenario", f"{name}/scenarios/poll.toml", "--seeds", "1")
+        new.run("module", "build", name)
+
+
+def check_clients(previous: Path, new: Program) -> None:
+    """Runs the release's own test of its libraries, with its command line and its stubs. Only the hosts are new."""
+    mixed = new.folder / "telegraft"
+    programs = [shlex.quote(str(path)) for path in (new.path, previous / "telegraft")]
+    mixed.write_text('#!/bin/sh\nif [ "$1" = serve ]; then exec {} "$@"; fi\nexec {} "$@"\n'.format(*programs))
+    mixed.chmod(0o755)
+    ran = subprocess.run([previous / "clients"], env=ENVIRONMENT | {"TELEGRAFT_BIN": str(mixed)})
+    ensure(ran.returncode == 0, "the client libraries of the previous release fail with the new hosts")
+
+
+def check(previous: Path, new: Program, port: int, skipped: list[str]) -> None:
+    (new.folder / "backups").mkdir()
+    shutil.copytree(previous / "modules", new.folder, dirs_exist_ok=True)
+    with Cluster(Program(previous / "telegraft", new.folder), 3, port, TABLES) as cluster:
+        create_machines(cluster)
+        upgrade(cluster, new)
+        if "commands" not in skipped:
+            say("the previous command line")
+            check_commands(cluster, new)
+        check_modules(cluster, new, [language for language in LANGUAGES if language not in skipped])
+        for host in cluster.ids:
+            cluster.stop(host)
+    if "clients" not in skipped:
+        say("the previous client libraries")
+        check_clients(previous, new)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("previous", type=Path, metavar="PREVIOUS")
+    parser.add_argument("program", type=Path, metavar="PROGRAM", help="the new program")
+    parser.add_argument("--port", type=int, default=17400, help="the first of nine free ports")
+    parser.add_argument("--skip", nargs="+", default=[], choices=["commands", *LANGUAGES, "clients"])
+    arguments = parser.parse_args()
+    previous, skipped = arguments.previous.absolute(), arguments.skip
+    if "clients" not in skipped and not (previous / "clients").exists():
+        parser.error(f"{previous} lacks `clients`, the test of its libraries: build it from git, or add --skip clients")
+    folder = Path(tempfile.mkdtemp(prefix="telegraft-upgrade-"))
+    try:
+        check(previous, Program(arguments.program, folder), arguments.port, skipped)
+    except Failed as failure:
+        print(f"{failure}\nThe files are kept in {folder}.", file=sys.stderr)
+        return 1
+    shutil.rmtree(folder)
+    say(f"passed, without: {', '.join(skipped)}" if skipped else "passed")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
