@@ -1,5 +1,8 @@
 //! Whole-cluster tests of upgrades to a version with another engine, one host at a time, as docs/operations.md describes
-//! them.
+//! them, and of what the releases have stored and offered.
+
+#[path = "upgrade/stored.rs"]
+mod stored;
 
 use std::{
     sync::{
@@ -17,8 +20,9 @@ use telegraft_tests::{
     client::{ATTEMPT, HostClient, may_try_again, reason},
     cluster::{Cluster, Plan},
     command::at,
-    http,
+    host, http,
     polling::{INTERVAL, PATIENCE, until},
+    ports::PortBlock,
 };
 use tokio::task::JoinHandle;
 
@@ -283,5 +287,15 @@ async fn hosts_that_are_all_upgraded_at_once_continue() -> Result<()> {
         load.check(&mut cluster, &alice).await?;
         cluster.passed()?;
     }
+    Ok(())
+}
+
+#[test]
+fn no_command_flag_setting_or_metric_of_a_release_is_gone() -> Result<()> {
+    let ports = PortBlock::reserve()?;
+    let mut check = std::process::Command::new("python3");
+    check.arg("-B").arg(stored::folder().join("offered.py")).arg("check").arg(host::binary()?);
+    let ran = check.arg(format!("--port={}", ports.addresses(1).client.port())).output().context("running python3")?;
+    ensure!(ran.status.success(), "{}{}", String::from_utf8_lossy(&ran.stdout), String::from_utf8_lossy(&ran.stderr));
     Ok(())
 }

@@ -1,0 +1,251 @@
+#!/usr/bin/env python3
+"""Has the program of a release write each kind of file that it stores, and records what it reports about them.
+
+BUILT has the release's `telegraft` and `modules/`. OUT gets:
+
+    files.tar.xz    one/ and three/: the data folders of a cluster each, and its scheduled backups with their archived logs;
+                    machine.tar and cluster.tar: backups of the three hosts
+    reported.json   commands with their output, which tests/tests/upgrade/stored.rs repeats with the current program
+"""
+
+import argparse
+import io
+import json
+import lzma
+import shutil
+import socket
+import tarfile
+import tempfile
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from typing import Any
+
+from hosts import HTTP, Cluster, Program, ensure, until
+
+# The data folders keep their addresses, which hosts try until they have found each other. No test listens on this one.
+IP = "127.77.0.1"
+TABLES = '[machine]\ndigest_interval = "200ms"\n[backups]\nfolder = "backups"\nlog_interval = "200ms"\n'
+# Keys of the output that depend on the program, the time or the newest index.
+CHANGING = {"engine", "lag_us", "failure", "default", "max", "activated_index", "origin", "database_bytes_used"}
+# Longer than anybody will run the tests, in microseconds.
+CENTURY_US = 100 * 365 * 86_400 * 10**6
+Report = dict[str, Any]
+
+
+class Endpoint(BaseHTTPRequestHandler):
+    """Accepts what a webhook sends."""
+
+    def do_POST(self) -> None:
+        self.rfile.read(int(self.headers["content-length"]))
+        self.send_response(204)
+        self.end_headers()
+
+    def log_message(self, *_: Any, **__: Any) -> None:
+        pass
+
+
+def lasting(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {key: lasting(inner) for key, inner in value.items() if key not in CHANGING}
+    return [lasting(inner) for inner in value] if isinstance(value, list) else value
+
+
+def report(cluster: Cluster, *arguments: str, machine: str = "") -> Report:
+    output = lasting(cluster.ask(*arguments, *(["--machine", machine] if machine else [])))
+    if isinstance(output, dict):
+        output.pop("index", None)
+    return {"arguments": arguments, "output": output}
+
+
+def rows(cluster: Cluster, machine: str) -> list[Report]:
+    """The definitions and all rows of a machine's tables."""
+    select = lambda *what: report(cluster, "sql", *what, "--consistency", "linearizable", machine=machine)
+    schema = select("--schema")
+    tables = dict.fromkeys(row["table"] for row in schema["output"]["rows"])
+    return [schema, *(select(f'SELECT * FROM "{table}"') for table in tables)]
+
+
+def state(cluster: Cluster, machine: str) -> list[Report]:
+    """All that a machine's backup has."""
+    commands = [("module", "list"), *(("machine", what) for what in ("limits", "history", "alarms", "events"))]
+    return rows(cluster, machine) + [report(cluster, *command, machine=machine) for command in commands]
+
+
+def run(cluster: Cluster, machine: str, *steps: dict[str, Any]) -> int:
+    """Has the beacon module carry out steps. Returns the entry's index."""
+    return int(cluster.ask("call", "Run", json.dumps({"steps": steps}), "--machine", machine)["index"])
+
+
+def link(cluster: Cluster, machine: str, key: str) -> int:
+    return run(cluster, machine, {"sql": f"INSERT INTO links VALUES ('{key}', hex(randomblob(4)))"})
+
+
+def point(cluster: Cluster, key: str) -> Report:
+    """A write to `main`, with the rows after it. The test changes its key in the archive, to get other results."""
+    return {"key": key, "index": link(cluster, "main", key), "reports": rows(cluster, "main")}
+
+
+def wait_until_archived(cluster: Cluster, index: int, backups: int = 1) -> None:
+    ranges = lambda: json.loads(cluster.program.run("--json", "backup", "list", "backups/main"))["ranges"]
+    has_it = lambda one: one["to"]["index"] >= index and len(one["backups"]) >= backups
+    until("the archive", lambda: [has_it(one) for one in ranges()] == [True])
+
+
+def wait_for_checkpoint(cluster: Cluster, index: int) -> None:
+    """Waits until a checkpoint has confirmed an entry of `main`, and the hosts have applied their whole logs."""
+
+    def is_settled() -> bool:
+        statuses = [json.loads(status(cluster, host))["machines"] for host in cluster.running]
+        mains = [machine for machines in statuses for machine in machines if machine["machine"] == "main"]
+        ends = {machine[key] for machine in mains for key in ("lastIndex", "appliedIndex")}
+        return len(ends) == 1 and all(int(machine.get("verifiedIndex", 0)) > index for machine in mains)
+
+    until("a checkpoint", is_settled)
+
+
+def status(cluster: Cluster, host: int) -> str:
+    with HTTP.open(f"http://{cluster.address(host)}/telegraft.v1.Cluster/Status?encoding=json&message=%7B%7D") as page:
+        return str(page.read().decode())
+
+
+def fill(cluster: Cluster, machine: str) -> list[Report]:
+    """Gives a machine with the beacon module a little of everything. Returns the reports of its events and its session."""
+    cluster.ask("machine", "limits", "--set", "fuel=777000000", "--machine", machine)
+    # The longest window. Ten years later, the first new entry removes the events.
+    cluster.ask("machine", "events", "--age", "3650d", "--add-table", "links", "--machine", machine)
+    values = "(1, 1.5, 'ü €', x'00ff'), (2, NULL, '', x''), (-9007199254740993, -1e300, NULL, NULL)"
+    table = "CREATE TABLE kinds (i INTEGER PRIMARY KEY, r REAL, t TEXT, b BLOB)"
+    run(cluster, machine, {"sql": table}, {"sql": f"INSERT INTO kinds VALUES {values}"})
+    run(cluster, machine, {"emit": {"topic": "paid", "payload": "b3JkZXIgNw=="}}, {"send": {"key": "k", "text": "hi"}})
+    alarms = [{"setAlarm": {"name": "soon", "inUs": 1}}, {"setAlarm": {"name": "late", "inUs": CENTURY_US}}]
+    run(cluster, machine, *alarms)
+    until("an alarm", lambda: cluster.ask("sql", "SELECT * FROM fired", "--machine", machine)["rows"] != [])
+    cluster.ask("machine", "snapshot", machine)
+    # The reply has the index and the time of its entry, so it shows whether a retry is applied again.
+    write = json.dumps({"steps": [{"follow": {"key": "a", "other": "b"}}]})
+    session = report(cluster, "call", "Run", write, "--client-id", "ada", "--request-id", "1", machine=machine)
+    return [report(cluster, "watch", "--after", "0", "--count", "4", machine=machine), session]
+
+
+def of_one_host(cluster: Cluster, modules: Path) -> Report:
+    """A single replica writes no checkpoints: only its second backup has a digest that confirms the first point."""
+    cluster.create()
+    wait_until_archived(cluster, 0)
+    cluster.ask("module", "activate", modules / "beacon.wasm")
+    more = fill(cluster, "main")
+    points = [point(cluster, "before the backup")]
+    wait_until_archived(cluster, link(cluster, "main", "in the backup"))
+    for tables in (TABLES + 'interval = "1s"\n', TABLES):
+        cluster.stop(1)
+        cluster.tables = tables
+        cluster.start(1)
+        cluster.wait_until_healthy()
+        wait_until_archived(cluster, 0, backups=2)
+    points.append(point(cluster, "after the backup"))
+    wait_until_archived(cluster, points[-1]["index"])
+    reported = {"hosts": 1, "machines": {"main": state(cluster, "main") + more}, "points": points}
+    cluster.stop(1)
+    return reported
+
+
+def fill_directory(cluster: Cluster, endpoint: str) -> tuple[str, list[Report]]:
+    """Gives the cluster a record of each kind. Returns a token, and the reports."""
+    cluster.ask("role", "set", "analyst", "--permissions", "read,sql")
+    token = cluster.ask("token", "create", "ada", "--role", "analyst@orders/*", "--role", "write@main")["token"]
+    cluster.ask("token", "create", "revoked", "--role", "admin")
+    cluster.ask("token", "revoke", "revoked")
+    cluster.ask("grant", "set", "billing", "--role", "write", "--machine", "solo")
+    cluster.ask("machine", "limits", "--defaults", "--set", "rows=4321")
+    cluster.program.run("signer", "keygen", "signer.key")
+    cluster.ask("signer", "add", "release", "signer.key.pub")
+    (cluster.program.folder / "secret").write_text("only for the tests of a release")
+    cluster.ask("webhook", "create", "paid", endpoint, "--topic", "paid", "--after", "0", "--secret-file", "secret")
+    until("a delivery", lambda: cluster.ask("webhook", "list")["webhooks"][0]["position"] != "0")
+    commands = [(kind, "list") for kind in ("role", "token", "grant", "signer")]
+    reports = [report(cluster, *command) for command in [*commands, ("machine", "limits", "--defaults")]]
+    webhooks = report(cluster, "webhook", "list")
+    # The position also advances over entries without events.
+    webhooks["position"] = webhooks["output"]["webhooks"][0].pop("position")
+    return token, [*reports, webhooks, report(cluster, "audit", "--after", "0")]
+
+
+def of_three_hosts(cluster: Cluster, modules: Path, endpoint: str) -> Report:
+    cluster.create()
+    wait_until_archived(cluster, 0)
+    cluster.ask("module", "activate", modules / "beacon.wasm")
+    cluster.ask("machine", "create", "orders/eu", "--from", "main")
+    cluster.ask("machine", "create", "solo", "--replicas", "1", "--module", modules / "kv.wasm")
+    cluster.ask("machine", "create", "dropped")
+    cluster.ask("machine", "drop", "dropped", "--yes")
+    more = {"main": fill(cluster, "main"), "orders/eu": [], "solo": []}
+    # A module with another name keeps the state before it.
+    link(cluster, "orders/eu", "kept")
+    kept = {"machine": "orders/eu", "reports": rows(cluster, "orders/eu")}
+    cluster.ask("module", "activate", modules / "kv.wasm", "--machine", "orders/eu")
+    for machine in ("orders/eu", "solo"):
+        for key in ("a", "b", "a"):
+            cluster.ask("call", "Put", json.dumps({"key": key, "value": "dGVh"}), "--machine", machine)
+            # These compact the log of one replica.
+            cluster.ask("machine", "snapshot", "orders/eu")
+    points = []
+    for key in ("before a checkpoint", "before the next one"):
+        points.append(point(cluster, key))
+        wait_for_checkpoint(cluster, points[-1]["index"])
+    saved = {machine: state(cluster, machine) + reports for machine, reports in more.items()}
+    cluster.ask("backup", "../machine.tar", "--machine", "main")
+    cluster.ask("backup", "../cluster.tar")
+    token, directory = fill_directory(cluster, endpoint)
+    # One host has crashed, and lacks the last write.
+    cluster.kill(3)
+    last = until("a write without host 3", lambda: link(cluster, "main", "without host 3"))
+    wait_for_checkpoint(cluster, last)
+    wait_until_archived(cluster, last)
+    machines = saved | {"main": state(cluster, "main") + more["main"]}
+    for host in (1, 2):
+        cluster.stop(host)
+    reported = {"hosts": 3, "machines": machines, "points": points, "directory": directory, "token": token}
+    return reported | {"kept": kept, "backups": saved}
+
+
+def pack(folder: Path, to: Path) -> None:
+    """Writes the stored files, without the cache of compiled modules, RocksDB's own log, and the names of their owner."""
+    patterns = ["*.tar", "*/backups/**/*", "*/host-*/data/**/*"]
+    paths = {path for pattern in patterns for path in folder.glob(pattern)}
+    paths = {path for path in paths if path.suffix != ".cwasm" and not path.name.startswith("LOG")}
+    with lzma.open(to, "wb", preset=9) as packed, tarfile.open(fileobj=packed, mode="w") as archive:
+        for path in sorted(paths):
+            entry = archive.gettarinfo(path, str(path.relative_to(folder)))
+            entry.uid, entry.gid, entry.uname, entry.gname, entry.mtime = 0, 0, "", "", int(entry.mtime)
+            content = path.read_bytes() if entry.isfile() else b""
+            # RocksDB's tables have the computer's name. A short one would be found by chance.
+            for own in (str(folder), f"{Path.home()}/", socket.gethostname()):
+                ensure(len(own) < 5 or own.encode() not in content, f"{entry.name} contains {own!r}")
+            archive.addfile(entry, io.BytesIO(content))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("built", type=Path, metavar="BUILT")
+    parser.add_argument("out", type=Path, metavar="OUT")
+    parser.add_argument("--port", type=int, default=17400, help="the first of ten free ports")
+    arguments = parser.parse_args()
+    built, port = arguments.built.absolute(), arguments.port
+    threading.Thread(target=HTTPServer((IP, port + 9), Endpoint).serve_forever, daemon=True).start()
+    with tempfile.TemporaryDirectory() as name:
+        folder, reported = Path(name), {}
+        for name, size in (("one", 1), ("three", 3)):
+            (folder / name / "backups").mkdir(parents=True)
+            with Cluster(Program(built / "telegraft", folder / name), size, port, TABLES, IP) as cluster:
+                if size == 1:
+                    reported[name] = of_one_host(cluster, built / "modules")
+                else:
+                    reported[name] = of_three_hosts(cluster, built / "modules", f"http://{IP}:{port + 9}/events")
+        pack(folder, folder / "files.tar.xz")
+        arguments.out.mkdir(parents=True, exist_ok=True)
+        shutil.copy(folder / "files.tar.xz", arguments.out)
+    (arguments.out / "reported.json").write_text(json.dumps(reported, ensure_ascii=False, separators=(",", ":")) + "\n")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,277 @@
+//! Opens the files that the program of each release has written, and compares what this program reports about them with what
+//! that one did. `tests/releases/store.py` makes the files and the reports.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use anyhow::{Context, Result, ensure};
+use serde_json::Value;
+use sha2::{Digest as _, Sha256};
+use telegraft_tests::{
+    client::HostClient,
+    cluster::{Cluster, Plan},
+    command::{Ran, at},
+    polling::{PATIENCE, until},
+};
+use tempfile::TempDir;
+
+/// Commands whose lists may have grown since they were recorded.
+const GROWING: [&str; 3] = ["history", "audit", "role"];
+
+/// The folder with the files of all releases.
+pub fn folder() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("releases")
+}
+
+/// The unpacked files of a release, and its reports.
+struct Release {
+    files: TempDir,
+    reported: Value,
+}
+
+impl Release {
+    fn all() -> Result<Vec<Self>> {
+        let mut all = Vec::new();
+        for release in fs::read_dir(folder())? {
+            let release = release?.path();
+            if release.join("files.tar.xz").exists() {
+                let files = tempfile::tempdir()?;
+                run(Command::new("tar").arg("-xJf").arg(release.join("files.tar.xz")).arg("-C").arg(files.path()))?;
+                all.push(Self { files, reported: serde_json::from_slice(&fs::read(release.join("reported.json"))?)? });
+            }
+        }
+        ensure!(!all.is_empty(), "no release has files");
+        Ok(all)
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.files.path().join(name).display().to_string()
+    }
+
+    /// Starts hosts on the data folders of the cluster `one` or `three`, and waits until they serve all machines.
+    async fn start(&self, name: &str) -> Result<Cluster> {
+        let hosts = self.reported[name]["hosts"].as_u64().context("no hosts")?;
+        let mut cluster = Cluster::prepare(Plan { hosts, ..Plan::default() }).await?;
+        for id in cluster.ids() {
+            let host = cluster.host_mut(id)?;
+            fs::rename(self.path(&format!("{name}/host-{id}/data")), host.data_dir())?;
+            host.start()?;
+        }
+        until("all machines on this engine", 2 * PATIENCE, async || {
+            for host in cluster.clients() {
+                for machine in host.status(false).await?.machines {
+                    let engine = machine.module.map(|module| module.engine);
+                    ensure!(engine == Some(machine.engine), "{}: {engine:?}, {}", machine.machine, machine.halted);
+                }
+            }
+            at(cluster.client(1)?, &["--json", "status", "--digest"]).await?.json()
+        })
+        .await?;
+        Ok(cluster)
+    }
+
+    /// Restores a point in the archive of a cluster's `main`.
+    async fn restore(&self, name: &str, host: &HostClient, index: &Value, into: &str) -> Result<Ran> {
+        let archive = self.path(&format!("{name}/backups/main"));
+        at(host, &["restore", &archive, "--at", &index.to_string(), "--into", into]).await
+    }
+
+    /// Changes the write of a point in the archive, so that its replay has other effects than it had on the hosts.
+    fn change(&self, name: &str, point: &Value) -> Result<()> {
+        let (key, mut found) = (point["key"].as_str().context("no key")?.as_bytes(), false);
+        let folders = fs::read_dir(self.path(&format!("{name}/backups/main")))?.flatten().map(|file| file.path());
+        for segment in folders.filter_map(|folder| fs::read_dir(folder).ok()).flatten() {
+            let path = segment?.path();
+            if path.extension().is_none_or(|extension| extension != "segment") {
+                continue;
+            }
+            let mut bytes = fs::read(&path)?;
+            bytes.truncate(bytes.len() - 32);
+            if let Some(at) = bytes.windows(key.len()).position(|part| part == key) {
+                (bytes[at], found) = (b'_', true);
+            }
+            // Without the digest of the previous entry, which follows the origin and the first index.
+            let at = 24 + usize::from(bytes[15]);
+            bytes.splice(at..at + 4 + usize::from(bytes[at + 3]), [0; 4]);
+            bytes.extend(Sha256::digest(&bytes));
+            fs::write(path, bytes)?;
+        }
+        ensure!(found, "no segment has the write {point}");
+        Ok(())
+    }
+}
+
+fn run(command: &mut Command) -> Result<()> {
+    let status = command.status().with_context(|| format!("{command:?}"))?;
+    ensure!(status.success(), "{command:?}: {status}");
+    Ok(())
+}
+
+fn items(list: &Value) -> Result<&Vec<Value>> {
+    list.as_array().filter(|items| !items.is_empty()).with_context(|| format!("no items in {list}"))
+}
+
+/// Whether `new` has all that `old` has. It may have more keys, and if it `may_grow`, more items.
+fn has(new: &Value, old: &Value, may_grow: bool) -> bool {
+    match (new, old) {
+        (Value::Object(new), Value::Object(old)) => {
+            old.iter().all(|(key, old)| new.get(key).is_some_and(|new| has(new, old, may_grow)))
+        }
+        (Value::Array(new), Value::Array(old)) => {
+            let mut rest = new.iter();
+            (may_grow || new.len() == old.len()) && old.iter().all(|old| rest.any(|new| has(new, old, may_grow)))
+        }
+        _ => new == old,
+    }
+}
+
+/// The JSON of a command, which is repeated while it fails. A list if it prints a document on each of several lines.
+async fn ask(host: &HostClient, machine: &str, arguments: &[&str]) -> Result<Value> {
+    let machine = ["--machine", machine].into_iter().filter(|_| !machine.is_empty());
+    let arguments: Vec<&str> = ["--json"].into_iter().chain(machine).chain(arguments.iter().copied()).collect();
+    until(&arguments.join(" "), PATIENCE, async || {
+        let ran = at(host, &arguments).await?;
+        ensure!(ran.code == 0, "{ran:?}");
+        let mut all = serde_json::Deserializer::from_str(&ran.stdout).into_iter().collect::<Result<Vec<Value>, _>>()?;
+        Ok(if all.len() == 1 { all.remove(0) } else { all.into() })
+    })
+    .await
+}
+
+/// Repeats the commands of reports, and compares their output.
+async fn compare(host: &HostClient, machine: &str, reports: &Value) -> Result<()> {
+    for report in items(reports)? {
+        let arguments: Vec<&str> = items(&report["arguments"])?.iter().filter_map(Value::as_str).collect();
+        let (new, old) = (ask(host, machine, &arguments).await?, &report["output"]);
+        let may_grow = arguments.iter().any(|word| GROWING.contains(word));
+        ensure!(has(&new, old, may_grow), "{arguments:?} of {machine:?}:\nthe release: {old}\nnow: {new}");
+        if let Some(old) = report["position"].as_str() {
+            let index = |position: &str| position.split('.').next()?.parse::<u64>().ok();
+            ensure!(new["webhooks"][0]["position"].as_str().and_then(index) >= index(old), "{new} was at {old}");
+        }
+    }
+    Ok(())
+}
+
+/// Compares machines with their reports, and then writes to them.
+async fn compare_and_write(host: &HostClient, machines: &Value) -> Result<()> {
+    for (machine, reports) in machines.as_object().context("no machines")? {
+        compare(host, machine, reports).await?;
+        if machine == "main" {
+            write_to_beacon(host, machine).await?;
+        } else {
+            let put = ["call", "Put", r#"{"key": "a"}"#, "--client-id", "new", "--request-id", "1"];
+            let reply = ask(host, machine, &put).await?;
+            ensure!(reply["reply"]["version"] == "3", "the release wrote this key of {machine} twice: {reply}");
+        }
+    }
+    Ok(())
+}
+
+async fn write_to_beacon(host: &HostClient, machine: &str) -> Result<()> {
+    ask(host, machine, &["call", "Run", r#"{"steps": [{"follow": {"key": "new", "other": "x"}}]}"#]).await?;
+    let select = ["sql", "SELECT other FROM links WHERE key = 'new'", "--consistency", "linearizable"];
+    let found = ask(host, machine, &select).await?;
+    ensure!(found["rows"][0]["other"] == "x", "{found}");
+    Ok(())
+}
+
+/// Rolls a machine back to the state that the release has kept.
+async fn compare_kept_state(host: &HostClient, kept: &Value) -> Result<()> {
+    let machine = kept["machine"].as_str().context("no machine")?;
+    let rollback = ["--json", "--machine", machine, "module", "rollback", "--discard-since-activation", "--yes"];
+    at(host, &rollback).await?.json()?;
+    compare(host, machine, &kept["reports"]).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_data_folder_of_one_host_opens() -> Result<()> {
+    for release in Release::all()? {
+        let cluster = release.start("one").await?;
+        compare_and_write(cluster.client(1)?, &release.reported["one"]["machines"]).await?;
+        cluster.passed()?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_data_folders_of_three_hosts_open() -> Result<()> {
+    for release in Release::all()? {
+        let (cluster, reported) = (release.start("three").await?, &release.reported["three"]);
+        // This host had crashed, and lacks the last write. The digests have shown that the others have the same data.
+        let host = cluster.client(3)?;
+        compare(host, "", &reported["directory"]).await?;
+        let token = release.path("token");
+        fs::write(&token, reported["token"].as_str().context("no token")?)?;
+        let caller = ask(host, "", &["whoami", "--token-file", &token]).await?;
+        ensure!(caller.to_string().contains("\"ada\"") && caller.to_string().contains("analyst"), "{caller}");
+        compare_and_write(host, &reported["machines"]).await?;
+        compare_kept_state(host, &reported["kept"]).await?;
+        ask(host, "", &["status", "--digest"]).await?;
+        cluster.passed()?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backups_are_restored_in_a_new_cluster_and_serve_writes() -> Result<()> {
+    for release in Release::all()? {
+        let mut cluster = Cluster::prepare(Plan { hosts: 1, ..Plan::default() }).await?;
+        cluster.host_mut(1)?.start()?;
+        let (host, reported) = (cluster.client(1)?, &release.reported["three"]);
+        until("the host to answer", PATIENCE, async || Ok(host.status(false).await?)).await?;
+        at(host, &["--json", "cluster", "init", "--from", &release.path("cluster.tar")]).await?.json()?;
+        compare_and_write(host, &reported["backups"]).await?;
+        compare_kept_state(host, &reported["kept"]).await?;
+        at(host, &["--json", "restore", &release.path("machine.tar"), "--into", "copy"]).await?.json()?;
+        compare(host, "copy", &reported["backups"]["main"]).await?;
+        write_to_beacon(host, "copy").await?;
+        cluster.passed()?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn archives_are_replayed_as_far_as_their_digests_agree() -> Result<()> {
+    for release in Release::all()? {
+        let cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+        let host = cluster.client(1)?;
+        let point = |name: &str, number: usize| &release.reported[name]["points"][number];
+        let backup = ask(host, "", &["backup", "inspect", &release.path("machine.tar")]).await?;
+        let is_another_engine = backup["engine"].as_str().context("no engine")? != cluster.machine(1).await?.engine;
+        // Checkpoints confirm the points of three hosts. Of one host, a later backup confirms the first, and nothing the second.
+        for (name, number) in [("three", 0), ("three", 1), ("one", 0), ("one", 1)] {
+            let into = format!("{name}-{number}");
+            let ran = release.restore(name, host, &point(name, number)["index"], &into).await?;
+            let warns = ran.stderr.contains("no digest that confirms");
+            ensure!(ran.code == 0 && warns == (is_another_engine && into == "one-1"), "{ran:?}");
+            compare(host, &into, &point(name, number)["reports"]).await?;
+        }
+        write_to_beacon(host, "three-1").await?;
+        // A program does not look beyond the point to confirm the entries of its own engine.
+        if !is_another_engine {
+            cluster.passed()?;
+            continue;
+        }
+        for (name, number, found) in [("three", 1, "a checkpoint before"), ("one", 0, "the backup of index")] {
+            release.change(name, point(name, number))?;
+            let index = &point(name, number)["index"];
+            let ran = release.restore(name, host, index, "refused").await?;
+            ensure!(ran.code == 1 && ran.stderr.contains(found) && ran.stderr.contains("the engine ["), "{ran:?}");
+            // The advice can be followed, and gives up only the entries since the last digest.
+            let advised = ran.stderr.split("confirmed up to index ").nth(1).and_then(|rest| rest.split(':').next());
+            let advised: u64 = advised.with_context(|| format!("{ran:?}"))?.parse()?;
+            let earlier = point(name, 0)["index"].as_u64().filter(|_| number > 0);
+            ensure!(earlier < Some(advised) && Some(advised) < index.as_u64(), "{ran:?}");
+            let ran = release.restore(name, host, &advised.into(), &format!("{name}-advised")).await?;
+            ensure!(ran.code == 0 && !ran.stderr.contains("warning"), "{ran:?}");
+        }
+        compare(host, "three-advised", &point("three", 0)["reports"]).await?;
+        ensure!(!at(host, &["machine", "list"]).await?.stdout.contains("refused"));
+        cluster.passed()?;
+    }
+    Ok(())
+}
