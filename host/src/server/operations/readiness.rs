@@ -126,7 +126,7 @@ mod tests {
     const LONG: Option<Duration> = Some(Duration::from_secs(600));
 
     /// How the other host answers when it is asked for its condition.
-    #[derive(Clone, Copy)]
+    #[derive(Clone)]
     enum Answer {
         Is(ConditionReply),
         Fails,
@@ -168,7 +168,7 @@ mod tests {
                 *module = request.into_inner().module;
                 *times += 1;
             });
-            let answer = *self.answer.borrow();
+            let answer = self.answer.borrow().clone();
             match answer {
                 Answer::Is(reply) => Ok(Response::new(reply)),
                 Answer::Fails => Err(Status::unavailable("this host is stopping")),
@@ -250,7 +250,7 @@ mod tests {
     async fn one_host_that_compiles_or_has_not_come_so_far_is_waited_for_until_it_has() {
         for not_yet in [COMPILING, BEHIND] {
             let ready = Other::start(Answer::Is(WELL)).await;
-            let late = Other::start(Answer::Is(not_yet)).await;
+            let late = Other::start(Answer::Is(not_yet.clone())).await;
             let (readiness, _folder) = readiness(&[ready.address, late.address]);
             let waiting = tokio::spawn(async move { readiness.wait(digest(), LONG).await });
             late.until_asked(3).await;
