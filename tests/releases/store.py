@@ -3,7 +3,7 @@
 
 BUILT has the release's `telegraft` and `modules/`. OUT gets:
 
-    files.tar.xz    one/ and three/: the data folders of a cluster each, and its scheduled backups with their archived logs;
+    files.tar.xz    one/ and three/: the data folders of a cluster each, its scheduled backups and its archive;
                     machine.tar and cluster.tar: backups of the three hosts
     reported.json   commands with their output, which tests/tests/upgrade/stored.rs repeats with the current program
 """
@@ -110,7 +110,7 @@ def status(cluster: Cluster, host: int) -> str:
 
 
 def fill(cluster: Cluster, machine: str) -> list[Report]:
-    """Gives a machine with the beacon module a little of everything. Returns the reports of its events and its session."""
+    """Gives a machine with the beacon module a little of everything. Returns reports of its events and its session."""
     cluster.ask("machine", "limits", "--set", "fuel=777000000", "--machine", machine)
     # The longest window. Ten years later, the first new entry removes the events.
     cluster.ask("machine", "events", "--age", "3650d", "--add-table", "links", "--machine", machine)
@@ -209,7 +209,7 @@ def of_three_hosts(cluster: Cluster, modules: Path, endpoint: str) -> Report:
 
 
 def pack(folder: Path, to: Path) -> None:
-    """Writes the stored files, without the cache of compiled modules, RocksDB's own log, and the names of their owner."""
+    """Writes the stored files, without compiled modules, RocksDB's own log, and the names of their owner."""
     patterns = ["*.tar", "*/backups/**/*", "*/host-*/data/**/*"]
     paths = {path for pattern in patterns for path in folder.glob(pattern)}
     paths = {path for path in paths if path.suffix != ".cwasm" and not path.name.startswith("LOG")}

@@ -84,7 +84,7 @@ def say(text: str) -> None:
 
 
 class Writer(threading.Thread):
-    """Writes one key again and again, each write in a session. The key's version counts how often writes were applied."""
+    """Writes one key again and again, in a session. The key's version counts how often writes were applied."""
 
     def __init__(self, cluster: Cluster, machine: str, number: int) -> None:
         super().__init__(daemon=True)
