@@ -33,7 +33,7 @@ demo-check: programs ## The same, stops by itself; fails unless everything worke
 	@$(BIN)/demo --check
 
 .PHONY: test
-test: setup setup-nginx fmt-check lint build ## Formatting, lints, all tests (unit, scripts, whole clusters, documentation)
+test: setup setup-nginx fmt-check lint lint-scripts build ## Formatting, lints, all tests (unit, scripts, whole clusters, documentation)
 	$(CARGO) test --release --workspace --no-fail-fast
 
 CHROMIUM ?= chromium
@@ -192,6 +192,18 @@ audit: setup-audit ## Check Cargo.lock against RustSec's advisories, and the lic
 lint: setup announce ## Clippy; every warning is an error
 	$(CARGO) clippy --release --workspace --all-targets -- -D warnings
 
+# Other Python files and scripts are older than these checks.
+PYTHON_SOURCES := clients/python/telegraft_client/_forks.py
+PYTHON_TESTS := tests/releases tests/tests/clients/forks.py
+SHELL_SCRIPTS := tests/releases/build tests/releases/check-proto
+LINTERS := $(TARGET_DIR)/linters
+
+.PHONY: lint-scripts
+lint-scripts: setup-linters ## Ruff and mypy for Python, ShellCheck for scripts
+	$(LINTERS)/bin/ruff check --no-cache $(PYTHON_SOURCES) $(PYTHON_TESTS)
+	$(LINTERS)/bin/mypy --strict --follow-imports=silent --ignore-missing-imports --cache-dir $(LINTERS)/cache $(PYTHON_SOURCES)
+	shellcheck $(SHELL_SCRIPTS)
+
 .PHONY: fmt-check
 fmt-check: setup
 	$(CARGO) fmt --all --check
@@ -344,6 +356,14 @@ setup-node:
 setup-web: setup-node
 	@if ! command -v $(CHROMIUM) >/dev/null || ! command -v curl >/dev/null; then \
 	  $(call install,Chromium or curl,chromium curl,or name your browser in CHROMIUM.); \
+	fi
+
+.PHONY: setup-linters
+setup-linters:
+	@test -x $(LINTERS)/bin/pip || python3 -m venv $(LINTERS)
+	@$(LINTERS)/bin/pip install --quiet --disable-pip-version-check ruff==0.17.8 mypy==2.5.0
+	@if ! command -v shellcheck >/dev/null; then \
+	  $(call install,ShellCheck,shellcheck,or see https://www.shellcheck.net.); \
 	fi
 
 .PHONY: setup-audit

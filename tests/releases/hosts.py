@@ -9,7 +9,7 @@ import time
 import urllib.request
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 T = TypeVar("T")
 
@@ -59,7 +59,13 @@ class Program:
     def attempt(self, *arguments: object) -> subprocess.CompletedProcess[str]:
         command = [str(word) for word in (self.path, *arguments)]
         return subprocess.run(
-            command, cwd=self.folder, env=ENVIRONMENT, stdin=subprocess.DEVNULL, capture_output=True, text=True
+            command,
+            cwd=self.folder,
+            env=ENVIRONMENT,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            check=False,
         )
 
     def run(self, *arguments: object) -> str:
@@ -77,7 +83,7 @@ class Cluster:
         self.ids = list(range(1, size + 1))
         self.running: dict[int, subprocess.Popen[bytes]] = {}
 
-    def __enter__(self) -> "Cluster":
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
@@ -109,7 +115,7 @@ class Cluster:
                 stdout=log,
                 stderr=log,
                 # The host ends with this script, whatever ends that.
-                preexec_fn=lambda: PRCTL(PR_SET_PDEATHSIG, signal.SIGKILL),
+                preexec_fn=lambda: PRCTL(PR_SET_PDEATHSIG, signal.SIGKILL),  # noqa: PLW1509 - it takes no lock
             )
 
     def create(self) -> None:

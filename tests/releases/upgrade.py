@@ -103,7 +103,7 @@ class Writer(threading.Thread):
                     ensure(version == number, f"write {number} of {self.key} in {self.machine} has version {version}")
                     self.acknowledged, self.longest_s = number, max(self.longest_s, time.monotonic() - begun)
                 time.sleep(0.005)
-        except BaseException as failure:
+        except Exception as failure:  # noqa: BLE001 - the main thread raises it
             self.failure = failure
 
     def attempt(self, number: int) -> int:
@@ -245,7 +245,7 @@ def check_clients(previous: Path, new: Program) -> None:
     programs = [shlex.quote(str(path)) for path in (new.path, previous / "telegraft")]
     mixed.write_text('#!/bin/sh\nif [ "$1" = serve ]; then exec {} "$@"; fi\nexec {} "$@"\n'.format(*programs))
     mixed.chmod(0o755)
-    ran = subprocess.run([previous / "clients"], env=ENVIRONMENT | {"TELEGRAFT_BIN": str(mixed)})
+    ran = subprocess.run([previous / "clients"], env=ENVIRONMENT | {"TELEGRAFT_BIN": str(mixed)}, check=False)
     ensure(ran.returncode == 0, "the client libraries of the previous release fail with the new hosts")
 
 

@@ -34,7 +34,7 @@ def in_child(work: Callable[[], None], fork: Callable[[], int] = os.fork) -> Non
     signal.alarm(PATIENCE)
     try:
         work()
-    except BaseException:
+    except BaseException:  # noqa: BLE001 - the child must not return to its caller
         traceback.print_exc()
         os._exit(1)
     os._exit(0)
