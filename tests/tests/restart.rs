@@ -199,7 +199,7 @@ async fn a_power_loss_in_the_middle_of_a_write_needs_no_operator() -> Result<()>
             cluster.start_all().await?;
         }
         until("both acknowledged writes", PATIENCE, async || {
-            let keys = at(cluster.client(1)?, &["sql", "SELECT key FROM pairs"]).await?;
+            let keys = at(cluster.client(1)?, &["sql", "SELECT CAST(key AS TEXT) FROM pairs"]).await?;
             ensure!(keys.stdout.contains("kept-0") && keys.stdout.contains("kept-1"), "{keys:?}");
             Ok(())
         })

@@ -9,9 +9,9 @@ use telegraft_tests::{
     polling::{PATIENCE, until},
 };
 
-/// A cluster with the key-value store whose hosts write their first backups at once, and no segments by themselves.
+/// A cluster with the key-value store whose hosts write their first backups soon, and hardly ever a segment by themselves.
 async fn start(hosts: u64, folder: &Path, machines: &[(&str, &str)]) -> Result<Cluster> {
-    let tables = format!("[backups]\nfolder = {folder:?}\nlog_interval = \"1 day\"\n");
+    let tables = format!("[backups]\nfolder = {folder:?}\ninterval = \"2s\"\nkept = 1000\nlog_interval = \"1 day\"\n");
     let mut cluster = Cluster::start_with(Plan { hosts, tables, ..Plan::default() }).await?;
     cluster.install(telegraft_modules::KV).await?;
     for (name, replicas) in machines {
@@ -31,6 +31,20 @@ async fn archived(folder: &Path, machine: &str) -> Result<u64> {
     let listed = telegraft(&["--json", "backup", "list", &folder.join(machine).to_string_lossy()]).await?.json()?;
     let ranges = listed["ranges"].as_array().context("no ranges")?;
     ranges.iter().filter_map(|range| range["to"]["index"].as_u64()).max().context("no backup")
+}
+
+/// Waits until a segment has an entry. A backup that happens to have it does not count.
+async fn until_in_segment(folder: &Path, machine: &str, index: u64) -> Result<()> {
+    let has_it = |file: fs::DirEntry| {
+        let numbers: Vec<u64> = file.file_name().to_string_lossy().split('-').flat_map(str::parse).collect();
+        matches!(numbers[..], [last, first] if (first..=last).contains(&index))
+    };
+    until("a segment with the write", PATIENCE, async || {
+        let archives = fs::read_dir(folder.join(machine))?.flatten().flat_map(|file| fs::read_dir(file.path()));
+        ensure!(archives.flatten().flatten().any(has_it), "{machine} lacks {index}");
+        Ok(())
+    })
+    .await
 }
 
 /// Writes to a machine after its first backup. Returns the write's index.
@@ -56,25 +70,23 @@ async fn the_rest_of_a_log_is_archived_before_a_drop_a_replacement_a_move_and_a_
     let (index, other) = (write(&cluster, folder, "solo").await?, host_of("solo").context("no host")? % 3 + 1);
     let dropped = run(&cluster, other, &["machine", "drop", "solo", "--yes"]).await?;
     ensure!(archived(folder, "solo").await? >= index && dropped.stderr.is_empty(), "{dropped:?}");
+    until_in_segment(folder, "solo", index).await?;
 
     let (index, file) = (write(&cluster, folder, "orders").await?, format!("{}/other.tar", folder.display()));
-    run(&cluster, 1, &["backup", &file, "--machine", "main"]).await?;
+    until("a backup", PATIENCE, async || run(&cluster, 1, &["backup", &file, "--machine", "main"]).await).await?;
     let replaced = run(&cluster, 1, &["restore", &file, "--into", "orders", "--replace", "--yes"]).await?;
     ensure!(archived(folder, "orders").await? >= index && !replaced.stderr.contains("warning"), "{replaced:?}");
+    until_in_segment(folder, "orders", index).await?;
 
     let (index, from) = (write(&cluster, folder, "moved").await?, host_of("moved").context("no host")?);
     run(&cluster, 1, &["cluster", "drain", &from.to_string()]).await?;
-    until("the entries of the replica that was moved", PATIENCE, async || {
-        ensure!(archived(folder, "moved").await? >= index);
-        Ok(())
-    })
-    .await?;
+    until_in_segment(folder, "moved", index).await?;
 
     let index = write(&cluster, folder, "main").await?;
     for id in cluster.ids() {
         ensure!(cluster.host_mut(id)?.terminate(PATIENCE)?.success());
     }
-    ensure!(archived(folder, "main").await? >= index);
+    until_in_segment(folder, "main", index).await?;
     cluster.passed()
 }
 
