@@ -22,7 +22,7 @@ use super::{
     secure::ClientFiles,
     streams::stderr_line,
     token,
-    watch::{Source, Watcher, active, ensure_active, is_worth_watching, wait_until_active},
+    watch::{Source, Watcher, active, ensure_active, is_worth_watching, wait_for_engine, wait_until_active},
 };
 
 /// Difference between the ports of two hosts.
@@ -100,6 +100,9 @@ pub async fn run(args: &DevArgs, timeout: Timeout, output: Output) -> Result<(),
     cluster.start()?;
 
     let until_stopped = async {
+        cluster.wait_for_leader(LEADER_LIMIT).await?;
+        // That may change the leader.
+        wait_for_engine(&addresses).await;
         let leader = cluster.wait_for_leader(LEADER_LIMIT).await?;
         let address = cluster.hosts.iter().find(|host| host.id == leader).map(|host| host.client()).unwrap_or_default();
         let connection = Connection::to_any(&[address], timeout).await?;

@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use serde_json::json;
 use telegraft_author::{Sources, project_of};
-use telegraft_proto::v1::{ModuleInfo, PruneModules};
+use telegraft_proto::v1::{HostStatus, ModuleInfo, PruneModules};
 
 use super::{
     author::build_with_progress,
@@ -112,6 +112,18 @@ pub async fn ensure_active(
         failure.report(output.json);
     }
     Ok(module)
+}
+
+/// Waits until no host's machine `main` is moving to another engine, as after the first start of a new version on older data.
+pub async fn wait_for_engine(hosts: &[String]) {
+    let begin = Instant::now();
+    for host in hosts {
+        let Ok(connection) = Connection::to(host, Timeout(Some(ANSWER_LIMIT))).await else { continue };
+        let moves = |status: HostStatus| status.machines.first().is_some_and(|main| main.changes_engine);
+        while begin.elapsed() < SWITCH_LIMIT && connection.status(false).await.is_ok_and(moves) {
+            tokio::time::sleep(ASK_INTERVAL).await;
+        }
+    }
 }
 
 /// Waits until all reachable hosts have switched to the module, so that the next call uses it on any host. Gives up
