@@ -36,6 +36,14 @@ impl internal::command::Body {
     }
 }
 
+impl internal::MachineRecord {
+    /// How often the machine has been resumed.
+    #[must_use]
+    pub fn resumed(&self) -> u64 {
+        self.resumption.as_ref().map_or(0, |resumption| resumption.count)
+    }
+}
+
 impl internal::Limits {
     /// The names and values of all fields, in their order.
     #[must_use]

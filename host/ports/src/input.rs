@@ -57,7 +57,7 @@ pub fn bytes(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
 ///
 /// # Errors
 ///
-/// Those of [`bytes`] and [`decode`].
+/// Those of [`bytes()`] and [`decode`].
 pub fn text(path: &Path) -> io::Result<String> {
     decode(&bytes(path, TEXT_BYTES_MAX)?)
 }

@@ -56,6 +56,15 @@ fn url(place: &Path) -> anyhow::Result<Option<&str>> {
 }
 
 impl Location {
+    /// The location that the setting `backups.folder` names; `None` if that is empty.
+    ///
+    /// # Errors
+    ///
+    /// If it names a bucket that cannot be used with this environment.
+    pub fn of_backups(folder: &Path) -> anyhow::Result<Option<Self>> {
+        (!folder.as_os_str().is_empty()).then(|| Self::open(folder).context("the setting backups.folder")).transpose()
+    }
+
     /// Checks the form of a location, without using it.
     ///
     /// # Errors

@@ -217,6 +217,11 @@ impl SqliteMachine {
                 run.batch = Some(batch);
             }
         };
+        self.end_entries(run, ends, halting).map(|()| missing)
+    }
+
+    /// Commits if the transaction `ends`. A crash from here on is not that of an entry, unless that has the commit to itself.
+    fn end_entries(&mut self, run: &mut Run, ends: bool, halting: Option<Halt>) -> Result<(), MachineFault> {
         if !self.commits_singly(entry_being_applied()) {
             set_entry_being_applied(0);
         }
@@ -224,7 +229,7 @@ impl SqliteMachine {
             self.end_transaction(run, halting)?;
         }
         set_entry_being_applied(0);
-        Ok(missing)
+        Ok(())
     }
 
     fn commits_singly(&self, index: Index) -> bool {

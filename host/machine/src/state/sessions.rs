@@ -7,7 +7,7 @@
 //! from (client, request) to the index is kept in memory and read from the table when the machine
 //! is opened. Rows that are no longer remembered are ignored at once and deleted from time to time.
 //!
-//! Long answers share a [`budget`]. Beyond it the oldest ones lose their content, because retries come soon. Their rows
+//! Long answers share a limit ([`long_bytes_max`]). Beyond it the oldest ones lose their content, because retries come soon. Their rows
 //! stay, so a retry is still recognized, and learns whether the request was applied or rejected.
 //!
 //! Each caller with a name has its own sessions ([`Request::new`]), so that it can neither get
@@ -36,19 +36,19 @@ pub const REMEMBERED: u64 = 65_536;
 /// Maximum bytes of a reply that is kept. Of a longer reply, only the fact that it was given is kept.
 pub const REPLY_BYTES_KEPT_MAX: usize = 64 << 10;
 
-/// Maximum bytes of an answer that is kept whatever the [`budget`] is. Such an answer is about as long as the rest of its row.
+/// Maximum bytes of an answer that is kept whatever [`long_bytes_max`] is. Such an answer is about as long as the rest of its row.
 const SHORT_BYTES_MAX: usize = 128;
 
-/// The least [`budget`]: sixteen of the longest replies.
-const BUDGET_MIN: u64 = 1 << 20;
+/// The least [`long_bytes_max`]: sixteen of the longest replies.
+const LONG_BYTES_LEAST: u64 = 1 << 20;
 
-/// Bytes by which one entry reduces long answers that were over their budget before it, as after the limit was lowered.
+/// Bytes by which one entry reduces long answers that were over their limit before it, as after the limit was lowered.
 /// The next entries continue.
 const REDUCED_BYTES_MAX: u64 = 1 << 20;
 
 /// Maximum bytes of all long answers of a machine with the limit `database_bytes`. With the default limit all fit.
-fn budget(database_bytes: u64) -> u64 {
-    (database_bytes / 4).max(BUDGET_MIN)
+fn long_bytes_max(database_bytes: u64) -> u64 {
+    (database_bytes / 4).max(LONG_BYTES_LEAST)
 }
 
 /// Maximum bytes of a client's id.
@@ -260,7 +260,7 @@ impl Sessions {
         self.remember(at, client, request);
         // Here, and not only at the commit: where transactions end must not decide which answers lose their content.
         self.long.expire(at);
-        let bytes_max = budget(database_bytes).max(self.long.bytes.saturating_sub(REDUCED_BYTES_MAX));
+        let bytes_max = long_bytes_max(database_bytes).max(self.long.bytes.saturating_sub(REDUCED_BYTES_MAX));
         self.long.add(at, body.len());
         while self.long.bytes > bytes_max
             && let Some(oldest) = self.long.take_oldest()
@@ -419,7 +419,7 @@ mod tests {
     #[test]
     fn the_default_limit_has_room_for_all_answers() {
         let all = REMEMBERED * REPLY_BYTES_KEPT_MAX as u64;
-        assert!(budget(crate::state::limits::Limits::DEFAULT.database_bytes) >= all);
+        assert!(long_bytes_max(crate::state::limits::Limits::DEFAULT.database_bytes) >= all);
     }
 
     #[test]

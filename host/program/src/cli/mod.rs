@@ -469,7 +469,6 @@ mod tests {
             "machine list ord",
             "machine rename orders invoices",
             "machine rename orders main --replace --yes",
-            "machine rebuild",
             "machine rebuild orders",
             "machine resume orders --skip 7",
             "machine drop orders --yes",

@@ -28,7 +28,6 @@ use crate::{
         peers::{identity::introduce, refusals},
         state::refusal::Refusal,
     },
-    settings::Settings,
 };
 
 /// Interval at which to look which backups are due, unless `backups.interval` is shorter.
@@ -46,16 +45,6 @@ const BUSY_ATTEMPTS_MAX: u32 = 20;
 const BUSY_PAUSE: Duration = Duration::from_secs(3);
 /// Bytes of a backup that are written at a time.
 const WRITE_BYTES: usize = 256 << 10;
-
-/// The location that `backups.folder` names; `None` if it is not set.
-///
-/// # Errors
-///
-/// If it names a bucket that cannot be used with this environment.
-pub(super) fn location(settings: &Settings) -> anyhow::Result<Option<Location>> {
-    let folder = Some(&settings.backups.folder).filter(|folder| !folder.as_os_str().is_empty());
-    folder.map(|folder| Location::open(folder).context("the setting backups.folder")).transpose()
-}
 
 /// Writes the backups that are due, and archives the logs, as long as the host runs.
 pub async fn write_at_intervals(machines: Arc<Machines>) {

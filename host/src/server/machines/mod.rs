@@ -1,5 +1,6 @@
 //! The machines that have a replica on this host, and the directory. Starts and stops them as the directory says.
 
+mod applied_log;
 mod archive;
 pub mod backups;
 pub mod directory_data;
@@ -70,7 +71,7 @@ use super::{
         refusal::{Cause, Refusal},
     },
 };
-use crate::server::calls::writes::Writes;
+use crate::{location::Location, server::calls::writes::Writes};
 
 /// Maximum time for which a call waits until its machine runs, and the interval at which it looks.
 const START_PATIENCE: Duration = Duration::from_secs(2);
@@ -120,7 +121,7 @@ pub struct Machines {
     shared: Shared,
     logs: Logs,
     /// The location that `backups.folder` names.
-    backups: Option<crate::location::Location>,
+    backups: Option<Location>,
     compiler: Compiler,
     modules: Arc<DirectoryModules>,
     read_threads: ReadThreads,
@@ -159,7 +160,7 @@ impl Machines {
         let files = start::module_files(&shared.host.settings.data_dir);
         let modules = DirectoryModules { files, directory: shared.host.directory.subscribe() };
         let machines = Self {
-            backups: backups::location(&shared.host.settings)?,
+            backups: Location::of_backups(&shared.host.settings.backups.folder)?,
             shared,
             logs,
             compiler,
@@ -253,7 +254,7 @@ impl Machines {
         } else if !record.restored.is_empty() && record.first_voters == [host.id()] && log.last_index() == 0 {
             restores::place(&host.settings.data_dir, record, &folder)?;
         }
-        let blame = Blame::begin(record.group, orders::count_of(record), Work::Open);
+        let blame = Blame::begin(record.group, record.resumed(), Work::Open);
         let options = self.options_for(record, log.last_index())?;
         let (machine, reader) = self.open_or_rebuild(record.group, &folder, &log, &options)?;
         drop(blame);
@@ -264,7 +265,7 @@ impl Machines {
         let (group, node, writes) = (replica.group.clone(), replica.node.clone(), replica.writes.clone());
         let queries = Arc::new(reader.clone());
         let reads = Reads::new(host.clone(), group.clone(), node.clone(), queries, self.read_threads.clone());
-        let log = Arc::new(orders::AppliedLog(log, group.clone()));
+        let log = Arc::new(applied_log::AppliedLog(log, group.clone()));
         let machine = Machine {
             host: host.clone(),
             group: group.clone(),

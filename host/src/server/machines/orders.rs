@@ -7,22 +7,17 @@ use anyhow::bail;
 use telegraft_machine::{MachineOptions, engine_name};
 use telegraft_ports::chain;
 use telegraft_proto::internal::MachineRecord;
-use telegraft_raft::{ConfState, Entry, HardState, Index, Snapshot, Storage, StorageError, Term};
+use telegraft_raft::Index;
 use tokio::task::spawn_blocking;
 
 use super::Machines;
-use crate::server::state::{connections, crashes::Work, group::GroupState, simulated::Simulated};
-
-/// How often a machine has been resumed.
-pub(super) fn count_of(record: &MachineRecord) -> u64 {
-    record.resumption.as_ref().map_or(0, |resumption| resumption.count)
-}
+use crate::server::state::{connections, crashes::Work, simulated::Simulated};
 
 impl Machines {
     /// The options with which a machine starts on this host, whose log ends at `last_index`. Fails if opening it has crashed the host repeatedly.
     pub(super) fn options_for(&self, record: &MachineRecord, last_index: Index) -> anyhow::Result<MachineOptions> {
         let host = &self.shared.host;
-        let crash = self.shared.crashes.repeated(record.group, count_of(record));
+        let crash = self.shared.crashes.repeated(record.group, record.resumed());
         if let Some(crash) = crash.filter(|crash| crash.work == Work::Open) {
             bail!(crash.stop(&record.name).why);
         }
@@ -61,36 +56,5 @@ impl Machines {
         });
         let started = started.await.map_err(anyhow::Error::from).and_then(|started| started);
         started.inspect_err(|error| self.set_failed(group, chain(&**error))).is_ok()
-    }
-}
-
-/// A machine's log as it was applied, for trials and archives: the entries that were skipped are marked.
-pub(super) struct AppliedLog<S>(pub S, pub Arc<GroupState>);
-
-impl<S: Storage> Storage for AppliedLog<S> {
-    fn initial_state(&self) -> Result<(HardState, ConfState), StorageError> {
-        self.0.initial_state()
-    }
-
-    fn entries(&self, low: Index, high: Index, max_bytes: u64) -> Result<Vec<Entry>, StorageError> {
-        let mut entries = self.0.entries(low, high, max_bytes)?;
-        self.1.mark_skipped(&mut entries);
-        Ok(entries)
-    }
-
-    fn term(&self, index: Index) -> Result<Term, StorageError> {
-        self.0.term(index)
-    }
-
-    fn first_index(&self) -> Index {
-        self.0.first_index()
-    }
-
-    fn last_index(&self) -> Index {
-        self.0.last_index()
-    }
-
-    fn snapshot(&self) -> Result<Snapshot, StorageError> {
-        self.0.snapshot()
     }
 }

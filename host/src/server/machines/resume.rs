@@ -22,7 +22,7 @@ use telegraft_proto::internal::{
 use telegraft_raft::{Index, NodeId};
 use tonic::Request;
 
-use super::{Machines, orders::count_of, replica::Shared};
+use super::{Machines, replica::Shared};
 use crate::server::{
     peers::identity::introduce,
     state::{
@@ -56,7 +56,7 @@ impl Machines {
         let Shared { host, crashes, .. } = &self.shared;
         let known = ReplicaStanding { engine: engine_name().to_owned(), ..ReplicaStanding::default() };
         let Some(replica) = self.replica(group) else {
-            let resumed = count_of(host.directory.current().machines.get(&group)?);
+            let resumed = host.directory.current().machines.get(&group)?.resumed();
             crashes.repeated(group, resumed).filter(|crash| crash.work == Work::Open)?;
             return Some(ReplicaStanding { halt: Halt::Unopened.into(), resumed, ..known });
         };
@@ -145,7 +145,7 @@ pub async fn resume(
 
 /// The order for a machine, or why there must be none.
 fn order(record: &MachineRecord, way: Way, standings: &Standings) -> Result<ResumeMachine, String> {
-    let (group, count, name) = (record.group, count_of(record), &record.name);
+    let (group, count, name) = (record.group, record.resumed(), &record.name);
     let order = ResumeMachine { group, count, hosts: standings.keys().copied().collect(), ..ResumeMachine::default() };
     let answered = || standings.values().flatten();
     match way {
