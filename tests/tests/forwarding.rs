@@ -273,7 +273,8 @@ async fn a_host_that_was_cut_off_does_not_retry_a_write_whose_session_is_forgott
 
     let streamed = stream.reply().await?.context("the stream has ended")?.1;
     for (key, answer) in keys.into_iter().zip([unary.await?, lasting.await?, streamed]) {
-        ensure!(version_of(&cluster, leader, key).await? == 1, "{key} was applied twice");
+        let version = until("a read", PATIENCE, async || version_of(&cluster, leader, key).await).await?;
+        ensure!(version == 1, "{key} was applied twice");
         // The first answer may still have arrived.
         if let Err(status) = answer {
             let (why, metadata) = reason(&status).context("no ErrorInfo")?;
@@ -281,6 +282,6 @@ async fn a_host_that_was_cut_off_does_not_retry_a_write_whose_session_is_forgott
         }
     }
     unsent.await??;
-    ensure!(version_of(&cluster, leader, "unsent").await? == 1);
+    ensure!(until("a read", PATIENCE, async || version_of(&cluster, leader, "unsent").await).await? == 1);
     cluster.passed()
 }

@@ -74,7 +74,7 @@ const VALID: &[(&str, &str)] = &[
     (r#" { "twoWords" : ", :]}" , "bytes" : "-_8" } "#, r#"two_words: ", :]}" bytes: "\xfb\xff""#),
     (
         r#"{"more": [{"color": "RED"}, {"color": 1.0}, {"color": "1"}, {}]}"#,
-        "more [{color: RED}, {color: RED}, {color: RED}, {}]",
+        "more: [{color: RED}, {color: RED}, {color: RED}, {}]",
     ),
     (r#"{"list": [-1, "1e1", 0], "bytes": "+/8="}"#, r#"list: [-1, 10, 0] bytes: "\xfb\xff""#),
     (r#"{"byNumber": {"-1": {}, "0": {"b": true}}}"#, "by_number [{key: -1 value {}}, {key: 0 value {b: true}}]"),

@@ -98,7 +98,8 @@ async fn links_and_pipes_are_written_through_and_an_interrupted_backup_leaves_no
     let (real, part) = (here.join("far/real.tar"), here.join("far/real.tar.part"));
     ensure!(fs::metadata(&real)?.permissions().mode() & 0o777 == 0o600);
     let address = host.address().to_string();
-    let unread = telegraft_with(&["--host", &address, "backup", "-"], io::pipe()?.1.into(), Stdio::piped()).await?;
+    let (_, closed) = io::pipe()?;
+    let unread = telegraft_with(&["--host", &address, "backup", "-"], closed.into(), Stdio::piped()).await?;
     ensure!(unread.code == 1 && unread.stderr.contains("cannot be written"), "{unread:?}");
 
     let before = fs::read(&real)?;

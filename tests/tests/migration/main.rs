@@ -90,7 +90,7 @@ async fn three_hosts_become_an_ordinary_cluster_also_if_one_comes_late() -> Resu
 
     let backup = cluster.folder()?.join("main.backup").display().to_string();
     insist(&host, &["backup", &backup, "--machine", "main"]).await?;
-    insist(&host, &["restore", &backup, "--machine", "copy"]).await?;
+    insist(&host, &["restore", &backup, "--into", "copy"]).await?;
     let copied =
         insist(&host, &["query", "kv.v1.Kv/Scan", "--machine", "copy", "--consistency", "linearizable"]).await?;
     ensure!(copied["reply"] == old.expected["keys"]["reply"], "{copied}");

@@ -105,10 +105,10 @@ fn overwrite(folder: &Path, ending: &str, at: fn(usize) -> usize) -> Result<()> 
     Ok(fs::write(path, bytes)?)
 }
 
-/// Overwrites the head of the page with the sessions. It is in the database's file only after a WAL checkpoint.
-fn damage_a_page(data: &Path) -> Result<()> {
+/// Overwrites the head of a page. It is in the database's file only after a WAL checkpoint.
+fn damage_a_page(data: &Path, at: fn(usize) -> usize) -> Result<()> {
     rusqlite::Connection::open(data.join("machine/machine.db"))?.execute_batch("PRAGMA wal_checkpoint")?;
-    overwrite(data, "machine.db", |_| 2 * 4096)
+    overwrite(data, "machine.db", at)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -120,8 +120,8 @@ async fn a_folder_that_cannot_be_migrated_is_left_unchanged() -> Result<()> {
         (|data| overwrite(data, ".log", |bytes| bytes / 2), &["write-ahead file", "a copy of the whole data folder"]),
         (|data| overwrite(data, ".sst", |_| 0), &["is damaged", "a copy of the whole data folder"]),
         (|data| Ok(fs::remove_dir_all(data.join("log"))?), &["CURRENT is missing"]),
-        (|data| overwrite(data, "machine.db", |_| 0), &["rebuilds them from the log"]),
-        (damage_a_page, &["rebuilds them from the log"]),
+        (|data| damage_a_page(data, |_| 0), &["rebuilds them from the log"]),
+        (|data| damage_a_page(data, |_| 2 * 4096), &["rebuilds them from the log"]),
         (
             |data| Ok(fs::remove_dir_all(data.join("machine"))?),
             &["machine.db is missing", "rebuilds them from the log"],

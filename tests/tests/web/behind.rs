@@ -49,12 +49,20 @@ fn calls_of_beacon(prefix: &str) -> Vec<Call> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_that_is_behind_gives_an_error_that_clients_retry() -> Result<()> {
-    let mut cluster = Cluster::start_with(Plan { hosts: 4, network: true, ..Plan::default() }).await?;
+    let cluster = Cluster::start_with(Plan { hosts: 4, network: true, ..Plan::default() }).await?;
     let (kv, beacon) = (cluster.folder()?.join("kv.wasm"), cluster.folder()?.join("beacon.wasm"));
     std::fs::write(&kv, KV)?;
     std::fs::write(&beacon, BEACON)?;
     let (kv, beacon) = (kv.to_string_lossy(), beacon.to_string_lossy());
-    cluster.wait_for_members(4).await?;
+    // The directory has an odd number of voters.
+    until("four hosts with three voters", PATIENCE, async || {
+        let listed = at(cluster.client(1)?, &["--json", "cluster", "hosts"]).await?.json()?;
+        let hosts = listed["hosts"].as_array().context("no hosts")?;
+        let with = |key: &str| hosts.iter().filter(|host| host[key] == 2).count();
+        ensure!(with("replicas") == 4 && with("votes") == 3, "{listed}");
+        Ok(())
+    })
+    .await?;
     at(cluster.client(1)?, &["--json", "machine", "create", "old", "--module", &kv]).await?.json()?;
     let list = Call::json("/telegraft.v1.Machines/List", &json!({"prefix": "old"}));
     let list = list.send(cluster.client(1)?.address()).await?.reply()?;

@@ -186,7 +186,8 @@ mod tests {
 
     #[test]
     fn every_flipped_bit_is_damage_although_no_sync_was_recorded() {
-        let (bytes, starts) = file(&[100, 70_000, 40, 90].map(|bytes| batch(7, 1, &vec![9; bytes])));
+        let (bytes, starts) =
+            file(&[(7, 100), (8, 70_000), (9, 40), (10, 90)].map(|(at, bytes)| batch(at, 1, &vec![9; bytes])));
         assert_eq!(kept(&[&bytes], Synced::default(), false), Some(vec![bytes.len()]));
         for position in starts.iter().flat_map(|start| *start..*start + HEADER_BYTES + 3) {
             for bit in 0..8 {

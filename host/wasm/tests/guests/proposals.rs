@@ -56,17 +56,17 @@ const ALLOWED: [(&str, &str, &str); 17] = [
     // Wasmtime 48.0.8 aborts the process at both calls.
     (
         "GC",
-        "(type $wide (sub (func (result i32)))) (type $narrow (sub $wide (func (result i32))))
+        "(type $wide (sub (func (param f32) (result i32)))) (type $narrow (sub $wide (func (param f32) (result i32))))
             (func $f (type $narrow) (i32.const 3)) (table 1 funcref) (elem (i32.const 0) func $f)
-            (func $tail (result i32) (return_call_indirect (type $wide) (i32.const 0)))",
-        "(i32.add (i32.const 1) (i32.add (call_indirect (type $wide) (i32.const 0)) (call $tail)))",
+            (func $tail (result i32) (return_call_indirect (type $wide) (f32.const 0) (i32.const 0)))",
+        "(i32.add (i32.const 1) (i32.add (call_indirect (type $wide) (f32.const 0) (i32.const 0)) (call $tail)))",
     ),
     (
         "GC",
-        "(type $wide (sub (func (result i32)))) (type $narrow (sub $wide (func (result i32))))
+        "(type $wide (sub (func (param f32) (result i32)))) (type $narrow (sub $wide (func (param f32) (result i32))))
             (func $f (type $narrow) (i32.const 6)) (table 1 funcref) (elem (i32.const 0) func $f)",
         "(i32.add (ref.test (ref $wide) (table.get 0 (i32.const 0)))
-            (call_ref $wide (ref.cast (ref $wide) (table.get 0 (i32.const 0)))))",
+            (call_ref $wide (f32.const 0) (ref.cast (ref $wide) (table.get 0 (i32.const 0)))))",
     ),
     // Such a reference needs no collector, and can be on the operand stack without a type being named.
     ("GC", "(func $nothing)", "(block (result i32) (ref.i31 (i32.const 7)) (call $nothing) (i31.get_s))"),
