@@ -69,7 +69,7 @@ async fn a_host_does_not_start_with_files_that_are_wrong_or_unsafe() -> Result<(
         ("--tls-client-ca", "client-ca.key", "has no certificate"),
         ("--tls-http-ca", "missing.pem", "missing.pem cannot be read"),
     ] {
-        let arguments = [
+        let mut arguments = vec![
             "serve".to_owned(),
             format!("--data-dir={}", data.display()),
             format!("--client-listen={}", at.client),
@@ -78,6 +78,9 @@ async fn a_host_does_not_start_with_files_that_are_wrong_or_unsafe() -> Result<(
             format!("--tls-folder={}", root.join("hosts/host-1").display()),
             format!("{flag}={}", root.join(file).display()),
         ];
+        if flag == "--tls-client-key" {
+            arguments.push(format!("--tls-client-cert={}", root.join("hosts/host-1/server.pem").display()));
+        }
         failed(&telegraft(&arguments).await?, 1, &[why])?;
     }
     ensure!(!data.exists(), "the host has touched its data folder");
