@@ -39,7 +39,8 @@ impl Json<'_> {
 
 /// Parses a whole text.
 pub(crate) fn parse(json: &[u8]) -> Result<Json<'_>, Mismatch> {
-    let text = str::from_utf8(json).map_err(Mismatch::new)?;
+    let text = str::from_utf8(json).map_err(|error| Mismatch::new(format!("it must be UTF-8: {error}")))?;
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     // This checks the syntax, so that the reader need only find the tokens.
     serde_json::from_str::<IgnoredAny>(text).map_err(Mismatch::new)?;
     Reader(text).value(0)

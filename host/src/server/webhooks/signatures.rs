@@ -39,6 +39,8 @@ fn standard(secret: &[u8], id: &str, timestamp: &str, body: &[u8]) -> String {
 /// The key of a secret that has the standard's form, `whsec_` and base64. Any other secret is its own key.
 fn serialized_key(secret: &[u8]) -> Option<Vec<u8>> {
     let text = str::from_utf8(secret).ok()?.strip_prefix("whsec_")?;
+    // Tools wrap long base64 into lines.
+    let text: String = text.split_whitespace().collect();
     STANDARD_NO_PAD.decode(text.trim_end_matches('=')).ok().filter(|key| !key.is_empty())
 }
 
@@ -56,6 +58,7 @@ mod tests {
         for secret in [
             "whsec_YSBrZXkgb2YgdHdlbnR5LWZpdmUgYnl0ZQ==",
             "whsec_YSBrZXkgb2YgdHdlbnR5LWZpdmUgYnl0ZQ",
+            "whsec_YSBrZXkgb2YgdHdl\nbnR5LWZpdmUgYnl0ZQ== ",
             "a key of twenty-five byte",
         ] {
             assert_eq!(
