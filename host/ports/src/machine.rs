@@ -23,8 +23,7 @@ pub enum WaitsFor {
     /// that names this host's engine.
     #[error(
         "this host waits until most hosts have its version of Telegraft, and the others serve the machine: upgrade them too, \
-         one after the other. If no host serves it, start one that was upgraded last with its old version again: it has the \
-         state that the others need. If the old version cannot run the machine, use `telegraft machine resume --new-engine`"
+         one after the other. If all have it and none serves the machine, `telegraft status --machine NAME` says what to do"
     )]
     State,
     /// The next entry names this engine. Hosts that have it can continue from this machine's state. This host needs that

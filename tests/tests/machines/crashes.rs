@@ -187,7 +187,7 @@ async fn reads_that_crash_a_host_halt_their_machine_and_signals_from_outside_do_
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_that_only_a_crashing_engine_may_apply_continues_on_the_next_one() -> Result<()> {
     let mut cluster = start(3, &[1, 2, 3], "abort").await?;
-    refused(&cluster, &["--new-engine"], "may still continue").await?;
+    refused(&cluster, &["--new-engine"], "nothing to resume").await?;
     boom(&cluster, "kv.v1.Kv/Put").await?;
     let entry = until_halted(&mut cluster, &[1, 2, 3]).await?;
     for id in cluster.ids() {

@@ -21,10 +21,10 @@ Examples:
   telegraft machine resume orders --new-engine     all hosts were upgraded before any had applied the whole log
 
 `telegraft status --machine NAME` says which of these a machine needs. --skip is refused if a replica has applied the entry, or \
-does not answer. With --new-engine, writes that clients saw succeed could get other results, so prefer to start one host with its \
-old version again if that version can apply them.")]
+does not answer. With --new-engine, the newest writes could get other results than their clients were told.")]
 pub struct ResumeArgs {
     /// Name of the machine, like --machine
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     name: Option<String>,
     /// Record the entry at this index, which crashes the hosts, as failed
     #[arg(long, value_name = "INDEX", value_parser = clap::value_parser!(u64).range(1..))]

@@ -285,6 +285,7 @@ impl Verdict {
     /// Collects the hosts' problems with the machine, and compares their effect digests.
     fn compare_effects(&mut self, machines: &[(u64, &MachineStatus)]) {
         let mut effects: BTreeMap<u64, BTreeSet<&str>> = BTreeMap::new();
+        let notes = self.notes.len();
         for (id, machine) in machines {
             if machine.changes_engine {
                 self.notes.push(format!("host {id}: {}", machine.halted));
@@ -298,18 +299,30 @@ impl Verdict {
         // Hosts of another version wait during an upgrade. This is a problem only if no other host is left.
         let upgrades = machines.iter().any(|(_, machine)| machine.changes_engine);
         if upgrades && machines.iter().all(|(_, machine)| !machine.halted.is_empty()) {
-            self.troubles.push(
-                "no host serves the machine: its hosts are moving to another engine, which takes seconds, or longer for much \
-                 data. If this lasts, upgrade the remaining hosts. Only if all are upgraded, start the one that was upgraded last \
-                 with its old version again, until the others serve the machine. If that version cannot run the machine, use \
-                 `telegraft machine resume --new-engine`"
-                    .to_owned(),
-            );
+            self.notes.truncate(notes);
+            self.troubles.push(stalled_upgrade(machines));
         }
         for (index, _) in effects.iter().filter(|(_, effects)| effects.len() > 1) {
             self.troubles.push(format!("the effects of the entries up to log index {index} differ between hosts"));
         }
     }
+}
+
+/// What to do about a machine that no host serves during a change of engines.
+fn stalled_upgrade(machines: &[(u64, &MachineStatus)]) -> String {
+    let name = machines.first().map_or(MAIN_NAME, |(_, machine)| &machine.machine);
+    let engines: BTreeSet<&str> = machines.iter().map(|(_, machine)| &*machine.engine).collect();
+    let advice = match engines.len() {
+        1 => format!(
+            "start the hosts that are down. If all run this version, none has applied the end of the log: `telegraft machine \
+             resume {name} --new-engine` has one of them do that"
+        ),
+        _ => "upgrade the remaining hosts".to_owned(),
+    };
+    format!(
+        "no host serves the machine: its hosts are moving to another engine, which takes seconds, or longer for much data. If \
+         this lasts, {advice}"
+    )
 }
 
 /// The names of all machines, repeated for each host that runs them.

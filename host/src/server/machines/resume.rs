@@ -148,6 +148,10 @@ fn order(record: &MachineRecord, way: Way, standings: &Standings) -> Result<Resu
     let (group, count, name) = (record.group, record.resumed(), &record.name);
     let order = ResumeMachine { group, count, hosts: standings.keys().copied().collect(), ..ResumeMachine::default() };
     let answered = || standings.values().flatten();
+    let runs = |it: &Option<ReplicaStanding>| it.as_ref().is_some_and(|it| it.halt() == Halt::None);
+    if standings.values().all(runs) {
+        return Err(format!("the machine {name} runs on all of its hosts: there is nothing to resume"));
+    }
     match way {
         Way::Again if answered().any(|it| matches!(it.halt(), Halt::Crashes | Halt::Unopened)) => Ok(order),
         Way::Again if answered().any(|it| it.halt() == Halt::Engine) => Err(format!(
@@ -166,17 +170,17 @@ fn order(record: &MachineRecord, way: Way, standings: &Standings) -> Result<Resu
             if !answered().any(|it| it.halt() == Halt::Crashes && it.crashed_at == skip) {
                 return Err(format!(
                     "no host has halted {name} because of crashes at entry {skip}: `telegraft status --machine {name}` \
-                     names the entry"
+                     says what it needs"
                 ));
             }
-            all_halted(standings, count, &[Halt::Crashes, Halt::Engine, Halt::Data])?;
+            all_halted(standings, record, &[Halt::Crashes, Halt::Engine, Halt::Data])?;
             Ok(ResumeMachine { skip, ..order })
         }
         Way::NewEngine => {
             // A new replica without a log waits for the others, and cannot apply the old entries either.
             let mut with_log = standings.clone();
             with_log.retain(|_, it| it.as_ref().is_none_or(|it| it.last_index > 0 || it.halt() != Halt::None));
-            let all = all_halted(&with_log, count, &[Halt::Engine, Halt::Data])?;
+            let all = all_halted(&with_log, record, &[Halt::Engine, Halt::Data])?;
             if let Some((id, _)) = all.iter().find(|(_, it)| it.engine != engine_name()) {
                 return Err(format!("host {id} has another engine than this host: upgrade all hosts first"));
             }
@@ -193,9 +197,10 @@ fn order(record: &MachineRecord, way: Way, standings: &Standings) -> Result<Resu
 /// Checks that all replicas answer, follow the newest order, and are halted for one of these reasons.
 fn all_halted<'s>(
     standings: &'s Standings,
-    count: u64,
+    record: &MachineRecord,
     reasons: &[Halt],
 ) -> Result<Vec<(NodeId, &'s ReplicaStanding)>, String> {
+    let (count, name) = (record.resumed(), &record.name);
     let check = |(id, standing): (&NodeId, &'s Option<ReplicaStanding>)| match standing {
         None => Err(format!(
             "host {id} has a replica and does not answer, so it may have applied more than the others: start it, or replace \
@@ -203,8 +208,8 @@ fn all_halted<'s>(
         )),
         Some(it) if it.resumed == count && reasons.contains(&it.halt()) => Ok((*id, it)),
         Some(_) => Err(format!(
-            "the replica on host {id} may still continue by itself, or is halted for another reason: see `telegraft status`, \
-             and try again when it has halted too"
+            "the replica on host {id} may still continue by itself, or is halted for another reason: see `telegraft status \
+             --machine {name}`"
         )),
     };
     standings.iter().map(check).collect()
