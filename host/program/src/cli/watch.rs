@@ -119,7 +119,8 @@ pub async fn wait_for_engine(hosts: &[String]) {
     let begin = Instant::now();
     for host in hosts {
         let Ok(connection) = Connection::to(host, Timeout(Some(ANSWER_LIMIT))).await else { continue };
-        let moves = |status: HostStatus| status.machines.first().is_some_and(|main| main.changes_engine);
+        // A host may start its replica again on the way, and lists none meanwhile.
+        let moves = |status: HostStatus| status.machines.first().is_none_or(|main| main.changes_engine);
         while begin.elapsed() < SWITCH_LIMIT && connection.status(false).await.is_ok_and(moves) {
             tokio::time::sleep(ASK_INTERVAL).await;
         }
