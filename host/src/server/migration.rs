@@ -22,6 +22,7 @@ use std::{
     io,
     iter::successors,
     path::Path,
+    sync::Arc,
 };
 
 use anyhow::{Context as _, anyhow, ensure};
@@ -167,7 +168,11 @@ fn check_machine(settings: &Settings, folder: &Path, must_exist: bool) -> anyhow
 
 /// The refusal of damaged data. The advice in `error` is left out, because its commands need a migrated folder.
 fn damaged(settings: &Settings, error: &(dyn Error + 'static), first_advice: &str) -> anyhow::Error {
-    let causes = successors(Some(error), |&link| link.source()).filter(|link| !link.is::<Advised>());
+    let is_advice = |link: &(dyn Error + 'static)| {
+        // A source that is shared is a link of its own type.
+        link.is::<Advised>() || link.downcast_ref::<Arc<dyn Error + Send + Sync>>().is_some_and(|it| it.is::<Advised>())
+    };
+    let causes = successors(Some(error), |&link| link.source()).filter(|link| !is_advice(*link));
     let causes: Vec<String> = causes.map(ToString::to_string).collect();
     let mut advice = format!("Nothing was changed. {first_advice}");
     if settings.hosts.len() > 2 {
