@@ -77,13 +77,13 @@ const VALID: &[(&str, &str)] = &[
         "more: [{color: RED}, {color: RED}, {color: RED}, {}]",
     ),
     (r#"{"list": [-1, "1e1", 0], "bytes": "+/8="}"#, r#"list: [-1, 10, 0] bytes: "\xfb\xff""#),
-    (r#"{"byNumber": {"-1": {}, "0": {"b": true}}}"#, "by_number [{key: -1 value {}}, {key: 0 value {b: true}}]"),
-    (r#"{"byTruth": {"true": "a", "false": ""}}"#, r#"by_truth [{key: true value: "a"}, {key: false value: ""}]"#),
+    (r#"{"byNumber": {"-1": {}, "0": {"b": true}}}"#, "by_number: [{key: -1 value {}}, {key: 0 value {b: true}}]"),
+    (r#"{"byTruth": {"true": "a", "false": ""}}"#, r#"by_truth: [{key: true value: "a"}, {key: false value: ""}]"#),
     (r#"{"i32": null, "list": null, "byNumber": null, "values": null, "this": null, "that": "a"}"#, r#"that: "a""#),
     (r#"{"value": null, "nothing": null}"#, "value {null_value: NULL_VALUE} nothing: NULL_VALUE"),
     (
         r#"{"values": [null, 0, "", false]}"#,
-        r#"values [{null_value: 0}, {number_value: 0}, {string_value: ""}, {bool_value: false}]"#,
+        r#"values: [{null_value: 0}, {number_value: 0}, {string_value: ""}, {bool_value: false}]"#,
     ),
     (
         r#"{"value": {"a": [0.1]}}"#,

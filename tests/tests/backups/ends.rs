@@ -80,6 +80,8 @@ async fn the_rest_of_a_log_is_archived_before_a_drop_a_replacement_a_move_and_a_
 
     let (index, from) = (write(&cluster, folder, "moved").await?, host_of("moved").context("no host")?);
     run(&cluster, 1, &["cluster", "drain", &from.to_string()]).await?;
+    // A host keeps its replicas while it is drained.
+    run(&cluster, 1, &["cluster", "resume", &from.to_string()]).await?;
     until_in_segment(folder, "moved", index).await?;
 
     let index = write(&cluster, folder, "main").await?;
