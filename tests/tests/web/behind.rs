@@ -49,25 +49,16 @@ fn calls_of_beacon(prefix: &str) -> Vec<Call> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_that_is_behind_gives_an_error_that_clients_retry() -> Result<()> {
-    let cluster = Cluster::start_with(Plan { hosts: 4, network: true, ..Plan::default() }).await?;
+    let cluster = Cluster::start_with(Plan { hosts: 5, network: true, ..Plan::default() }).await?;
     let (kv, beacon) = (cluster.folder()?.join("kv.wasm"), cluster.folder()?.join("beacon.wasm"));
     std::fs::write(&kv, KV)?;
     std::fs::write(&beacon, BEACON)?;
     let (kv, beacon) = (kv.to_string_lossy(), beacon.to_string_lossy());
-    // The directory has an odd number of voters.
-    until("four hosts with three voters", PATIENCE, async || {
-        let listed = at(cluster.client(1)?, &["--json", "cluster", "hosts"]).await?.json()?;
-        let hosts = listed["hosts"].as_array().context("no hosts")?;
-        let with = |key: &str| hosts.iter().filter(|host| host[key] == 2).count();
-        ensure!(with("replicas") == 4 && with("votes") == 3, "{listed}");
-        Ok(())
-    })
-    .await?;
     at(cluster.client(1)?, &["--json", "machine", "create", "old", "--module", &kv]).await?.json()?;
     let list = Call::json("/telegraft.v1.Machines/List", &json!({"prefix": "old"}));
     let list = list.send(cluster.client(1)?.address()).await?.reply()?;
     let voters = list["machines"][0]["voters"].as_array().context("no voters")?;
-    let (voters, others): (Vec<u64>, _) =
+    let (voters, others): (Vec<u64>, Vec<u64>) =
         cluster.ids().into_iter().partition(|id| voters.contains(&id.to_string().into()));
     // The host without a replica relays to this one.
     let (outside, behind) = (others[0], voters[others[0] as usize % voters.len()]);
@@ -99,7 +90,7 @@ async fn a_replica_that_is_behind_gives_an_error_that_clients_retry() -> Result<
     checks.join_all().await.into_iter().collect::<Result<()>>()?;
 
     // Without a majority, it cannot know that `main` has no module, or that a machine does not exist.
-    cluster.cut([(outside, behind), (behind, outside)])?;
+    cluster.cut(others.iter().flat_map(|id| [(*id, behind), (behind, *id)]))?;
     let (mut checks, host) = (JoinSet::new(), cluster.client(behind)?.address());
     let describe = Call::json("/telegraft.v1.Modules/Describe", &json!({}));
     for call in calls_of_beacon(prefix).into_iter().chain([describe, scan_of("new")]) {
