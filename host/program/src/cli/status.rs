@@ -315,7 +315,8 @@ fn stalled_upgrade(machines: &[(u64, &MachineStatus)]) -> String {
     let advice = match engines.len() {
         1 => format!(
             "start the hosts that are down. If all run this version, none has applied the end of the log: `telegraft machine \
-             resume {name} --new-engine` has one of them do that"
+             resume {name} --new-engine` has one of them do that. These writes could get other results than their clients \
+             were told"
         ),
         _ => "upgrade the remaining hosts".to_owned(),
     };

@@ -86,7 +86,7 @@ impl Crash {
             format!(
                 "this host has crashed twice while it applied entry {entry} of the machine {name}. {report}. `telegraft \
                  machine resume {name} --skip {entry}` records that entry as failed on all hosts, and continues after it. \
-                 Without --skip, hosts try it again"
+                 Its write is then lost, even if a host answered it just before the crash. Without --skip, hosts try it again"
             )
         } else {
             let doing = match work {
