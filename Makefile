@@ -154,7 +154,7 @@ faults: setup announce ## Break the hosts, networks and disks of real clusters u
 	@$(BIN)/faults --rounds $(ROUNDS) $(if $(SEED),--seed $(SEED)) $(if $(JSON),--json) \
 	  $(if $(ONLY),--only "$(ONLY)") $(if $(IGNORE_LOG_SYNCS),--ignore-log-syncs) $(if $(PROXIES),--proxies)
 
-# The releases, the oldest first. Each has a folder in tests/releases (docs/releases.md).
+# The releases, the oldest first. Each has a folder in tests/releases (docs/operating/releases.md).
 RELEASES := 21d23c1 021b4586
 # PREVIOUS may name a folder with a build of the newest one. Otherwise that is built from git, once.
 BUILT_RELEASE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/telegraft/releases/$(lastword $(RELEASES))

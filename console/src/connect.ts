@@ -1,4 +1,4 @@
-// Calls to one host, in the Connect protocol with binary messages (docs/http.md).
+// Calls to one host, in the Connect protocol with binary messages (docs/clients/http.md).
 
 import { create, fromBinary, toBinary } from "@bufbuild/protobuf";
 import type { DescMessage, DescMethod, MessageInitShape, MessageShape } from "@bufbuild/protobuf";

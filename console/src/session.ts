@@ -18,7 +18,7 @@ const SILENCE_MS = 30_000;
 /** The host in use is probed at this interval, since one that hangs closes no connection. */
 const PROBE_PAUSE_MS = 2000;
 const PROBE_TIMEOUT_MS = 4000;
-/** For how many entries a write may be repeated (docs/clients.md). */
+/** For how many entries a write may be repeated (docs/clients/libraries.md). */
 const WRITE_LIFE = 32_768n;
 
 /** The members when the page was loaded. Its Content-Security-Policy allows calls only to these. */

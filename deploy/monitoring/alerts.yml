@@ -1,4 +1,4 @@
-# Prometheus alert rules for Telegraft: see docs/monitoring.md. They expect one scrape job per cluster. The first rule
+# Prometheus alert rules for Telegraft: see docs/operating/monitoring.md. They expect one scrape job per cluster. The first rule
 # names the job: change it if yours is not called `telegraft`.
 groups:
   - name: telegraft

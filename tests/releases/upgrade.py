@@ -142,7 +142,7 @@ def create_machines(cluster: Cluster) -> None:
 
 
 def upgrade(cluster: Cluster, new: Program) -> None:
-    """Follows the steps in docs/releases.md."""
+    """Follows the steps in docs/operating/releases.md."""
     writers = [Writer(cluster, machine, number) for machine in MACHINES for number in range(WRITERS_PER_MACHINE)]
     alone = [writer for writer in writers if MACHINES[writer.machine] == 1]
     for writer in writers:

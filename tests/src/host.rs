@@ -227,7 +227,7 @@ impl HostProcess {
     }
 
     /// Simulates conditions, in TOML: `free_bytes = 0` is a full disk. Takes effect within a second, but the first time only at
-    /// the next start. docs/internals/TESTING.md lists the conditions.
+    /// the next start. docs/internals/testing.md lists the conditions.
     ///
     /// # Errors
     ///

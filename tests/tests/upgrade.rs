@@ -249,7 +249,7 @@ async fn the_last_host_of_the_old_version_may_be_killed_before_the_others_have_i
     cluster.passed()
 }
 
-/// docs/versions.md, "Another engine": the last host with the old engine is lost.
+/// docs/modules/versions.md, "Another engine": the last host with the old engine is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_host_that_gets_its_old_version_back_takes_the_place_of_a_lost_one() -> Result<()> {
     let (mut cluster, alice, load) = killed_at_the_change().await?;

@@ -2,7 +2,7 @@
 applied once, sends writes to the leader, and reads its own writes. Its subscriptions resume at another host.
 
 `telegraft module client --language python` generates typed stubs on top of it. The README has an example, and
-docs/clients.md has the rules, which the libraries for Rust and TypeScript follow too.
+docs/clients/libraries.md has the rules, which the libraries for Rust and TypeScript follow too.
 """
 
 from ._client import Client, Consistency

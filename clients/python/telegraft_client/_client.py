@@ -32,7 +32,7 @@ Reply = TypeVar("Reply", bound=Message)
 
 
 class Consistency(enum.Enum):
-    """What a read reflects (docs/reads.md)."""
+    """What a read reflects (docs/clients/reads.md)."""
 
     LOCAL = 1
     LINEARIZABLE = 2

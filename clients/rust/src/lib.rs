@@ -2,7 +2,7 @@
 //! write applied once, sends writes to the leader, and reads its own writes. Its subscriptions resume at another host.
 //!
 //! `telegraft module client --language rust` generates typed stubs on top of it. The README has an example, and
-//! `docs/clients.md` has the rules, which the libraries for Python and TypeScript follow too.
+//! `docs/clients/libraries.md` has the rules, which the libraries for Python and TypeScript follow too.
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]

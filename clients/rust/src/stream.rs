@@ -1,4 +1,4 @@
-//! Many calls in one gRPC stream (`docs/streams.md`). Matches replies with their callers.
+//! Many calls in one gRPC stream (`docs/clients/streams.md`). Matches replies with their callers.
 
 use std::{
     collections::HashMap,

@@ -26,7 +26,7 @@ const LOCATION_AGE_MAX_MS = 5_000;
 const TIMEOUT_MAX_MS = 99_999_999;
 const CONSISTENCIES = { local: 1, linearizable: 2, "at-least": 3 };
 
-/** What a read reflects (docs/reads.md). */
+/** What a read reflects (docs/clients/reads.md). */
 export type Consistency = keyof typeof CONSISTENCIES;
 
 /** The settings of a `Client`. */

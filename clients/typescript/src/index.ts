@@ -3,7 +3,7 @@
 // Its subscriptions resume at another host.
 //
 // `telegraft module client --language typescript` generates the types of a module. The README has an example, and
-// docs/clients.md has the rules, which the libraries for Rust and Python follow too.
+// docs/clients/libraries.md has the rules, which the libraries for Rust and Python follow too.
 
 export { Client, type Consistency, type Options, type SubscribeOptions, type Topics } from "./client.js";
 export { type Applied, TelegraftError } from "./error.js";

@@ -57,7 +57,7 @@ mod tests {
         "INSERT INTO book VALUES ('a', 1), ('b', 2)",
     ]);
 
-    /// The steps of docs/versions.md for changes that ALTER TABLE cannot make.
+    /// The steps of docs/modules/versions.md for changes that ALTER TABLE cannot make.
     const REPLACES: &[&str] = &[
         "CREATE TABLE author_new (id INTEGER PRIMARY KEY, name TEXT NOT NULL) STRICT",
         "INSERT INTO author_new SELECT id, name FROM author",

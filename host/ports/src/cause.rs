@@ -17,7 +17,7 @@ use crate::code::Code;
 /// A limit of a machine that ends a call when it is exceeded. `value_bytes` is missing, because exceeding it is
 /// reported to the guest instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "docs/limits.md describes each")]
+#[allow(missing_docs, reason = "docs/modules/limits.md describes each")]
 pub enum Limit {
     Fuel,
     MemoryBytes,
@@ -264,7 +264,7 @@ pub enum Cause {
 
     #[error(
         "module {label} was activated for the engine [{engine}], and this host has [{own}], whose results could differ. Run the \
-         version of Telegraft with that engine here; docs/versions.md describes how a cluster moves to a new one"
+         version of Telegraft with that engine here; docs/modules/versions.md describes how a cluster moves to a new one"
     )]
     OtherEngine { label: String, engine: String, own: String },
 

@@ -1,4 +1,4 @@
-//! The settings of access control (docs/access.md), and their rules.
+//! The settings of access control (docs/operating/access.md), and their rules.
 
 use std::path::PathBuf;
 

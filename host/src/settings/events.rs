@@ -1,4 +1,4 @@
-//! The bounds of a host's subscribers (docs/events.md), with their defaults and rules.
+//! The bounds of a host's subscribers (docs/clients/events.md), with their defaults and rules.
 
 use std::time::Duration;
 

@@ -104,12 +104,12 @@ impl Settings {
         let found = [
             for_strangers.map(|grant| format!("whoever reaches {clients} has the grant {grant} (access.anonymous)")),
             is_open.then(|| {
-                format!("whoever reaches {clients} can read, change and delete all data: set access.required (docs/access.md)")
+                format!("whoever reaches {clients} can read, change and delete all data: set access.required (docs/operating/access.md)")
             }),
             (self.access.required && in_plaintext(&client, clients))
-                .then(|| format!("tokens can be sent to {clients} without TLS, and be read on the network (docs/tls.md)")),
+                .then(|| format!("tokens can be sent to {clients} without TLS, and be read on the network (docs/operating/tls.md)")),
             in_plaintext(&peer, peers).then(|| {
-                format!("whoever reaches {peers} can act as a host, and read and change all data: require TLS there (docs/tls.md)")
+                format!("whoever reaches {peers} can act as a host, and read and change all data: require TLS there (docs/operating/tls.md)")
             }),
         ];
         found.into_iter().flatten().collect()

@@ -1,4 +1,4 @@
-//! The settings that protect a host from too much load and from hostile clients (docs/overload.md), with their defaults
+//! The settings that protect a host from too much load and from hostile clients (docs/operating/overload.md), with their defaults
 //! and rules.
 
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The settings of TLS (docs/tls.md), and their rules.
+//! The settings of TLS (docs/operating/tls.md), and their rules.
 
 use std::{
     path::{Path, PathBuf},

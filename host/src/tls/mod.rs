@@ -1,4 +1,4 @@
-//! TLS, for hosts and for the command line (docs/tls.md). Knows neither settings nor the cluster.
+//! TLS, for hosts and for the command line (docs/operating/tls.md). Knows neither settings nor the cluster.
 //!
 //! | file | owns |
 //! |---|---|

@@ -3,7 +3,7 @@
 //! of the same data folder: it sets a [`Failpoint`], and after the host's end it may drop what was not synced. The two
 //! share only files, in a folder beside the data folder, so that nothing is forgotten when the host is killed.
 //!
-//! docs/internals/TESTING.md says what is modeled, and what is not.
+//! docs/internals/testing.md says what is modeled, and what is not.
 //!
 //! | file | owns |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! Tests what operators see of a cluster (docs/monitoring.md): health, metrics, logs, the commands that show them, traces,
+//! Tests what operators see of a cluster (docs/operating/monitoring.md): health, metrics, logs, the commands that show them, traces,
 //! and the files in deploy/monitoring.
 
 mod alerts;

@@ -1,4 +1,4 @@
-//! Whole-cluster tests of the bounds in docs/overload.md: hostile clients, hostile peers, too much load, and stopping in
+//! Whole-cluster tests of the bounds in docs/operating/overload.md: hostile clients, hostile peers, too much load, and stopping in
 //! spite of it.
 
 mod clients;

@@ -1,4 +1,4 @@
-//! Whole-cluster tests of TLS (docs/tls.md), with certificates from `telegraft certs`.
+//! Whole-cluster tests of TLS (docs/operating/tls.md), with certificates from `telegraft certs`.
 
 mod certs;
 mod clients;

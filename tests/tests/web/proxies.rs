@@ -175,7 +175,7 @@ async fn calls_errors_and_subscriptions_pass_through_nginx_with_its_defaults() -
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_documented_setup_also_passes_large_requests() -> Result<()> {
-    let page = include_str!("../../../docs/proxies.md");
+    let page = include_str!("../../../docs/operating/proxies.md");
     let setup = page.split("```").find_map(|part| part.strip_prefix("nginx\n")).context("no setup")?;
     let (cluster, host) = one_host(BEACON, "").await?;
     let nginx = Nginx::start(setup, host).await?;

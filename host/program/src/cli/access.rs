@@ -1,4 +1,4 @@
-//! `telegraft token`, `grant`, `role` and `whoami`: who may do what (docs/access.md).
+//! `telegraft token`, `grant`, `role` and `whoami`: who may do what (docs/operating/access.md).
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -57,7 +57,7 @@ pub async fn run(target: &Target, args: &AuditArgs, output: Output) -> Result<()
     if connection.access().who_am_i(connection.request(GetIdentity {})).await.is_ok_and(|me| me.get_ref().open) {
         stderr_line(
             "note: this host is open (access.required is not set), so it does not record what anonymous callers do to modules, \
-             limits and alarms. `telegraft machine history` lists activations and limits; docs/access.md says how to require access",
+             limits and alarms. `telegraft machine history` lists activations and limits; docs/operating/access.md says how to require access",
         );
     }
     Ok(())

@@ -38,7 +38,7 @@ Examples:
   telegraft watch --method Subscribe --request '{\"userId\": \"…\"}'
   telegraft watch orders/paid --json | jq .text
 
-If its host fails, the command resumes at another one, without a gap or a duplicate. See docs/events.md.")]
+If its host fails, the command resumes at another one, without a gap or a duplicate. See docs/clients/events.md.")]
 pub struct WatchArgs {
     /// Topics to show [default: all]
     #[arg(value_name = "TOPIC")]

@@ -289,7 +289,7 @@ fn advice(code: Code, reason: &str, applied: &str, limit: &str, cause: &str) -> 
         }
         _ if cause == "STATEMENT_INVALID" => Some("`telegraft sql --schema` lists the tables and their columns"),
         _ if cause == "STATEMENT_DENIED" => Some(
-            "use a statement that reads the machine's own tables (docs/sql.md; `telegraft sql --schema` lists them). To change \
+            "use a statement that reads the machine's own tables (docs/modules/sql.md; `telegraft sql --schema` lists them). To change \
              data, call a method of the module: telegraft call METHOD",
         ),
         // The message says what to do.

@@ -23,7 +23,7 @@ Examples:
   telegraft machine events --bytes 1GiB --age 7d         keep more events for subscribers that resume
   telegraft machine events --add-table messages          then: telegraft watch changes/messages
 
-A smaller window removes the oldest events, permanently. See docs/events.md.")]
+A smaller window removes the oldest events, permanently. See docs/clients/events.md.")]
 pub struct EventsArgs {
     /// Keep events up to this size
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]

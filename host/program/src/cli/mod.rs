@@ -209,7 +209,7 @@ Examples:
   telegraft sql --json - < report.sql | jq '.rows[].name'
   telegraft sql --at-index 5000 \"SELECT count(*) FROM messages\"
 
-The statement may use the SQL of a module's reads (docs/sql.md), and changes nothing. It has 60 s, unless --timeout sets \
+The statement may use the SQL of a module's reads (docs/modules/sql.md), and changes nothing. It has 60 s, unless --timeout sets \
 less. If a result has more than 100,000 rows or 16 MiB, the first ones are printed, and the exit code is 1.")]
     Sql(sql::SqlArgs),
     /// Send a machine's events to HTTP endpoints

@@ -25,7 +25,7 @@ Examples:
   telegraft module client --language rust --out src                for the active module
   telegraft module client --language python my-poll.wasm           for a component; needs no cluster
 
-The stubs use the client libraries, which docs/clients.md describes. Python needs the package grpcio-tools, and TypeScript \
+The stubs use the client libraries, which docs/clients/libraries.md describes. Python needs the package grpcio-tools, and TypeScript \
 @bufbuild/protoc-gen-es.")]
 pub struct ClientArgs {
     /// Programming language of the client

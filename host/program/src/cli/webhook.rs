@@ -32,7 +32,7 @@ Examples:
   telegraft webhook create billing https://billing.example.com/in --machine orders --topic paid --secret-file billing.key
 
 The endpoint gets each event at least once, in order, as JSON in POST requests, and must answer with a status of 2xx \
-(docs/webhooks.md).")]
+(docs/clients/webhooks.md).")]
     Create(CreateArgs),
     /// List the webhooks with their positions, lags and errors; those of all machines, unless --machine is given
     List,

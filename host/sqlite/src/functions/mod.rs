@@ -1,4 +1,4 @@
-//! The SQL functions that a module may call, who computes each, and why others are refused. `docs/sql.md` documents
+//! The SQL functions that a module may call, who computes each, and why others are refused. `docs/modules/sql.md` documents
 //! them for users; a test compares it with these tables.
 //!
 //! | list | computed by |

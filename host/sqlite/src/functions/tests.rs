@@ -302,11 +302,11 @@ fn every_function_of_this_sqlite_is_on_one_list() {
     }
 }
 
-/// `docs/sql.md` documents the result of each function, or why it is refused.
+/// `docs/modules/sql.md` documents the result of each function, or why it is refused.
 #[test]
 fn the_documentation_names_every_function_in_its_section() {
-    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/sql.md");
-    let text = std::fs::read_to_string(path).expect("docs/sql.md");
+    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/modules/sql.md");
+    let text = std::fs::read_to_string(path).expect("docs/modules/sql.md");
     let section = |heading: &str| {
         let from = text.split_once(&format!("\n### {heading}\n")).unwrap_or_else(|| panic!("no section {heading}")).1;
         let section = from.split("\n#").next().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Access control (docs/access.md): who a caller is, and what it may do.
+//! Access control (docs/operating/access.md): who a caller is, and what it may do.
 //!
 //! The host that a client is connected to authenticates it. The host that carries a call out authorizes it, by its own
 //! settings and its own copy of the directory.

@@ -1,4 +1,4 @@
-//! `ClientStream`: many calls in one stream (docs/streams.md). Owns the limits of a stream, and how it ends.
+//! `ClientStream`: many calls in one stream (docs/clients/streams.md). Owns the limits of a stream, and how it ends.
 //!
 //! One task runs all calls of a stream. It keeps running them while the client reads no replies, so they never hold on to
 //! anything that others wait for. Each call looks up its machine, like a separate call, so a stream outlasts a machine that

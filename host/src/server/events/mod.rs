@@ -1,4 +1,4 @@
-//! Subscriptions to the events of a machine that has a replica on this host (docs/events.md).
+//! Subscriptions to the events of a machine that has a replica on this host (docs/clients/events.md).
 //!
 //! [`Events::subscribe`] returns a [`Subscriber`], which yields the selected events after a position, in order and each once.
 //! It gets new events from the machine's hub. It reads the database for those that the hub has not queued for it: events from

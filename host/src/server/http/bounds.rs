@@ -1,11 +1,11 @@
-//! The metrics of the bounds against overload (docs/overload.md).
+//! The metrics of the bounds against overload (docs/operating/overload.md).
 
 use std::sync::atomic::Ordering::Relaxed;
 
 use super::page::{Page, labels};
 use crate::server::state::{bounds::Bounds, subscribers::Subscribers};
 
-/// Adds the metrics of subscribers (docs/events.md) to a page.
+/// Adds the metrics of subscribers (docs/clients/events.md) to a page.
 pub fn render_subscribers(all: &Subscribers, text: &mut String) {
     let bytes = all.queued_bytes.load(Relaxed) + all.selected_bytes.load(Relaxed);
     for (name, help, value) in [

@@ -1,4 +1,4 @@
-//! Reads a connection in batches while its calls are being refused (docs/overload.md). Owns when it is read.
+//! Reads a connection in batches while its calls are being refused (docs/operating/overload.md). Owns when it is read.
 //!
 //! Under overload, a wake-up and two system calls for each call would take the time that the admitted calls need. Those wait
 //! much longer in the machine's queue anyway. All such connections are read at the same moments, so their writes also share

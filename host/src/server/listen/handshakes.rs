@@ -52,7 +52,7 @@ const REFUSED_CALLS_MAX: u32 = 8;
 const REFUSED_BUFFER_BYTES: u32 = 65_535;
 /// The answer to every request without TLS.
 const NEEDS_TLS: &str = "this port accepts only TLS: connect with https, or give the command line the cluster's CA with \
-                         --ca FILE; a host needs tls.folder or tls.peer (docs/tls.md)";
+                         --ca FILE; a host needs tls.folder or tls.peer (docs/operating/tls.md)";
 
 /// A connection that is ready for HTTP.
 pub struct Accepted {

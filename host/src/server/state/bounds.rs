@@ -1,4 +1,4 @@
-//! The bounds that protect a host from clients and peers (docs/overload.md). Owns their names, and counts what each has
+//! The bounds that protect a host from clients and peers (docs/operating/overload.md). Owns their names, and counts what each has
 //! refused.
 
 use std::{

@@ -1,4 +1,4 @@
-//! What the subscribers of all machines hold on this host, and its bounds (docs/events.md).
+//! What the subscribers of all machines hold on this host, and its bounds (docs/clients/events.md).
 
 use std::{
     sync::{

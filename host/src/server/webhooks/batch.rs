@@ -1,4 +1,4 @@
-//! The next events of a webhook as JSON, and the bodies of the requests that carry them. `docs/webhooks.md` has the format.
+//! The next events of a webhook as JSON, and the bodies of the requests that carry them. `docs/clients/webhooks.md` has the format.
 
 use std::io::Write as _;
 

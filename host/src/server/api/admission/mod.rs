@@ -1,5 +1,5 @@
 //! The first thing that a client's call meets: the bounds of metadata, memory and transfer times
-//! (docs/overload.md). A call counts for its connection from its headers until the transport has sent its reply.
+//! (docs/operating/overload.md). A call counts for its connection from its headers until the transport has sent its reply.
 
 pub mod early;
 pub mod peers;

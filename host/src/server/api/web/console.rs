@@ -1,4 +1,4 @@
-//! The console's files (docs/console.md), which `make console` bundles from `console/`. They are public, and any page may
+//! The console's files (docs/operating/console.md), which `make console` bundles from `console/`. They are public, and any page may
 //! link to them; the console's calls are checked like all others. Owns what a browser lets the console do.
 
 use bytes::Bytes;

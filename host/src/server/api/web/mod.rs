@@ -1,4 +1,4 @@
-//! Connect and gRPC-Web on the client port (docs/http.md). This is the outermost layer: it translates such a request to
+//! Connect and gRPC-Web on the client port (docs/clients/http.md). This is the outermost layer: it translates such a request to
 //! a gRPC call with the same headers and extensions, and the call's response back. All other code sees only gRPC.
 //!
 //! | file | owns |

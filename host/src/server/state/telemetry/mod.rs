@@ -1,4 +1,4 @@
-//! What a host records about its own work, for operators (docs/monitoring.md). A process runs one host, so all of it is
+//! What a host records about its own work, for operators (docs/operating/monitoring.md). A process runs one host, so all of it is
 //! static, and any thread can record without a handle. Nothing here affects what the host does.
 //!
 //! | file | owns |
