@@ -258,7 +258,8 @@ fn distance(from: &str, to: &str) -> usize {
 fn suspicious_variables(variables: &[(String, String)]) -> Vec<String> {
     variables
         .iter()
-        .filter(|(name, _)| KEYS.iter().all(|key| key.variable() != *name))
+        // The command line's variable is one letter from that of the setting `hosts`.
+        .filter(|(name, _)| name != "TELEGRAFT_HOST" && KEYS.iter().all(|key| key.variable() != *name))
         .filter_map(|(name, _)| {
             let known = KEYS.iter().map(Key::variable).min_by_key(|known| distance(name, known))?;
             (distance(name, &known) <= 2).then(|| format!("variable {name} is not a setting; did you mean {known}?"))
@@ -401,8 +402,9 @@ mod tests {
 
     #[test]
     fn a_misspelled_variable_causes_a_warning() {
-        let loaded =
-            from("", &[("TELEGRAFT_RAFT_TIK", "1ms"), ("TELEGRAFT_PORT", "tcp://10.0.0.1:7400")], &[]).unwrap();
+        let variables =
+            [("TELEGRAFT_RAFT_TIK", "1ms"), ("TELEGRAFT_PORT", "tcp://10.0.0.1:7400"), ("TELEGRAFT_HOST", "a:7400")];
+        let loaded = from("", &variables, &[]).unwrap();
         assert_eq!(loaded.warnings.len(), 1, "{:?}", loaded.warnings);
         assert!(loaded.warnings[0].contains("TELEGRAFT_RAFT_TICK"));
     }

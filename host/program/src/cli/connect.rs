@@ -28,6 +28,12 @@ const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// Interval at which the host of a subscription is probed, and time limit for its answer.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
+/// The variable that stands in for `--host`.
+pub const HOST_VARIABLE: &str = "TELEGRAFT_HOST";
+
+/// The host to call if neither `--host` nor its variable names one.
+const DEFAULT_HOST: &str = "127.0.0.1:7400";
+
 /// The beginning of an address that demands TLS.
 const HTTPS: &str = "https://";
 
@@ -137,7 +143,7 @@ impl Connection {
         }
         let mut message = format!("cannot reach any host: {}", tried.join("; "));
         if !is_advised {
-            message.push_str("\n  what to do: start a cluster with `telegraft dev`, or name a host with --host ADDR");
+            message.push_str("\n  what to do: start a cluster with `telegraft dev`, or name a host with --host ADDR or TELEGRAFT_HOST");
         }
         Err(Failure::new(Kind::Unreachable, message))
     }
@@ -200,6 +206,17 @@ impl Connection {
     }
 }
 
+/// The addresses to try: those of the flags, otherwise those of the variable, which has commas between them. An empty variable
+/// counts as unset. An empty flag does not: a script whose own variable is missing must not reach the default host.
+pub fn hosts_to_try(flags: Vec<String>, variable: &str) -> Vec<String> {
+    if !flags.is_empty() {
+        return flags;
+    }
+    let listed = variable.split(',').map(str::trim).filter(|address| !address.is_empty());
+    let listed: Vec<String> = listed.map(str::to_owned).collect();
+    if listed.is_empty() { vec![DEFAULT_HOST.to_owned()] } else { listed }
+}
+
 /// Parses an address, `name:port`, with or without `http://` or `https://`.
 ///
 /// # Errors
@@ -239,6 +256,14 @@ fn root_cause(error: &(dyn Error + 'static)) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn flags_come_before_the_variable_and_that_before_the_default() {
+        assert_eq!(hosts_to_try(vec!["a:1".to_owned()], "b:2"), ["a:1"]);
+        assert_eq!(hosts_to_try(vec![String::new()], "b:2"), [""]);
+        assert_eq!(hosts_to_try(Vec::new(), "b:2, c:3,\r"), ["b:2", "c:3"]);
+        assert_eq!(hosts_to_try(Vec::new(), ""), ["127.0.0.1:7400"]);
+    }
 
     #[test]
     fn an_address_needs_a_name_and_a_port() {

@@ -6,6 +6,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use clap::Args;
 use comfy_table::Cell;
 use serde_json::json;
@@ -13,8 +14,9 @@ use telegraft_proto::v1::ModuleInfo;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::{
-    connect::{Connection, Timeout},
+    connect::{Connection, HOST_VARIABLE, Timeout},
     descriptors::Service,
+    examples::Example,
     failure::Failure,
     local::{LocalCluster, Ports},
     module::info_json,
@@ -49,8 +51,11 @@ pub struct DevArgs {
     hosts: u16,
     /// Component to upload and activate, or a project's folder (see `telegraft module new`), which
     /// is built first
-    #[arg(long, value_name = "FILE|DIR")]
+    #[arg(long, value_name = "FILE|DIR", group = "source")]
     module: Option<PathBuf>,
+    /// Example module to activate, instead of your own
+    #[arg(long, value_name = "NAME", group = "source", conflicts_with = "watch")]
+    example: Option<Example>,
     /// Rebuild and swap the module whenever its file or a source of its project changes; data is
     /// kept
     #[arg(long, requires = "module")]
@@ -65,7 +70,7 @@ pub struct DevArgs {
     /// Activate the module with reuse: one guest instance serves many entries. Only for modules
     /// that keep no state in memory between calls; reuse ends for a module that is found to keep
     /// some
-    #[arg(long, requires = "module")]
+    #[arg(long, requires = "source")]
     activate_reuse: bool,
     /// Use TLS on all ports, with certificates that are created in the folder for data
     #[arg(long)]
@@ -90,7 +95,7 @@ pub async fn run(args: &DevArgs, timeout: Timeout, output: Output) -> Result<(),
             module = source.bytes(output) => continue_if_watched(module, args.watch, output)?,
             () = stop.wait() => return Ok(()),
         },
-        None => None,
+        None => args.example.map(|example| Bytes::from_static(example.bytes())),
     };
     let bytes_before = bytes_in(&args.data);
     let mut cluster = LocalCluster::prepare(&args.data, &ports)?;
@@ -274,8 +279,9 @@ async fn suggestions(cluster: &LocalCluster, has_module: bool, connection: &Conn
         cluster.hosts.get(position % cluster.hosts.len().max(1)).map(|host| host.client()).unwrap_or_default()
     };
     let first = address(0);
-    let host =
-        if first.ends_with(&format!(":{DEFAULT_BASE_PORT}")) { String::new() } else { format!(" --host {first}") };
+    // The variable may name another cluster.
+    let is_default = first.ends_with(&format!(":{DEFAULT_BASE_PORT}")) && std::env::var_os(HOST_VARIABLE).is_none();
+    let host = if is_default { String::new() } else { format!(" --host {first}") };
     let mut lines: Vec<String> = cluster.client_files.iter().flat_map(ClientFiles::exports).collect();
     lines.extend(token_file(cluster).map(token::export));
     lines.extend([format!("telegraft status{host}"), format!("telegraft module list{host}")]);

@@ -20,6 +20,7 @@ mod descriptors;
 mod dev;
 mod each_host;
 mod events;
+mod examples;
 mod failure;
 mod files;
 mod init_once;
@@ -82,7 +83,7 @@ use crate::bench;
 
 const EXAMPLES: &str = "\
 Examples:
-  telegraft dev --module chat.wasm                 run a cluster of three hosts on this computer
+  telegraft dev --example chat                     run a cluster of three hosts on this computer
   telegraft status                                 show its hosts and which one leads
   telegraft call chat.v1.Chat/CreateUser '{\"name\": \"alice\"}'
   telegraft sql 'SELECT name FROM users'           read the machine's data; --schema lists its tables
@@ -116,8 +117,8 @@ pub struct Cli {
 #[command(next_help_heading = "Global options")]
 struct Global {
     /// A host's client address; may be given several times: if one cannot be reached, the next is
-    /// tried
-    #[arg(long = "host", global = true, value_name = "ADDR", default_value = "127.0.0.1:7400")]
+    /// tried [default: 127.0.0.1:7400] [env: TELEGRAFT_HOST, with commas between addresses]
+    #[arg(long = "host", global = true, value_name = "ADDR")]
     hosts_to_try: Vec<String>,
     /// Name of the machine that the command is about [default: main]
     #[arg(long, global = true, value_name = "NAME", default_value = "", hide_default_value = true)]
@@ -280,7 +281,9 @@ pub fn run() -> ExitCode {
     {
         return failure.report(output.json);
     }
-    let Global { hosts_to_try: hosts, timeout, machine, .. } = global;
+    let Global { hosts_to_try, timeout, machine, .. } = global;
+    let variable = std::env::var_os(connect::HOST_VARIABLE).unwrap_or_default();
+    let hosts = connect::hosts_to_try(hosts_to_try, &variable.to_string_lossy());
     let timeout = Timeout(timeout);
     let target = &Target { hosts, timeout, machine };
     let result = match &command {
@@ -411,7 +414,6 @@ mod tests {
         assert_eq!(cli.global.hosts_to_try, ["a:1", "b:2"]);
         assert_eq!(cli.global.timeout, Some(Duration::from_millis(150)));
         assert!(cli.global.json);
-        assert_eq!(parse("telegraft status").unwrap().global.hosts_to_try, ["127.0.0.1:7400"]);
     }
 
     #[test]

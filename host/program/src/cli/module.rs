@@ -20,6 +20,7 @@ use tokio_stream::StreamExt;
 use super::{
     author,
     connect::{Connection, Target},
+    examples,
     failure::Failure,
     files,
     module_remove::{self, PruneArgs, RemoveArgs},
@@ -44,6 +45,8 @@ pub enum ModuleCommand {
     New(author::NewArgs),
     /// Build a project's component. Needs no cluster
     Build(author::BuildArgs),
+    /// Write one of the example modules that this program carries to a file. Needs no cluster
+    Example(examples::ExampleArgs),
     /// Sign a component, for clusters that take only signed modules. Needs no cluster
     Sign(super::signer::SignArgs),
     /// Upload a component; it is fully checked before anything is replicated
@@ -145,6 +148,7 @@ pub async fn run(target: &Target, command: &ModuleCommand, output: Output) -> Re
     match command {
         ModuleCommand::New(args) => author::new(args, output),
         ModuleCommand::Build(args) => author::build(args, output),
+        ModuleCommand::Example(args) => examples::write(args, output),
         ModuleCommand::Sign(args) => super::signer::sign_module(args, output),
         ModuleCommand::Inspect { file } => inspect(file, output),
         ModuleCommand::Test(args) => super::module_test::run(args, output).await,
