@@ -75,6 +75,17 @@ impl Project {
         Ok(printed)
     }
 
+    /// Commits these files of the working tree to a repository of their own, and returns its URL as pip and npm take it.
+    async fn publish(&self, paths: &[&str]) -> Result<String> {
+        let (origin, tree) = (self.path("origin").display().to_string(), in_repository("").display().to_string());
+        self.run("git", &["init", "--quiet", "--bare", &origin]).await?;
+        let git = ["-C", &tree, "--git-dir", &origin, "--work-tree", ".", "-c", "commit.gpgsign=false"];
+        self.run("git", &[&git[..], &["add", "--", ".gitignore"], paths].concat()).await?;
+        let commit = ["-c", "user.name=test", "-c", "user.email=test@localhost", "commit", "--message", "test"];
+        self.run("git", &[&git[..], &commit].concat()).await?;
+        Ok(format!("git+file://{origin}"))
+    }
+
     /// Generates the stubs of the active module, of a module with every form of message and name, and of one with a subscription.
     async fn generate(&self, cluster: &Cluster, language: &str, out: &str) -> Result<()> {
         let (telegraft, host) = (host::binary()?, cluster.client(1)?.address().to_string());
@@ -137,7 +148,8 @@ async fn the_rust_library_applies_each_write_once() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_python_library_applies_each_write_once() -> Result<()> {
     let project = Project::new()?;
-    let (python, library) = (project.path("venv/bin/python"), in_repository("clients/python").display().to_string());
+    let python = project.path("venv/bin/python");
+    let library = format!("{}#subdirectory=clients/python", project.publish(&["clients/python"]).await?);
     project.run("python3", &["-m", "venv", "venv"]).await?;
     project.run(&python, &[&["-m", "pip", "install", "--no-compile", &library], &PYTHON_PACKAGES[..]].concat()).await?;
 
@@ -166,16 +178,14 @@ async fn the_python_library_applies_each_write_once() -> Result<()> {
 async fn the_typescript_library_applies_each_write_once() -> Result<()> {
     let project = Project::new()?;
     let library = |name: &str| in_repository(&format!("clients/typescript/{name}")).display().to_string();
-    let files = [".npmrc", "package.json", "package-lock.json", "tsconfig.json", "src"].map(library);
+    let files = [".npmrc", "package.json", "package-lock.json", "tsconfig.json"].map(library);
     project.run("cp", &[&["-r"], &files.each_ref().map(String::as_str)[..], &["."]].concat()).await?;
     project.run("npm", &["ci", "--no-audit"]).await?;
-    project.run("npm", &["pack"]).await?;
-    // The program gets the packed library, and finds the other packages in the folder above its own.
+    let url = project.publish(&["package.json", "clients/typescript"]).await?;
+    // The program gets the library from git, and finds the other packages in the folder above its own.
     fs::create_dir(project.path("program"))?;
     fs::write(project.path("program/package.json"), r#"{ "type": "module" }"#)?;
-    let install =
-        ["install", "--no-audit", "--legacy-peer-deps", "--prefix", "program", "./telegraft-client-0.1.0.tgz"];
-    project.run("npm", &install).await?;
+    project.run("sh", &["-c", "cd program && npm install --no-audit --legacy-peer-deps \"$0\"", &url]).await?;
 
     let mut cluster = cluster_with_kv().await?;
     project.generate(&cluster, "typescript", "program").await?;
@@ -192,6 +202,16 @@ async fn the_typescript_library_applies_each_write_once() -> Result<()> {
     checks::all(&driver, &mut cluster).await?;
     driver.end().await?;
     cluster.passed()
+}
+
+#[test]
+fn the_package_at_the_top_is_that_of_the_typescript_library() -> Result<()> {
+    let read = |file| anyhow::Ok(serde_json::from_slice::<serde_json::Value>(&fs::read(in_repository(file))?)?);
+    let (top, library) = (read("package.json")?, read("clients/typescript/package.json")?);
+    for key in ["name", "version", "license", "engines", "dependencies", "peerDependencies"] {
+        assert_eq!(top[key], library[key], "{key}");
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
