@@ -79,7 +79,12 @@ pub async fn telegraft_with<A: AsRef<OsStr> + fmt::Debug>(
     until_end(command, &format!("telegraft {arguments:?}")).await
 }
 
-async fn until_end(mut command: Command, what: &str) -> Result<Ran> {
+/// Runs a command in the environment of tests. `what` names it in errors.
+///
+/// # Errors
+///
+/// As for [`telegraft`].
+pub async fn until_end(mut command: Command, what: &str) -> Result<Ran> {
     command.stdin(Stdio::null()).kill_on_drop(true);
     process::prepare(command.as_std_mut());
     let output = tokio::time::timeout(Duration::from_secs(60), command.spawn()?.wait_with_output()).await;

@@ -70,7 +70,8 @@ impl DevPorts {
         bail!("no two adjacent blocks of ports are free")
     }
 
-    fn base(&self) -> u16 {
+    /// The client port of the first host.
+    pub fn base(&self) -> u16 {
         self.blocks[0].addresses(1).client.port()
     }
 }

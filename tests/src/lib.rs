@@ -21,6 +21,7 @@ pub mod http;
 mod members;
 pub mod namespaces;
 pub mod network;
+pub mod pages;
 pub mod polling;
 pub mod ports;
 pub mod probe;

@@ -33,7 +33,7 @@ fn refuses_to_start(cluster: &mut Cluster, id: u64, why: &str) -> Result<()> {
     Ok(())
 }
 
-/// Follows the steps of docs/operations.md, "Replace a host".
+/// Follows the steps of docs/operating/repair/lost-host.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_acknowledged_write_survives_a_host_that_lost_its_data() -> Result<()> {
     let mut cluster = Cluster::start_with_chat().await?;
@@ -368,7 +368,7 @@ async fn a_removal_is_refused_without_a_majority_and_ends_when_another_operator_
     cluster.passed()
 }
 
-/// Follows the steps of docs/operations.md, "Continue after the majority is lost".
+/// Follows the steps of docs/operating/repair/lost-majority.md.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_continues_with_the_only_host_that_is_left() -> Result<()> {
     let mut cluster = Cluster::start_with_chat().await?;

@@ -5,6 +5,7 @@ use std::{
     collections::BTreeSet,
     fs,
     path::{Component, Path, PathBuf},
+    process::Command,
 };
 
 use anyhow::{Context, Result, ensure};
@@ -14,6 +15,9 @@ const SKIPPED_FOLDERS: &[&str] = &[".git", "target", "data", "telegraft-dev", "p
 
 /// The folder with the templates of new projects. Their links are relative to a project that is created from them.
 const TEMPLATES: &str = "host/author/templates/";
+
+/// The table of contents.
+const SUMMARY: &str = "docs/SUMMARY.md";
 
 /// A link in a text.
 #[derive(Debug, PartialEq, Eq)]
@@ -163,22 +167,28 @@ fn every_link_within_the_repository_leads_somewhere() -> Result<()> {
 }
 
 #[test]
-fn every_page_can_be_reached_from_the_readme() -> Result<()> {
-    let files = markdown()?;
-    let (mut reached, mut waiting) = (BTreeSet::new(), vec!["README.md".to_owned()]);
-    while let Some(name) = waiting.pop() {
-        let Some((_, text)) = files.iter().find(|(file, _)| *file == name) else { continue };
-        if reached.insert(name.clone()) {
-            let targets = links(text).into_iter().filter_map(|link| resolve(&name, link.target.split('#').next()?));
-            waiting.extend(targets);
-        }
-    }
-    let lost: Vec<&String> = files
-        .iter()
-        .map(|(name, _)| name)
-        .filter(|name| name.starts_with("docs/") && !reached.contains(*name))
-        .collect();
-    ensure!(lost.is_empty(), "no way leads from README.md to {lost:?}");
+fn the_table_of_contents_has_every_page() -> Result<()> {
+    let summary = fs::read_to_string(root().join(SUMMARY))?;
+    let listed: Vec<String> = links(&summary).iter().filter_map(|link| resolve(SUMMARY, &link.target)).collect();
+    let pages =
+        markdown()?.into_iter().map(|(name, _)| name).filter(|name| name.starts_with("docs/") && name != SUMMARY);
+    let missing: Vec<String> = pages.filter(|name| !listed.contains(name)).collect();
+    ensure!(missing.is_empty(), "{SUMMARY} lacks {missing:?}");
+    Ok(())
+}
+
+#[test]
+fn pages_that_messages_and_comments_name_exist() -> Result<()> {
+    // These are as the releases wrote them.
+    let frozen = [":!tests/modules/contract-0.1", ":!tests/releases/*/*"];
+    let mut grep = Command::new("git");
+    let found =
+        grep.args(["grep", "-IonE", r"\bdocs/[A-Za-z/-]+\.md", "--"]).args(frozen).current_dir(root()).output()?;
+    ensure!(found.status.success(), "{found:?}");
+    let found = String::from_utf8(found.stdout)?;
+    let exists = |line: &&str| line.rsplit(':').next().is_some_and(|page| root().join(page).is_file());
+    let wrong: Vec<&str> = found.lines().filter(|line| !exists(line)).collect();
+    ensure!(wrong.is_empty(), "pages that do not exist:\n  {}", wrong.join("\n  "));
     Ok(())
 }
 
@@ -200,8 +210,8 @@ fn anchors_are_those_of_the_headings() {
 #[test]
 fn a_link_that_leads_nowhere_is_noticed() {
     let root = root();
-    let broken = |target: &str| broken(&root, "docs/README.md", "# Here\n", target);
-    for target in ["https://example.org/x", "#here", "../README.md", "README.md", "../host/raft", "./README.md"] {
+    let broken = |target: &str| broken(&root, SUMMARY, "# Here\n", target);
+    for target in ["https://example.org/x", "#here", "../README.md", "start.md", "../host/raft", "./start.md"] {
         assert_eq!(broken(target), None, "{target}");
     }
     for target in ["#there", "nothing.md", "../../README.md", "../README.md#no-such-heading", "/etc/hosts"] {

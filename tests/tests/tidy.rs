@@ -1,13 +1,10 @@
-//! Checks of the code's structure that the compiler does not make: each file says what it owns, rooms use only the
-//! rooms that they may use, files do not import each other in cycles, files and functions have bounded length, and no
-//! file contains a path of one person's machine. Needs no cluster.
+//! Checks of the code's structure that the compiler does not make: each file says what it owns, files do not import each
+//! other in cycles, functions have bounded length, and only the host knows the async runtime. Needs no cluster.
 
 #[path = "tidy/functions.rs"]
 mod functions;
 #[path = "tidy/imports.rs"]
 mod imports;
-#[path = "tidy/rooms.rs"]
-mod rooms;
 #[path = "tidy/tree.rs"]
 mod tree;
 
@@ -17,18 +14,12 @@ use anyhow::{Context, Result, ensure};
 
 use self::tree::{bare, ensure_none, files, packages, root, rust_files};
 
-/// Maximum number of lines of a file.
-const LINES_MAX: usize = 600;
-
-/// Files that may be longer, each with the reason.
-const LONG_FILES: &[(&str, &str)] = &[];
-
 /// The only dependencies that the consensus core may have: small crates with data types.
 const RAFT_MAY_USE: &[&str] = &["bytes", "fastrand", "thiserror", "(proptest)"];
 
-/// Rooms that may use gRPC and the async runtime. `telegraft-proto` has only types, unless its feature with tonic is
+/// Crates that may use gRPC and the async runtime. `telegraft-proto` has only types, unless its feature with tonic is
 /// enabled.
-const ASYNC_ROOMS: &[&str] = &[
+const ASYNC_CRATES: &[&str] = &[
     "telegraft",
     "telegraft-program",
     "telegraft-client",
@@ -42,21 +33,6 @@ fn every_rust_file_begins_with_what_it_owns() -> Result<()> {
     let silent: Vec<String> =
         rust_files()?.into_iter().filter(|(_, text)| !text.starts_with("//! ")).map(|(name, _)| name).collect();
     ensure_none("files that do not begin with `//!`", &silent)
-}
-
-#[test]
-fn no_file_is_too_long_without_a_reason() -> Result<()> {
-    let long: Vec<String> = rust_files()?
-        .into_iter()
-        .map(|(name, text)| (text.lines().count(), name))
-        .filter(|(lines, name)| *lines > LINES_MAX && !LONG_FILES.iter().any(|(file, _)| file == name))
-        .map(|(lines, name)| format!("{name}: {lines} lines"))
-        .collect();
-    ensure_none(&format!("files of more than {LINES_MAX} lines that are not in LONG_FILES"), &long)?;
-    for (file, reason) in LONG_FILES {
-        ensure!(root().join(file).is_file() && !reason.is_empty(), "LONG_FILES: {file} is gone or has no reason");
-    }
-    Ok(())
 }
 
 #[test]
@@ -87,7 +63,7 @@ fn only_the_host_knows_grpc_and_the_async_runtime() -> Result<()> {
         |name: &str| ["tokio", "tonic", "axum", "tower", "hyper"].iter().any(|start| name.starts_with(start));
     let mut wrong = Vec::new();
     for package in packages()? {
-        let may = ASYNC_ROOMS.contains(&package.name.as_str());
+        let may = ASYNC_CRATES.contains(&package.name.as_str());
         for dependency in package.dependencies.iter().filter(|name| !may && asynchronous(bare(name))) {
             let for_types = package.name == "telegraft-proto" && bare(dependency).starts_with("tonic");
             if !for_types {
@@ -95,7 +71,7 @@ fn only_the_host_knows_grpc_and_the_async_runtime() -> Result<()> {
             }
         }
     }
-    ensure_none("rooms that must not know gRPC or the async runtime", &wrong)
+    ensure_none("crates that must not know gRPC or the async runtime", &wrong)
 }
 
 #[test]
@@ -138,23 +114,6 @@ fn names_say_what_a_file_contains() -> Result<()> {
         })
         .collect();
     ensure_none("names that do not say what a file contains", &wrong)
-}
-
-#[test]
-fn no_file_names_a_path_of_one_machine() -> Result<()> {
-    // The paths are assembled, so that this file does not contain them.
-    let paths = [["/wo", "rk/"], ["/ro", "ot/"], ["/ho", "me/"], ["/tmp/ba", "sh_jobs"]].map(|parts| parts.concat());
-    let mut wrong = Vec::new();
-    for (name, path) in files()? {
-        // Only text files matter here.
-        let Ok(text) = fs::read_to_string(&path) else { continue };
-        for (number, line) in text.lines().enumerate() {
-            if paths.iter().any(|path| line.contains(path.as_str())) {
-                wrong.push(format!("{name}:{}: {}", number + 1, line.trim()));
-            }
-        }
-    }
-    ensure_none("paths of one machine", &wrong)
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Whole-cluster tests of upgrades to a version with another engine, one host at a time, as docs/operations.md describes
+//! Whole-cluster tests of upgrades to a version with another engine, one host at a time, as docs/operating/upgrade.md describes
 //! them, and of what the releases have stored and offered.
 
 #[path = "upgrade/stored.rs"]
@@ -249,7 +249,7 @@ async fn the_last_host_of_the_old_version_may_be_killed_before_the_others_have_i
     cluster.passed()
 }
 
-/// docs/modules/versions.md, "Another engine": the last host with the old engine is lost.
+/// docs/operating/upgrade.md: the last host with the old engine is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_host_that_gets_its_old_version_back_takes_the_place_of_a_lost_one() -> Result<()> {
     let (mut cluster, alice, load) = killed_at_the_change().await?;

@@ -5,6 +5,7 @@ mod alerts;
 mod commands;
 mod health;
 mod metrics;
+mod reference;
 mod traces;
 
 use std::path::{Path, PathBuf};

@@ -7,26 +7,22 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use proc_macro2::{TokenStream, TokenTree};
 use syn::{
     Attribute, Item, ItemMod, ItemUse, UseTree, Visibility,
     visit::{self, Visit},
 };
 
-use crate::tree::{ensure_none, root};
-
-/// Crates and folders in which files must not use each other in cycles.
-const NO_CIRCLES: &[&str] =
-    &["host/ports", "host/log", "host/sqlite", "host/wasm", "host/machine", "host/node", "host/src/server"];
+use crate::tree::{ensure_none, packages, root};
 
 /// The path of a module below the crate's root, one segment each. The root's path is empty.
 type ModulePath = Vec<String>;
 
 /// The files of a crate, and their uses of each other.
-pub struct Crate {
+struct Crate {
     /// For each file, the files that it uses. Paths are relative to the repository's root.
-    pub uses: BTreeMap<String, BTreeSet<String>>,
+    uses: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// A parsed file of a crate.
@@ -39,27 +35,29 @@ struct Source {
 }
 
 impl Crate {
-    /// Reads the crate in `folder`, which is relative to the repository's root. Begins with its lib.rs and main.rs.
-    pub fn read(folder: &str) -> Result<Self> {
+    /// Reads the crate in `folder`, which is relative to the repository's root. Begins with its library and its programs.
+    fn read(folder: &Path) -> Result<Self> {
         let mut uses = BTreeMap::new();
-        for start in ["src/lib.rs", "src/main.rs"] {
-            let path = Path::new(folder).join(start);
+        let programs = fs::read_dir(root().join(folder).join("src/bin")).into_iter().flatten().flatten();
+        let programs = programs.map(|entry| Path::new("bin").join(entry.file_name()));
+        let programs = programs.flat_map(|program| [program.join("main.rs"), program]);
+        for start in ["lib.rs", "main.rs"].map(PathBuf::from).into_iter().chain(programs) {
+            let path = folder.join("src").join(start);
             if root().join(&path).is_file() {
                 let mut sources = BTreeMap::new();
                 read_module(&path, Vec::new(), &mut sources)?;
                 uses.extend(edges(&sources));
             }
         }
-        ensure!(!uses.is_empty(), "{folder} has neither src/lib.rs nor src/main.rs");
         Ok(Self { uses })
     }
 
     /// The cycles: sets of files in which each uses itself through the others.
-    pub fn cycles(&self, within: &str) -> Vec<Vec<String>> {
+    fn cycles(&self) -> Vec<Vec<String>> {
         let reach: BTreeMap<&String, BTreeSet<&String>> =
             self.uses.keys().map(|file| (file, self.reached_from(file))).collect();
         let (mut cycles, mut seen) = (Vec::new(), BTreeSet::new());
-        for file in self.uses.keys().filter(|file| file.starts_with(within)) {
+        for file in self.uses.keys() {
             let mutual = |other: &&String| {
                 reach[file].contains(*other) && reach.get(*other).is_some_and(|from| from.contains(file))
             };
@@ -228,6 +226,8 @@ impl<'ast> Visit<'ast> for Reader {
             if let Item::Mod(module) = item
                 && module.content.is_none()
                 && !is_for_tests(&module.attrs)
+                // Such a file belongs to another crate.
+                && !module.attrs.iter().any(|attribute| attribute.path().is_ident("path"))
             {
                 self.modules.insert(module.ident.to_string());
             }
@@ -272,10 +272,9 @@ impl<'ast> Visit<'ast> for Reader {
 #[test]
 fn files_do_not_use_each_other_in_cycles() -> Result<()> {
     let mut wrong = Vec::new();
-    for folder in NO_CIRCLES.iter().filter(|folder| root().join(folder).exists()) {
-        let owner = folder.split_once("/src").map_or(*folder, |(owner, _)| owner);
-        let found = Crate::read(owner)?;
-        for cycle in found.cycles(folder) {
+    for package in packages()? {
+        let found = Crate::read(package.folder.strip_prefix(root())?)?;
+        for cycle in found.cycles() {
             let ties = cycle.iter().flat_map(|file| {
                 found.uses[file].iter().filter(|used| cycle.contains(used)).map(move |used| format!("{file} -> {used}"))
             });
@@ -309,7 +308,7 @@ fn a_cycle_is_found() {
         }
         Crate { uses }
     };
-    assert!(uses(&[("x/a", "x/b"), ("x/b", "x/c"), ("x/a", "x/c")]).cycles("x").is_empty());
-    let cycles = uses(&[("x/a", "x/b"), ("x/b", "x/c"), ("x/c", "x/b"), ("y/d", "y/d")]).cycles("x");
+    assert!(uses(&[("x/a", "x/b"), ("x/b", "x/c"), ("x/a", "x/c")]).cycles().is_empty());
+    let cycles = uses(&[("x/a", "x/b"), ("x/b", "x/c"), ("x/c", "x/b")]).cycles();
     assert_eq!(cycles, [["x/b", "x/c"]]);
 }

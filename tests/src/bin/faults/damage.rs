@@ -1,5 +1,5 @@
-//! Damages files of a stopped host where it must notice that, and checks what it does (docs/operations.md, "Damaged
-//! data").
+//! Damages files of a stopped host where it must notice that, and checks what it does
+//! (docs/operating/repair/damaged-data.md).
 
 use std::{fs, path::Path};
 

@@ -1,4 +1,4 @@
-//! An operator's actions, as docs/operations.md describes them. Commands are repeated until they succeed, because a
+//! An operator's actions, as docs/operating describes them. Commands are repeated until they succeed, because a
 //! fault may be under way.
 
 use std::{
@@ -297,7 +297,7 @@ pub fn remove_databases(machines: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Gives each host an engine with another name, one host after the other (docs/operations.md, "Upgrade").
+/// Gives each host an engine with another name, one host after the other (docs/operating/upgrade.md).
 async fn upgrade(cluster: &mut Cluster) -> Result<()> {
     for id in cluster.ids() {
         stop(cluster, id)?;

@@ -309,7 +309,7 @@ impl Plan {
         }
         rng.shuffle(&mut steps);
         for (position, operation) in of_turn(&Operation::ALL, seed, OPERATIONS).enumerate() {
-            // An upgrade is safe only if no other host fails meanwhile (docs/operations.md).
+            // An upgrade is safe only if no other host fails meanwhile (docs/operating/upgrade.md).
             if operation != Operation::Upgrade && rng.u8(..4) > 0 {
                 steps[position].operation = Some(operation);
             } else {

@@ -1,0 +1,32 @@
+//! The pages of the manual that are generated from the program.
+
+use std::{env, fs, path::Path};
+
+use anyhow::{Result, ensure};
+
+/// Compares `docs/reference/NAME.md` with what it should be. With `UPDATE_GOLDENFILES=1`, writes it instead.
+///
+/// # Errors
+///
+/// If the page is outdated.
+pub fn ensure_current(name: &str, text: &str) -> Result<()> {
+    let page = format!("docs/reference/{name}.md");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(&page);
+    let text = format!("{}\n\n<!-- Generated from the program by `make reference`. -->\n", text.trim_end());
+    if env::var_os("UPDATE_GOLDENFILES").is_some_and(|value| value == "1") {
+        fs::write(&file, &text)?;
+    }
+    let found = fs::read_to_string(&file).unwrap_or_default();
+    let first = text.lines().zip(found.lines()).find(|(wanted, found)| wanted != found);
+    ensure!(found == text, "{page} is outdated, and `make reference` writes it. Wanted and found: {first:#?}");
+    Ok(())
+}
+
+/// A text as the cell of a table in Markdown. Code between backticks stays code.
+pub fn cell(text: &str) -> String {
+    let escaped = |(at, part): (usize, &str)| match at % 2 {
+        0 => part.replace('<', "&lt;").replace('*', "\\*"),
+        _ => part.to_owned(),
+    };
+    text.split('`').enumerate().map(escaped).collect::<Vec<_>>().join("`").replace('|', "\\|")
+}

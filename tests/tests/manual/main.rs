@@ -1,0 +1,4 @@
+//! Keeps the manual true: runs the commands of its first pages, and generates its reference from the program.
+
+mod reference;
+mod tour;
