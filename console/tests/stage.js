@@ -1,5 +1,5 @@
 // A real cluster, a real browser, and the checks that every page must pass. `make test-console` names the binary, the
-// modules' folder and the browser in the environment; docs/operating/console.md has the other variables.
+// modules' folder and the browser in the environment; docs/internals/hacking.md has the other variables.
 
 import assert from "node:assert/strict";
 import { execFile, spawn } from "node:child_process";

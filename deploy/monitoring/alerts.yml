@@ -1,5 +1,5 @@
 # Prometheus alert rules for Telegraft: see docs/operating/monitoring.md. They expect one scrape job per cluster. The first rule
-# names the job: change it if yours is not called `telegraft`.
+# names the job: change it if yours is not called `telegraft`. docs/operating/repair/README.md has the runbook of each alert.
 groups:
   - name: telegraft
     rules:

@@ -1,6 +1,6 @@
 //! A host: the library crates, connected to sockets, threads and timers. [`server`] runs it, with the [`settings`] that the
 //! program (`telegraft-program`) has read. [`tls`], [`location`] and [`signature`] serve the program's commands too.
-//! ARCHITECTURE.md describes all rooms.
+//! ARCHITECTURE.md has the map of the code.
 
 #![deny(unsafe_code)]
 

@@ -15,7 +15,7 @@ init:
   # to begin with a backup (`telegraft cluster init --from`).
   enabled: true
 
-# Without TLS and an admin token, whoever reaches a port has full access. docs/operating/install.md shows how to create the secrets.
+# Without TLS and an admin token, whoever reaches a port has full access. docs/operating/containers.md shows how to create the secrets.
 tls:
   # The secret with client-ca.pem and peer-ca.pem, and for each pod POD.server.pem, POD.server.key, POD.peer.pem and
   # POD.peer.key. It turns on TLS on all ports.

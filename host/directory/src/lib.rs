@@ -5,7 +5,7 @@
 //! should have replicas). Only the directory decides who is a member: a host that has lost its data has lost its
 //! membership, and joins again as a new host.
 //!
-//! | room | what it is |
+//! | module | what it is |
 //! |---|---|
 //! | `state` | the records, and queries over them |
 //! | `placement` | which hosts should have the replicas of a machine |

@@ -9,7 +9,7 @@ use telegraft_ports::Advised;
 /// The advice for operators of a host whose log can no longer be used.
 pub const KEEP_DATA: &str = "Keep this host's data folder: it may have writes that the other hosts lack. To replace it, use \
                              `telegraft host repair --replace`; or move it away, start the host with an empty one, and run \
-                             `telegraft cluster replace` with the host's id; docs/operations.md has the steps (\"Replace a host\")";
+                             `telegraft cluster replace` with the host's id; docs/operating/repair/lost-host.md has the steps";
 
 /// Why a log could not be opened.
 #[derive(Debug, thiserror::Error)]

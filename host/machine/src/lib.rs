@@ -14,11 +14,11 @@
 //! the module rejects the call, traps, or exceeds a limit, only its entry is undone, and the reason is the outcome. Any
 //! other failure is a `MachineFault`, after which the machine refuses all work and the node stops.
 //!
-//! # The rooms
+//! # The modules
 //!
-//! Each room uses only rooms above it.
+//! Each module uses only modules above it.
 //!
-//! | room | what it is |
+//! | module | what it is |
 //! |---|---|
 //! | `crashes` | what a machine does about entries that end its process |
 //! | `options` | the settings of a host's machines; the engine's name |

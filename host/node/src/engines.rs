@@ -1,5 +1,5 @@
 //! The decisions by which a group moves to another engine while its hosts are upgraded one by one, and by which a machine
-//! that waits gets another host's state. Hosts and the simulator both make them here; `docs/modules/versions.md` has the steps.
+//! that waits gets another host's state. Hosts and the simulator both make them here; `docs/operating/upgrade.md` has the steps.
 //!
 //! A list of engines has one element for each voter: `None` if the voter's host is not connected.
 

@@ -264,7 +264,7 @@ pub enum Cause {
 
     #[error(
         "module {label} was activated for the engine [{engine}], and this host has [{own}], whose results could differ. Run the \
-         version of Telegraft with that engine here; docs/modules/versions.md describes how a cluster moves to a new one"
+         version of Telegraft with that engine here; docs/operating/upgrade.md describes how a cluster moves to a new one"
     )]
     OtherEngine { label: String, engine: String, own: String },
 

@@ -25,10 +25,10 @@
 //! lose-replies = 0.2
 //!
 //! [[step]]
-//! call = "CreatePoll"                # or its full name, poll.v1.Poll/CreatePoll; a read is linearizable
+//! call = "CreatePoll"                # or its full name, poll.v1.Polls/CreatePoll; a read is linearizable
 //! request = { question = "tea?", options = ["yes", "no"] }
 //! expect = { }                       # fields that the reply must have; it may have more
-//! save = { poll = "pollId", first = "options.0.id" }
+//! save = { poll = "pollId" }         # a path may lead into lists, as in "options.0.text"
 //!
 //! [[step]]
 //! event = "kill-leader"
@@ -36,7 +36,7 @@
 //!
 //! [[step]]
 //! call = "Vote"
-//! request = { pollId = "$poll", option = "$first", voter = "{{client}}-{{round}}" }
+//! request = { pollId = "$poll", option = 0, voter = "{{client}}-{{round}}" }
 //! expect_error = { code = "NOT_FOUND", message = "no poll" }
 //!
 //! [[step]]

@@ -1,5 +1,5 @@
 //! Two engines: an operator who upgrades one host after the other, and what hosts do from time to time for a machine that waits.
-//! The decisions are the hosts' own (`telegraft_node::engines`). The operator follows `docs/modules/versions.md`.
+//! The decisions are the hosts' own (`telegraft_node::engines`). The operator follows `docs/operating/upgrade.md`.
 
 use std::cmp::Reverse;
 

@@ -17,9 +17,9 @@
 //! database.commit()?;
 //! ```
 //!
-//! Start reading at [`Database`], and at `statement`, which runs one statement. Each room uses only rooms above it:
+//! Start reading at [`Database`], and at `statement`, which runs one statement. Each module uses only modules above it:
 //!
-//! | room | what it is |
+//! | module | what it is |
 //! |---|---|
 //! | `value`, `limits`, `bounds`, `names` | values and errors, the limits of a call, constant bounds, names in SQL |
 //! | `stack`, `heap` | the stack that a guest's SQL needs; the memory that SQLite has freed |

@@ -5,7 +5,7 @@
 //! and passes it to `calls`: a write is proposed on this host or forwarded to the leader, a read is answered by a
 //! thread that asks the machine. Writes reach the node through a queue of the `group`, which runs the node and the
 //! machine as tasks. The node's messages to other hosts leave through `peers`. `operations` has the requests of
-//! operators and the host's own maintenance. All rooms share the `state`: one for the host as a whole, and one for each
+//! operators and the host's own maintenance. All modules share the `state`: one for the host as a whole, and one for each
 //! machine.
 //!
 //! The list of hosts and machines is replicated too: it is in the directory, a machine that is built into the host and
@@ -15,7 +15,7 @@
 //! it to a gRPC status. A *fault* of the disk, the machine or a thread stops the host: this file receives it and shuts
 //! down.
 //!
-//! | room | owns |
+//! | module | owns |
 //! |---|---|
 //! | `state` | what belongs to the host, what belongs to one machine, refusals, faults |
 //! | `access` | who a caller is, and what it may do |
@@ -27,13 +27,13 @@
 //! | `operations` | changes of the cluster's hosts, members of groups, leadership transfers, checkpoints, trials |
 //! | `machines` | the machines that run here, as the directory says |
 //! | `http` | metrics and health, without gRPC |
-//! | `api` | the gRPC services; the only room that creates gRPC statuses |
+//! | `api` | the gRPC services; the only module that creates gRPC statuses |
 //! | `webhooks` | sends the events of the machines that this host leads to HTTP endpoints |
 //! | `joining` | how a host becomes a member of a cluster |
 //! | `migration` | converts a data folder of the release 21d23c1 |
 //! | `recovery` | makes a cluster of one host whose cluster has lost its majority |
 //!
-//! ARCHITECTURE.md says which room may use which. This file starts them, and stops them when the
+//! This file starts them, and stops them when the
 //! host is told to stop.
 
 mod access;

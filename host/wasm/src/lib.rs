@@ -14,10 +14,10 @@
 //! ```
 //!
 //! This crate uses `telegraft-sqlite` for the SQL that a guest calls, and knows nothing about logs, entries or
-//! activations. Start reading at `engine`, which makes Wasm deterministic, then `instance`. Each room uses only rooms
+//! activations. Start reading at `engine`, which makes Wasm deterministic, then `instance`. Each module uses only modules
 //! above it:
 //!
-//! | room | what it is |
+//! | module | what it is |
 //! |---|---|
 //! | `bindings` | generated from the contract, `wit/machine.wit`; its versions |
 //! | `slots`, `limits` | the number of instances for reads; the limits of an instance |

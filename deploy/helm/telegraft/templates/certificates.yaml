@@ -65,7 +65,7 @@ spec:
     {{- end }}
   # For commands in the pod.
   ipAddresses: [127.0.0.1]
-{{- /* The cluster knows a member by this common name, which docs/operating/install.md also gives to certificates without cert-manager. */}}
+{{- /* The cluster knows a member by this common name, which docs/operating/containers.md also gives to certificates without cert-manager. */}}
 {{- include "telegraft.certificate" (dict "root" $ "name" (printf "%s-peer" $pod) "commonName" $pod "issuer" $issuers.peer) }}
   usages: [digital signature, server auth, client auth]
 {{- end }}

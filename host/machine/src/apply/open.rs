@@ -9,8 +9,7 @@ use telegraft_raft::{Entry, Index};
 use crate::core::batch::Batch;
 
 /// Maximum number of entries in a transaction that is left open, for a small and for a large machine. If SQLite aborts it, all
-/// of them are applied again. With more, less is written to disk for each entry, but a host needs more memory (docs/performance.md
-/// has both figures).
+/// of them are applied again. With more, less is written to disk for each entry, but a host needs more memory.
 const OPEN_ENTRIES_SMALL: usize = 4_600;
 const OPEN_ENTRIES_LARGE: usize = 9_200;
 

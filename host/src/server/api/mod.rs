@@ -1,4 +1,4 @@
-//! The services that clients, operators and other hosts call, and how they are assembled. No other room creates gRPC
+//! The services that clients, operators and other hosts call, and how they are assembled. No other module creates gRPC
 //! statuses: elsewhere, refusals are typed, and `status` translates them.
 //!
 //! | file | owns |

@@ -111,7 +111,7 @@ impl Machines {
         let group = self.directory_group.get().filter(|_| self.withheld.until() == Some(Until::Confirmed))?;
         let why = if group.has_forked() {
             "this host cannot rebuild its copy of the cluster's directory, because that replica is quarantined. Keep its data \
-             folder, and replace the host; docs/operations.md has the steps (\"Replace a host\")"
+             folder, and replace the host; docs/operating/repair/lost-host.md has the steps"
         } else if group.waits_for() == Some(WaitsFor::Data) {
             "this host rebuilds its copy of the cluster's directory, for which it needs a host with an intact one, and a \
              majority of the hosts: start those that are down. If no host has an intact directory, keep all data folders, and \

@@ -6,7 +6,7 @@
 //! 3. Hosts without that engine halt before the entry. They offer the state that they have there.
 //! 4. Hosts with that engine fetch this state, unless they have it already, apply the entry, and continue.
 //!
-//! docs/modules/versions.md has the cases of failure.
+//! docs/operating/upgrade.md has the cases of failure.
 //!
 //! A machine that has lost its data on this host continues in the same way, from any state that its log can follow.
 

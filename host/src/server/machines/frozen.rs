@@ -11,7 +11,7 @@ use crate::server::state::{
 
 /// What an operator does about such a host.
 const ADVICE: &str = "While it still runs, save the machines that have no other replica with `telegraft backup FILE --machine \
-                      NAME`. Then replace it; docs/operations.md has the steps (\"A quarantined directory\")";
+                      NAME`. Then replace it; docs/operating/repair/quarantined-directory.md has the steps";
 
 /// It has no details, because the caller is not authenticated: its token may be newer than this host's directory.
 fn refusal() -> Refusal {

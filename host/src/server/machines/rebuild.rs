@@ -121,7 +121,7 @@ pub async fn rebuild_now(machines: &Arc<Machines>, name: &str, deadline: Instant
         && !machine.transfers.runs_elsewhere().await
     {
         let message = "no other host answers whose replica runs, so this one may have the only good data: start the hosts \
-                       that are down, or see \"A halted machine\" in docs/operations.md";
+                       that are down, or see docs/operating/repair/halted-machine.md";
         return Err(Refusal::new(Cause::NotChanged, message));
     }
     host.damage.ask(group, trusted);
@@ -167,7 +167,7 @@ fn check(machines: &Machines, record: &MachineRecord) -> Result<Index, Refusal> 
             let why = "the log of this host has forked or is damaged, so its data cannot be rebuilt. While the host \
                        still runs, save the machines that have no other replica with `telegraft backup FILE --machine \
                        NAME`. Only then stop the host, and replace it with `telegraft host repair --replace`; \
-                       docs/operations.md has the steps (\"A damaged log\")";
+                       docs/operating/repair/damaged-log.md has the steps";
             refuse(why.to_owned())
         }
         // A machine that differs from the others may have done so before its newest snapshots.

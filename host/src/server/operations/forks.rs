@@ -145,7 +145,7 @@ impl Forks {
         let why = format!(
             "{others} of the {voters} hosts have committed another entry at {index} than this host: its log has forked, so it \
              can never follow them again, and no longer takes part. Keep this host's data folder: it may contain writes that the \
-             others lack. docs/operations.md says how to replace the data (\"Replace a host\")"
+             others lack. docs/operating/repair/forked-logs.md has the steps"
         );
         self.record(why.clone()).await;
         self.group.halt_forked(why);

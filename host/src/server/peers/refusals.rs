@@ -1,5 +1,5 @@
 //! Decodes the refusals that other hosts send, which have the codes, messages and details that clients get too. The
-//! other rooms only see [`Refusal`]s.
+//! other modules only see [`Refusal`]s.
 
 use std::collections::BTreeMap;
 

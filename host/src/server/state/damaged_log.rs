@@ -43,7 +43,7 @@ pub fn trouble(host: &HostState) -> Option<String> {
         "a table of this host's log is damaged ({found}). Machines whose entries can be read continue, but the log no longer \
          frees its disk space, and gets slower. While the host still runs, save the machines that have no other replica with \
          `telegraft backup FILE --machine NAME`. Then replace the host with `telegraft host repair --replace`; \
-         docs/operations.md has the steps (\"A damaged log\")"
+         docs/operating/repair/damaged-log.md has the steps"
     ))
 }
 

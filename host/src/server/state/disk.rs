@@ -49,7 +49,7 @@ fn describe(error: &io::Error) -> String {
             "is read-only, which the system does to a failing disk: check it, and start this host when it can be written"
         }
         Some(Errno::EIO | Errno::EUCLEAN) => {
-            "is failing: check it. On another disk the host needs the steps of docs/operations.md, \"Replace a host\""
+            "is failing: check it. On another disk the host needs the steps of docs/operating/repair/lost-host.md"
         }
         Some(Errno::EMFILE | Errno::ENFILE) => {
             "cannot be checked, because no more files can be opened: raise the limit of open files (`ulimit -n`, LimitNOFILE)"

@@ -101,8 +101,8 @@ pub fn describe(Contradiction { from, why, by_leader }: &Contradiction) -> Strin
              this host has lost entries that it had acknowledged, for example because an old copy of its data folder was put \
              back. This replica no longer votes. If a majority of the hosts is up without this one, stop it, move its data folder \
              away and keep it, start the host with an empty one, and run `telegraft cluster replace` with its id. Otherwise \
-             keep all data folders, and start the hosts that are down; if they are permanently lost, see docs/operations.md \
-             (\"Continue after the majority is lost\")"
+             keep all data folders, and start the hosts that are down; if they are permanently lost, see \
+             docs/operating/repair/lost-majority.md"
         ),
         StepError::BeyondLog(index) => format!(
             "this host leads, but host {from} has entry {index}, which is beyond the leader's log: one of the two hosts has \

@@ -155,7 +155,7 @@ impl Identity {
             Ok(bytes) => parse(&bytes).map(Some).with_context(|| {
                 format!(
                     "{} says which host this is, and is damaged. Put back a copy of this file alone; without one, see \
-                     docs/operations.md, \"Replace a host\"",
+                     docs/operating/repair/lost-host.md",
                     path.display()
                 )
             }),

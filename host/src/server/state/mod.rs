@@ -1,4 +1,4 @@
-//! The state that the other rooms share, of the host and of each group, and the two kinds of failure: a *refusal*
+//! The state that the other modules share, of the host and of each group, and the two kinds of failure: a *refusal*
 //! answers one call, a *fault* stops the host.
 
 pub mod archive;

@@ -253,7 +253,10 @@ impl PortTls {
             .map(|when| format!("the certificate of the {port} port {when}: replace {}", self.settings.cert.display()));
         let authorities = current.authorities.iter().filter_map(|ca| {
             let (when, name) = (self.expiry(ca)?, ca.name.as_deref().unwrap_or_default());
-            Some(format!("the CA `{name}` in {} {when}: replace it (docs/operating/tls.md)", self.settings.ca.display()))
+            Some(format!(
+                "the CA `{name}` in {} {when}: replace it (docs/operating/tls.md)",
+                self.settings.ca.display()
+            ))
         });
         own.into_iter().chain(authorities).collect()
     }
