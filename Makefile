@@ -46,7 +46,7 @@ test-web: setup-web modules ## Call a cluster with curl, Connect's clients and a
 .PHONY: console
 console: setup-node ## Bundle console/ into console/dist, which is committed and built into the host (needs Node.js)
 	cd console && npm ci --ignore-scripts --no-audit --no-fund
-	cd console && npx prettier --log-level warn --write "src/**/*.ts*" tests build.js && npx buf generate && npx tsc && node build.js
+	cd console && npx prettier --log-level warn --write "src/**/*.ts*" tests build.js && npm run generate && npx tsc && node build.js
 
 .PHONY: test-console
 test-console: setup-web modules ## Use the console in Chromium: all pages, a killed host, 5,000 machines [SCREENSHOTS=DIR] (needs Node.js)
@@ -95,6 +95,11 @@ package: setup-package modules ## The Debian package, as target/package/telegraf
 .PHONY: image
 image: package ## The container image, from the package: make image [ENGINE=podman] [IMAGE=NAME:TAG] [BASE=IMAGE]
 	$(ENGINE) build --file deploy/container/Containerfile --build-arg BASE=$(BASE) --tag $(IMAGE) $(PACKAGES)
+
+.PHONY: install-check
+install-check: setup ## Install the newest commit with `cargo install --git`, and run the README's commands with it (half an hour)
+	tests/install/check $(TARGET_DIR)/installed
+	TELEGRAFT_BIN=$(abspath $(TARGET_DIR))/installed/bin/telegraft $(CARGO) test --release --workspace --test manual
 
 .PHONY: package-check
 package-check: setup-package-check package ## As root: install, join, upgrade and remove the package on three systems with systemd
@@ -192,17 +197,22 @@ audit: setup-audit ## Check Cargo.lock against RustSec's advisories, and the lic
 lint: setup announce ## Clippy; every warning is an error
 	$(CARGO) clippy --release --workspace --all-targets -- -D warnings
 
-# Other Python files and scripts are older than these checks.
-PYTHON_SOURCES := clients/python/telegraft_client/_forks.py
-PYTHON_TESTS := tests/releases tests/tests/clients/forks.py
-SHELL_SCRIPTS := tests/releases/build tests/releases/check-proto
 LINTERS := $(TARGET_DIR)/linters
 
 .PHONY: lint-scripts
-lint-scripts: setup-linters ## Ruff and mypy for Python, ShellCheck for scripts
-	$(LINTERS)/bin/ruff check --no-cache $(PYTHON_SOURCES) $(PYTHON_TESTS)
-	$(LINTERS)/bin/mypy --strict --follow-imports=silent --ignore-missing-imports --cache-dir $(LINTERS)/cache $(PYTHON_SOURCES)
-	shellcheck $(SHELL_SCRIPTS)
+lint-scripts: setup-node setup-linters ## Ruff and mypy for Python, ESLint and tsc for TypeScript and JavaScript, ShellCheck
+	$(LINTERS)/bin/python tools/lint/check.py
+
+MDBOOK ?= $(or $(shell command -v mdbook),$(TARGET_DIR)/mdbook/bin/mdbook)
+
+.PHONY: docs
+docs: setup-mdbook ## The manual as a site with search, in target/site [SOURCE_URL=where links to source code lead]
+	@tools/site/build.py $(MDBOOK) $(TARGET_DIR)/site
+	@echo "Open $(abspath $(TARGET_DIR))/site/index.html in a browser."
+
+.PHONY: reference
+reference: programs ## Write docs/reference from the program's commands, settings and metrics
+	UPDATE_GOLDENFILES=1 $(CARGO) test --release --workspace --test manual --test monitoring -- reference::
 
 .PHONY: fmt-check
 fmt-check: setup
@@ -364,6 +374,13 @@ setup-linters:
 	@$(LINTERS)/bin/pip install --quiet --disable-pip-version-check ruff==0.17.8 mypy==2.5.0
 	@if ! command -v shellcheck >/dev/null; then \
 	  $(call install,ShellCheck,shellcheck,or see https://www.shellcheck.net.); \
+	fi
+
+.PHONY: setup-mdbook
+setup-mdbook:
+	@if ! command -v $(MDBOOK) >/dev/null; then \
+	  echo "Installing mdBook. That takes minutes; conda-forge has it compiled."; \
+	  $(CARGO) install mdbook --version 0.5.2 --locked --debug --no-default-features --features search --root $(TARGET_DIR)/mdbook; \
 	fi
 
 .PHONY: setup-audit
