@@ -22,6 +22,8 @@ const RAFT_MAY_USE: &[&str] = &["bytes", "fastrand", "thiserror", "(proptest)"];
 const ASYNC_CRATES: &[&str] = &[
     "telegraft",
     "telegraft-program",
+    "telegraft-bench",
+    "telegraft-cli-base",
     "telegraft-client",
     "telegraft-tests",
     "telegraft-buckets",

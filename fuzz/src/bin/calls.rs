@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use telegraft_program::cli::{Method, Service};
+use telegraft_cli_base::descriptors::{Method, Service};
 
 /// The methods of a service that has every form of protobuf message.
 static METHODS: LazyLock<Vec<Method>> = LazyLock::new(|| {

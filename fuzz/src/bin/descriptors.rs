@@ -2,7 +2,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use telegraft_program::cli::Service;
+use telegraft_cli_base::descriptors::Service;
 use telegraft_wasm::decode_service;
 
 fuzz_target!(|bytes: &[u8]| {

@@ -8,22 +8,27 @@ use std::{
 
 use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all, stream};
 use serde_json::{Value, json};
+use telegraft_cli_base::{
+    connect::{Connection, Timeout},
+    failure::Failure,
+    output::{counted, grouped},
+    streams::stderr_line,
+};
 use telegraft_directory::MAIN_NAME;
 use telegraft_proto::{
     kv::PutRequest,
     v1::{MachineStatus, TakeSnapshot, TakenSnapshot},
 };
 
-use super::{
+use crate::{
     cluster::Cluster,
     link::{Call, Link},
     many, measure,
     plan::{Loss, Plan},
-    progress,
+    progress::progress,
     report::{Run, median, milliseconds, rounded},
     workload::{Api, Data, PUT, Workload, machine_name},
 };
-use crate::cli::{Connection, Failure, Timeout, counted, grouped, stderr_line};
 
 /// Size of the values that fill a database. The key-value module takes up to 65,536 bytes.
 const VALUE_BYTES: usize = 62_500;

@@ -7,15 +7,15 @@ use clap::{
     builder::{PossibleValuesParser, TypedValueParser as _},
     value_parser,
 };
+use telegraft_cli_base::{connect::Timeout, failure::Failure};
 
-use super::{
+use crate::{
     cluster::Site,
     compare::CompareArgs,
     link::Level,
     plan::{Loss, Pace, Plan, To},
     workload::Data,
 };
-use crate::cli::{Failure, Timeout};
 
 /// Deadline of one attempt if clients retry: a host that died silently must not block a client.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -84,25 +84,25 @@ Each run prints one JSON line on stdout; progress and a table go to stderr. See 
 )]
 pub struct BenchArgs {
     #[command(subcommand)]
-    pub(super) comparison: Option<Comparison>,
+    pub(crate) comparison: Option<Comparison>,
     /// The kind of load [default: stress, without preloading and without a report]
     scenario: Option<Scenario>,
     /// Hosts to put under load, separated by commas [default: --host]
     #[arg(long, value_name = "ADDR,…", value_delimiter = ',', conflicts_with = "own_cluster")]
-    pub(super) hosts: Vec<String>,
+    pub(crate) hosts: Vec<String>,
     /// Start a cluster, in a temporary folder that is removed afterwards
     #[arg(long, requires = "module")]
-    pub(super) own_cluster: bool,
+    pub(crate) own_cluster: bool,
     /// Numbers of hosts of own clusters [default: 3; ramp: 3,5]
     #[arg(long, value_name = "N,…", value_delimiter = ',', requires = "own_cluster",
           value_parser = PossibleValuesParser::new(["1", "3", "5"]).try_map(|size| size.parse::<usize>()))]
     cluster_size: Vec<usize>,
     /// The chat or key-value module, to upload and activate if no module is active
     #[arg(long, value_name = "FILE")]
-    pub(super) module: Option<PathBuf>,
+    pub(crate) module: Option<PathBuf>,
     /// Activate the module with reuse: one guest instance for many entries
     #[arg(long, requires = "module")]
-    pub(super) reuse: bool,
+    pub(crate) reuse: bool,
     /// Messages (of 1,000 users in 200 chats) or keys to write first [default: 100,000 for most scenarios on an own cluster;
     /// restart: 1,000,000]
     #[arg(long, value_name = "N")]
@@ -149,20 +149,20 @@ pub struct BenchArgs {
     stop_leader: bool,
     /// Kill all hosts after each run, and measure the time until all serve again
     #[arg(long, requires = "own_cluster")]
-    pub(super) restart: bool,
+    pub(crate) restart: bool,
     /// Generate no load; measure each host's CPU use and memory for this long
     #[arg(long, value_name = "SECONDS", requires = "own_cluster", value_parser = value_parser!(u64).range(1..=86_400),
           conflicts_with_all = ["scenario", "kill_leader", "stop_leader", "machines", "report", "restart"])]
-    pub(super) idle: Option<u64>,
+    pub(crate) idle: Option<u64>,
     /// Number of machines [default: many: 1000; join: 100; restart: 10]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
-    pub(super) machines: Option<u32>,
+    pub(crate) machines: Option<u32>,
     /// Size of the data of the scenarios snapshot and join [default: 1000]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=16_000))]
-    pub(super) megabytes: Option<u32>,
+    pub(crate) megabytes: Option<u32>,
     /// The module of the other machines of the scenario neighbors: `endless_loop.wasm` of the hostile test modules
     #[arg(long, value_name = "FILE", required_if_eq("scenario", "neighbors"))]
-    pub(super) greedy: Option<PathBuf>,
+    pub(crate) greedy: Option<PathBuf>,
     /// Number of measurements of the scenarios overload, snapshot, restart, join and neighbors, whose median counts [default: 3]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=100))]
     rounds: Option<u32>,
@@ -171,10 +171,10 @@ pub struct BenchArgs {
     share_cores: bool,
     /// Number of idle subscribers of the scenario subscribers. A tenth get messages, a hundredth are quiet [default: 10000]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=15_000))]
-    pub(super) subscribers: Option<u32>,
+    pub(crate) subscribers: Option<u32>,
     /// Number of busy threads of the scenario starved [default: 6 for each core]
     #[arg(long, value_name = "N", value_parser = value_parser!(u16).range(..=4_096))]
-    pub(super) busy: Option<u16>,
+    pub(crate) busy: Option<u16>,
     /// The nice value of the hosts of the scenario starved [default: 19]
     #[arg(long, value_name = "N", value_parser = value_parser!(u8).range(..=19))]
     nice: Option<u8>,
@@ -182,7 +182,7 @@ pub struct BenchArgs {
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
     #[command(flatten)]
-    pub(super) site: Site,
+    pub(crate) site: Site,
 }
 
 fn or<T: Copy>(given: &[T], default: &[T]) -> Vec<T> {
@@ -195,37 +195,37 @@ impl BenchArgs {
         self.own_cluster || self.comparison.is_some()
     }
 
-    pub(super) fn scenario(&self) -> Scenario {
+    pub(crate) fn scenario(&self) -> Scenario {
         self.scenario.unwrap_or(if self.machines.is_some() { Scenario::Many } else { Scenario::Stress })
     }
 
     /// The number by which the hosts' priority is lowered.
-    pub(super) fn nice(&self) -> Option<u8> {
+    pub(crate) fn nice(&self) -> Option<u8> {
         (self.scenario() == Scenario::Starved).then(|| self.nice.unwrap_or(19))
     }
 
-    pub(super) fn rounds(&self) -> u32 {
+    pub(crate) fn rounds(&self) -> u32 {
         self.rounds.unwrap_or(3)
     }
 
     /// Whether the clients are to have cores of their own.
-    pub(super) fn divides_cores(&self) -> bool {
+    pub(crate) fn divides_cores(&self) -> bool {
         self.scenario() == Scenario::Overload && self.own_cluster && !self.share_cores
     }
 
-    pub(super) fn report(&self) -> Option<PathBuf> {
+    pub(crate) fn report(&self) -> Option<PathBuf> {
         let has_runs = |scenario: &Scenario| !matches!(scenario, Scenario::Restart | Scenario::CatchUp);
         self.report.clone().or_else(|| self.scenario.filter(has_runs).map(|_| "telegraft-bench.html".into()))
     }
 
     /// The sizes of the clusters to start, or one `None` for a given cluster.
-    pub(super) fn sizes(&self) -> Vec<Option<usize>> {
+    pub(crate) fn sizes(&self) -> Vec<Option<usize>> {
         let sizes = or(&self.cluster_size, if self.scenario() == Scenario::Ramp { &[3, 5] } else { &[3] });
         if self.own_cluster { sizes.into_iter().map(Some).collect() } else { vec![None] }
     }
 
     /// The data that all these runs need.
-    pub(super) fn data(&self, plans: &[Plan]) -> Data {
+    pub(crate) fn data(&self, plans: &[Plan]) -> Data {
         let preload = self.preload.unwrap_or(match self.scenario.filter(|_| self.own_cluster) {
             // Memory that a host has freed after preloading would hide that of subscribers.
             None | Some(Scenario::Subscribers | Scenario::Starved | Scenario::Snapshot | Scenario::Join) => 0,
@@ -311,7 +311,7 @@ impl BenchArgs {
     }
 
     /// The runs on each cluster, at least one: every combination of clients, rate and consistency.
-    pub(super) fn plans(&self, timeout: Timeout) -> Result<Vec<Plan>, Failure> {
+    pub(crate) fn plans(&self, timeout: Timeout) -> Result<Vec<Plan>, Failure> {
         self.check()?;
         let (scenario, loss) = (self.scenario(), self.loss());
         let cold = |seconds| Plan { warmup: Duration::ZERO, measured: Duration::from_secs(seconds), ..Plan::STRESS };

@@ -9,17 +9,22 @@ use std::{
 };
 
 use clap::Args;
+use telegraft_cli_base::{
+    connect::{Connection, Timeout},
+    failure::Failure,
+    local::{LocalCluster, free_ports},
+    streams::stderr_line,
+};
 use telegraft_directory::MAIN_NAME;
 use telegraft_proto::v1::Role;
 use tempfile::TempDir;
 
-use super::{
+use crate::{
     etcd::{self, EtcdHost},
     link::Link,
     plan::{Loss, To},
     processes::{self, Usage},
 };
-use crate::cli::{Connection, Failure, LocalCluster, Timeout, free_ports, stderr_line};
 
 /// Time limit for a cluster to elect a leader.
 pub const LEADER_LIMIT: Duration = Duration::from_secs(60);

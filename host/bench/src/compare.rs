@@ -6,8 +6,9 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 use bytes::Bytes;
 use clap::{Args, ValueEnum, value_parser};
 use serde_json::{Value, json};
+use telegraft_cli_base::{connect::Timeout, failure::Failure, modules::read, output::Output, streams::stderr_line};
 
-use super::{
+use crate::{
     cluster::{Cluster, Site},
     etcd,
     install::serve,
@@ -18,7 +19,6 @@ use super::{
     report::{self, median, rounded, shown},
     workload::{Api, Data, Workload},
 };
-use crate::cli::{Failure, Output, Timeout, read, stderr_line};
 
 /// Number of hosts of each cluster.
 const HOSTS: usize = 3;

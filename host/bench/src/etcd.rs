@@ -9,9 +9,12 @@ use std::{
 };
 
 use prost::Message;
+use telegraft_cli_base::{
+    failure::Failure,
+    local::{free_ports, tail},
+};
 
-use super::link::{Call, Level, Link};
-use crate::cli::{Failure, free_ports, tail};
+use crate::link::{Call, Level, Link};
 
 #[derive(Message)]
 struct PutRequest {

@@ -2,10 +2,17 @@
 
 use std::time::{Duration, Instant};
 
+use telegraft_cli_base::{
+    connect::{Connection, Timeout},
+    descriptors::Service,
+    failure::Failure,
+    modules::{digest_of, list, upload},
+    streams::stderr_line,
+    switch::activate,
+};
 use telegraft_proto::v1::ModuleInfo;
 
-use super::workload::{Api, PUT, SEND_MESSAGE};
-use crate::cli::{Connection, Failure, Service, Timeout, activate, digest_of, list, stderr_line, upload};
+use crate::workload::{Api, PUT, SEND_MESSAGE};
 
 /// Time limit for all hosts to apply the module's activation.
 const MODULE_LIMIT: Duration = Duration::from_secs(60);

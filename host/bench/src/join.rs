@@ -6,9 +6,14 @@ use std::{
 };
 
 use serde_json::{Value, json};
+use telegraft_cli_base::{
+    connect::{Connection, Timeout},
+    failure::Failure,
+    streams::stderr_line,
+};
 use telegraft_proto::v1::{BalanceMachines, ListHosts, cluster_client::ClusterClient};
 
-use super::{
+use crate::{
     aging,
     cluster::Cluster,
     many, measure,
@@ -16,7 +21,6 @@ use super::{
     report::{Run, milliseconds, rounded},
     workload::{Api, Data, Workload, machine_name},
 };
-use crate::cli::{Connection, Failure, Timeout, stderr_line};
 
 /// Time limit for the new host to get its replicas.
 const JOIN_LIMIT: Duration = Duration::from_secs(1_800);

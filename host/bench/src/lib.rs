@@ -5,7 +5,7 @@
 //! | `args`, `plan` | the command line, and the runs that follow from it |
 //! | `cluster`, `install`, `cores`, `processes` | the hosts, their module, their cores, and what they use of the computer |
 //! | `workload`, `load`, `link` | what the clients call, when, and how |
-//! | `measure`, `tally` | one measurement |
+//! | `measure`, `tally`, `progress` | one measurement, and the bar that shows a long step |
 //! | `report`, `page.html`, `page.js` | the results: JSON, table, plots |
 //! | `many`, `join`, `neighbors` | the scenarios with several machines: many of them, a new host, machines that use all their fuel |
 //! | `aging` | the scenarios with much data: a snapshot, a restart, catching up |
@@ -13,6 +13,8 @@
 //! | `starved` | the scenario with a busy computer |
 //! | `subscribers` | the scenario with subscribers of events |
 //! | `compare`, `etcd` | the comparison with etcd |
+
+#![forbid(unsafe_code)]
 
 mod aging;
 mod args;
@@ -30,6 +32,7 @@ mod neighbors;
 mod overload;
 mod plan;
 mod processes;
+mod progress;
 mod report;
 mod starved;
 mod subscribers;
@@ -39,8 +42,15 @@ mod workload;
 use std::{cell::Cell, fs, path::Path, time::Duration};
 
 use bytes::Bytes;
-use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde_json::{Value, json};
+use telegraft_cli_base::{
+    connect::Timeout,
+    failure::Failure,
+    modules::read,
+    output::{Output, counted},
+    signals::StopSignals,
+    streams::stderr_line,
+};
 
 pub use self::args::BenchArgs;
 use self::{
@@ -52,7 +62,6 @@ use self::{
     report::{Run, merge},
     workload::{Api, Workload},
 };
-use crate::cli::{Failure, Output, StopSignals, Timeout, counted, read, stderr_line};
 
 /// Pause before an idle measurement, so that the work after a start does not count.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
@@ -253,11 +262,4 @@ impl Bench<'_> {
         merge(&mut figures, self.facts.clone());
         self.output.line(&figures.to_string());
     }
-}
-
-/// A progress bar for so many of `unit`. It is shown only on a terminal, and until it is dropped.
-fn progress(count: u64, unit: &'static str) -> ProgressBar {
-    let style = ProgressStyle::with_template("{bar:20} {human_pos}/{human_len} {prefix}  {wide_msg}");
-    let style = style.unwrap_or_else(|_| ProgressStyle::default_bar());
-    ProgressBar::new(count).with_style(style).with_prefix(unit).with_finish(ProgressFinish::AndClear)
 }

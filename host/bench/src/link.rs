@@ -15,6 +15,12 @@ use clap::ValueEnum;
 use h2::client::SendRequest;
 use http::{HeaderMap, HeaderName, HeaderValue, Uri, header, uri::PathAndQuery};
 use prost::Message;
+use telegraft_cli_base::{
+    connect::endpoint,
+    failure::Failure,
+    secure::{open_channel, open_stream},
+    token,
+};
 use telegraft_proto::{
     MACHINE_METADATA,
     v1::{
@@ -25,8 +31,6 @@ use telegraft_proto::{
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio_stream::{StreamExt as _, wrappers::ReceiverStream};
 use tonic::{Code, Status, transport::Endpoint};
-
-use crate::cli::{Failure, endpoint, open_channel, open_stream, token};
 
 /// Length of the head of a gRPC message: whether it is compressed, and its length.
 const HEAD_BYTES: usize = 5;

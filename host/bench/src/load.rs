@@ -9,6 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use telegraft_cli_base::failure::{Failure, status_name};
 use tokio::{
     sync::mpsc,
     task::JoinSet,
@@ -16,13 +17,12 @@ use tokio::{
 };
 use tonic_types::StatusExt as _;
 
-use super::{
+use crate::{
     link::{Call, Link, PAUSE_AFTER_FAILURE, is_transient},
     plan::{Pace, Plan},
     tally::Tally,
     workload::{Workload, unique_name},
 };
-use crate::cli::{Failure, status_name};
 
 /// Maximum number of unanswered calls of an open loop. Further calls count as failures.
 const UNANSWERED_MAX: usize = 10_000;

@@ -11,22 +11,29 @@ use std::{
 
 use futures::{StreamExt as _, future::try_join_all, stream};
 use serde_json::{Value, json};
+use telegraft_cli_base::{
+    cluster,
+    connect::{Connection, Timeout},
+    failure::Failure,
+    machines,
+    output::counted,
+    streams::stderr_line,
+};
 use telegraft_directory::MACHINES_MAX;
 use telegraft_proto::v1::{
     CreateMachine, DropMachine, HostStatus, MachineStatus, TransferLeadership, cluster_client::ClusterClient,
 };
 use tonic::Code;
 
-use super::{
+use crate::{
     cluster::{Cluster, LEADER_LIMIT, led_by},
     link::Link,
     measure,
     plan::{Loss, Plan},
-    progress,
+    progress::progress,
     report::{Run, merge, milliseconds, rounded},
     workload::{Api, Data, MACHINES_PREFIX, Workload, machine_name, write_to_machine},
 };
-use crate::cli::{Connection, Failure, Timeout, counted, hosts_of, machines_named, stderr_line};
 
 /// Number of machines that are being created at the same time.
 const CREATORS: usize = 32;
@@ -98,7 +105,7 @@ pub async fn run(
         return create_and_measure(cluster, count, plan, timeout).await;
     }
     let connection = Connection::to_any(&cluster.addresses, timeout).await?;
-    if let Some(found) = machines_named(&connection, MACHINES_PREFIX).await?.first() {
+    if let Some(found) = machines::all(&connection, MACHINES_PREFIX).await?.first() {
         return Err(left_behind(&format!(
             "the scenario many names its machines {MACHINES_PREFIX}N, and the cluster has the machine {}",
             found.name
@@ -115,7 +122,7 @@ async fn create_and_measure(
     timeout: Timeout,
 ) -> Result<(Value, Vec<Run>), Failure> {
     // The clients may know only some hosts of a given cluster.
-    let hosts = hosts_of(&Connection::to_any(&cluster.addresses, timeout).await?).await?;
+    let hosts = cluster::hosts(&Connection::to_any(&cluster.addresses, timeout).await?).await?;
     let replicas = if hosts.len().max(cluster.addresses.len()) < 3 { 1 } else { 3 };
     let per_second = create(&cluster.addresses, count, replicas, timeout).await?;
     stderr_line(format_args!("{} created, {per_second:.0} a second", counted(count.into(), "machine")));

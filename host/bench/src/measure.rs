@@ -6,19 +6,19 @@ use std::{
 };
 
 use serde_json::{Value, json};
+use telegraft_cli_base::{failure::Failure, streams::stderr_line};
 use tokio::time::{sleep, timeout};
 
-use super::{
+use crate::{
     cluster::Cluster,
     load::Load,
     plan::{Loss, Plan},
     processes::{Usage, between},
-    progress,
+    progress::progress,
     report::{self, Run, merge, milliseconds, rounded},
     tally::Tally,
     workload::Workload,
 };
-use crate::cli::{Failure, stderr_line};
 
 /// Minimum time between two samples: the kernel counts CPU time in hundredths of a second.
 const SAMPLE_TIME_MIN: Duration = Duration::from_millis(250);

@@ -11,10 +11,17 @@ use std::{
 use bytes::Bytes;
 use futures::future::try_join_all;
 use serde_json::{Value, json};
+use telegraft_cli_base::{
+    connect::{Connection, Timeout},
+    failure::Failure,
+    modules::upload,
+    streams::stderr_line,
+    switch::activate,
+};
 use telegraft_proto::v1::CreateMachine;
 use tonic::Code;
 
-use super::{
+use crate::{
     cluster::Cluster,
     link::{Call, Link},
     measure,
@@ -22,7 +29,6 @@ use super::{
     report::{Run, median, rounded},
     workload::{Workload, machine_name},
 };
-use crate::cli::{Connection, Failure, Timeout, activate, stderr_line, upload};
 
 /// The write of the hostile test modules.
 const ATTACK: &str = "/hostile.v1.Hostile/Attack";

@@ -4,15 +4,15 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use telegraft_cli_base::{failure::Failure, output::grouped, streams::stderr_line};
 
-use super::{
+use crate::{
     cluster::Cluster,
     measure,
     plan::{Pace, Plan},
     report::{Run, median, rounded},
     workload::Workload,
 };
-use crate::cli::{Failure, grouped, stderr_line};
 
 /// The runs after the first: the multiple of the capacity, and whether clients pause as long as refusals ask them to.
 const OVERLOADS: [(u32, bool); 3] = [(2, true), (4, true), (4, false)];

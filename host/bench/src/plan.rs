@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 
-use super::link::Level;
+use crate::link::Level;
 
 /// When clients send their calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

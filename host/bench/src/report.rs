@@ -9,14 +9,14 @@ use comfy_table::Cell;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 use serde_json::{Value, json};
+use telegraft_cli_base::output::{Output, counted, grouped, number};
 
-use super::{
+use crate::{
     plan::{Pace, Plan, name_of},
     processes::Usage,
     tally::Tally,
     workload::{Api, Workload},
 };
-use crate::cli::{Output, counted, grouped, number};
 
 /// The reported percentiles, with their names.
 const PERCENTILES: [(&str, f64); 5] =

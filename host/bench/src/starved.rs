@@ -10,19 +10,19 @@ use std::{
 };
 
 use serde_json::json;
+use telegraft_cli_base::{failure::Failure, output::counted};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
 };
 
-use super::{
+use crate::{
     cluster::Cluster,
     measure,
     plan::Plan,
     report::{Run, merge, rounded},
     workload::Workload,
 };
-use crate::cli::{Failure, counted};
 
 /// Number of busy threads for each core, unless it is given.
 const BUSY_PER_CORE: usize = 6;

@@ -8,20 +8,27 @@ use std::{
 
 use futures::{StreamExt as _, TryStreamExt as _, future::try_join_all, stream};
 use serde_json::{Value, json};
+use telegraft_cli_base::{
+    connect::{Connection, Timeout},
+    descriptors::{Method, Service},
+    failure::Failure,
+    output::counted,
+    streams::stderr_line,
+    token,
+};
 use telegraft_proto::v1::{Event, WatchEvents};
 use tokio::{sync::mpsc, task::JoinSet, time::sleep};
 use tonic::Streaming;
 
-use super::{
+use crate::{
     cluster::Cluster,
     link::Link,
     measure,
     plan::Plan,
-    progress,
+    progress::progress,
     report::{Run, milliseconds, rounded},
     workload::{Api, Data, Workload},
 };
-use crate::cli::{Connection, Failure, Method, Service, Timeout, counted, stderr_line, token};
 
 const SUBSCRIBE: &str = "chat.v1.Chat/Subscribe";
 /// Number of subscribers that share a connection.

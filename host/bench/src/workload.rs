@@ -8,6 +8,7 @@ use std::{
 use futures::{StreamExt as _, future::try_join_all, stream};
 use prost::Message;
 use rand::distr::{Alphanumeric, SampleString as _};
+use telegraft_cli_base::failure::Failure;
 use telegraft_proto::{
     chat::{
         CreateChatReply, CreateChatRequest, CreateUserReply, CreateUserRequest, GetMessagesRequest, JoinChatRequest,
@@ -16,12 +17,11 @@ use telegraft_proto::{
     kv::{DeleteRequest, GetRequest, PutRequest},
 };
 
-use super::{
+use crate::{
     etcd,
     link::{Call, Level, Link},
-    progress,
+    progress::progress,
 };
-use crate::cli::Failure;
 
 /// The writes of the two modules, by which they are recognized.
 pub const SEND_MESSAGE: &str = "/chat.v1.Chat/SendMessage";

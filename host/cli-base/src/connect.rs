@@ -17,7 +17,7 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use super::{
+use crate::{
     failure::{Failure, Kind, PORT_MAY_BE_FULL},
     secure, token,
 };

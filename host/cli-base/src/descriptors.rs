@@ -9,7 +9,7 @@ use telegraft_ports::chain;
 use telegraft_proto::v1::DescribeModule;
 use telegraft_wasm::decode_descriptors;
 
-use super::{connect::Connection, failure::Failure};
+use crate::{connect::Connection, failure::Failure};
 
 /// The value NO_SIDE_EFFECTS of `google.protobuf.MethodOptions.IdempotencyLevel`.
 const NO_SIDE_EFFECTS: i32 = 1;

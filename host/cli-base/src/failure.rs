@@ -9,7 +9,7 @@ use telegraft_ports::chain;
 use tonic::{Code, Status, TimeoutExpired};
 use tonic_types::StatusExt;
 
-use super::{
+use crate::{
     shown::{marked_lines, one_line},
     streams::stderr_line,
 };

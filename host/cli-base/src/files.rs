@@ -12,7 +12,7 @@ use std::{
 
 use telegraft_ports::input;
 
-use super::failure::Failure;
+use crate::failure::Failure;
 
 /// Maximum size of a file that is read into memory, in bytes: more than any module may have.
 const BYTES_MAX: u64 = 2 << 30;

@@ -4,8 +4,6 @@
 //! A cluster's folder has a folder `host-N` for each host, with `host.toml` (rewritten at each start), `data`, and
 //! `host.log`, the host's output.
 
-mod join;
-
 use std::{
     fs::{self, File, OpenOptions},
     io::{Read, Seek, SeekFrom},
@@ -23,8 +21,8 @@ use nix::{
 use telegraft::settings::{HostAddress, KEYS, Settings, Sources, load};
 use telegraft_proto::v1::Role;
 
-use super::{
-    certs, cluster,
+use crate::{
+    cert_folder, cluster,
     connect::{Connection, Timeout},
     failure::Failure,
     secure::ClientFiles,
@@ -76,6 +74,26 @@ pub struct LocalHost {
 }
 
 impl LocalHost {
+    /// Writes the settings of a host to its own folder in that of the cluster. It gets its id, its data folder and its ports here.
+    fn create(folder: &Path, id: u64, ports: Ports, base: Settings) -> Result<Self, Failure> {
+        let own = folder.join(format!("host-{id}"));
+        let listen = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
+        let settings = Settings {
+            host_id: id,
+            data_dir: own.join("data"),
+            client_listen: listen(ports.client),
+            peer_listen: listen(ports.peer),
+            http_listen: listen(ports.http),
+            ..base
+        };
+        let (config, log) = (own.join("host.toml"), own.join("host.log"));
+        write_config(&own, &config, &settings)
+            .map_err(|error| Failure::usage(format!("cannot write {}: {error}", config.display())))?;
+        fs::create_dir_all(&settings.data_dir)
+            .map_err(|error| Failure::usage(format!("cannot create {}: {error}", settings.data_dir.display())))?;
+        Ok(Self { id, settings, config, log, child: None })
+    }
+
     /// The address of the host's client API.
     pub fn client(&self) -> String {
         self.settings.client_listen.to_string()
@@ -138,7 +156,7 @@ impl LocalCluster {
     ///
     /// Fails if a file cannot be written or used.
     pub fn use_tls(&mut self, folder: &Path) -> Result<(), Failure> {
-        let (of_hosts, client) = certs::for_local_cluster(folder, self.hosts.len())?;
+        let (of_hosts, client) = cert_folder::for_local_cluster(folder, self.hosts.len())?;
         for (host, certificates) in self.hosts.iter_mut().zip(of_hosts) {
             host.settings.tls.folder = certificates;
             write_config(host.config.parent().unwrap_or(folder), &host.config, &host.settings)
@@ -160,6 +178,21 @@ impl LocalCluster {
                 Some(child.map_err(|error| Failure::refused(format!("cannot start host {}: {error}", host.id)))?);
         }
         Ok(())
+    }
+
+    /// Starts another host, with the settings of the first one, which it asks to admit it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if its file cannot be written, or if it cannot be started.
+    pub fn add_host(&mut self, ports: Ports) -> Result<(), Failure> {
+        let Some(first) = self.hosts.first() else { return Ok(()) };
+        let folder = first.config.ancestors().nth(2).unwrap_or(&first.config);
+        let join = vec![first.settings.peer_listen.to_string()];
+        let settings = Settings { join, hosts: Vec::new(), ..first.settings.clone() };
+        let host = LocalHost::create(folder, self.hosts.len() as u64 + 1, ports, settings)?;
+        self.hosts.push(host);
+        self.start()
     }
 
     fn refuse_taken_ports(&self) -> Result<(), Failure> {

@@ -11,7 +11,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use tokio::time::sleep;
 use tonic::{Response, Status};
 
-use super::{
+use crate::{
     failure::Failure,
     streams::{is_stderr_json, stderr_line},
 };

@@ -3,12 +3,13 @@
 use std::{
     io::{self, IsTerminal},
     path::Path,
+    time::{Duration, SystemTime},
 };
 
 use comfy_table::{Cell, CellAlignment, Color, Table, presets};
 use serde_json::Value;
 
-use super::{failure::Failure, shown::Shown, streams::stdout_line};
+use crate::{failure::Failure, shown::Shown, streams::stdout_line};
 
 /// The format of a command's output.
 #[derive(Clone, Copy, Debug)]
@@ -121,6 +122,16 @@ pub fn quoted(path: &Path) -> String {
     let text = path.display().to_string();
     let plain = |letter: char| letter.is_ascii_alphanumeric() || "/._-+,:@%".contains(letter);
     if !text.is_empty() && text.chars().all(plain) { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}
+
+/// Formats a time in UTC, to the second. A time beyond the year 9999 is printed in microseconds.
+pub fn time(time_us: u64) -> String {
+    /// 9999-12-31T23:59:59Z, the last time that RFC 3339 can represent.
+    const LAST_SECOND: u64 = 253_402_300_799;
+    if time_us / 1_000_000 > LAST_SECOND {
+        return format!("{time_us} us");
+    }
+    humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + Duration::from_micros(time_us)).to_string()
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use telegraft::tls::{
 use telegraft_ports::chain;
 use tonic::transport::{Channel, Endpoint};
 
-use super::{failure::Failure, output::quoted};
+use crate::{failure::Failure, output::quoted};
 
 /// Time limit for connecting if the caller has none.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);

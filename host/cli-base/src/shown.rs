@@ -1,5 +1,5 @@
 //! Text that is safe to print. Modules, callers and files choose much of what the command line prints, and none of it may
-//! control a terminal. [`escaped`] is the one function that sees to that, and the streams take only what has passed it.
+//! control a terminal. `escaped` is the one function that sees to that, and the streams take only what has passed it.
 
 use std::{
     borrow::Cow,
@@ -106,7 +106,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::cli::output::Output;
+    use crate::output::Output;
 
     const HOSTILE: &str = "\u{1b}]0;x\u{7}\r\u{7f}\u{9b}2J\u{202e}\u{2067}\u{2028}";
     const ESCAPED: &str = r"\u001b]0;x\u0007\r\u007f\u009b2J\u202e\u2067\u2028";

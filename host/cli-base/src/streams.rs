@@ -10,7 +10,7 @@ use std::{
     },
 };
 
-use super::shown::Shown;
+use crate::shown::Shown;
 
 /// The first error on stdout, except for closed pipes.
 static STDOUT_ERROR: OnceLock<io::Error> = OnceLock::new();

@@ -10,7 +10,7 @@ use telegraft_proto::v1::{
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Response, Status};
 
-use super::{
+use crate::{
     connect::Connection,
     failure::{Failure, may_have_been_done, was_rejected},
     operation::Operation,

@@ -13,7 +13,7 @@ use telegraft::settings::AccessSettings;
 use telegraft_ports::input;
 use tonic::{Request, metadata::AsciiMetadataValue};
 
-use super::{failure::Failure, output::quoted};
+use crate::{failure::Failure, output::quoted};
 
 /// The variable with the token.
 const VARIABLE: &str = "TELEGRAFT_TOKEN";

@@ -6,15 +6,7 @@ use bytes::{Buf, BufMut, Bytes};
 use clap::Args;
 use http::uri::PathAndQuery;
 use serde_json::{Value, json};
-use telegraft_proto::v1::{CallReply, Consistency, ReadCall, WriteCall};
-use tonic::{
-    Request, Status,
-    client::Grpc,
-    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
-    metadata::MetadataValue,
-};
-
-use super::{
+use telegraft_cli_base::{
     connect::{Connection, Target},
     descriptors::{Method, Service},
     failure::Failure,
@@ -22,6 +14,13 @@ use super::{
     operation::Operation,
     output::Output,
     streams::stderr_line,
+};
+use telegraft_proto::v1::{CallReply, Consistency, ReadCall, WriteCall};
+use tonic::{
+    Request, Status,
+    client::Grpc,
+    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
+    metadata::MetadataValue,
 };
 
 /// Longest session name that the API accepts.

@@ -6,6 +6,15 @@ use bytes::Bytes;
 use clap::Args;
 use prost::Message as _;
 use serde_json::{Map, Value, json};
+use telegraft_cli_base::{
+    connect::{Connection, Target},
+    descriptors::{Method, Service},
+    failure::{Failure, in_one_line},
+    output::Output,
+    shown::Shown,
+    streams::{stderr_line, stdout_line},
+    token,
+};
 use telegraft_machine::{BadPosition, CHANGES_PREFIX, Position};
 use telegraft_proto::v1::{Event, RowChange, SqlValue, WatchEvents};
 use tonic::{Code, Status};
@@ -13,16 +22,8 @@ use tonic_types::StatusExt as _;
 
 use super::{
     call::{json_text, to_hex, typed},
-    connect::{Connection, Target},
-    descriptors::{Method, Service},
-    each_host::list,
-    failure::{Failure, in_one_line},
-    logs::time_text,
-    output::Output,
-    shown::Shown,
+    monitor::{each_host::list, logs::time_text},
     sql::{json_value, printable},
-    streams::{stderr_line, stdout_line},
-    token,
 };
 
 /// Pauses before the next host is tried. They grow while no host serves the subscription.

@@ -13,8 +13,7 @@ use clap_mangen::{
     roff::{Roff, bold, roman},
 };
 use serde_json::json;
-
-use super::{
+use telegraft_cli_base::{
     failure::Failure,
     output::{Output, counted, quoted},
     streams::check_stdout,

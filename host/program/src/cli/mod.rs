@@ -1,85 +1,38 @@
-//! The command line: commands and exit codes. Each command has its own file; `local` runs a cluster of child processes
-//! for `dev` and `bench`.
+//! The command line: commands and exit codes. Each command has a file, and related ones share a folder.
 
 mod access;
-mod alarms;
-mod audit;
-mod author;
 mod backup;
-mod backup_cluster;
-mod backup_file;
-mod backup_stream;
-mod backup_write;
 mod call;
-mod certs;
 mod cluster;
-mod compression;
-mod connect;
-mod debug;
-mod descriptors;
 mod dev;
-mod each_host;
 mod events;
-mod examples;
-mod failure;
-mod files;
-mod init_once;
-mod local;
-mod logs;
 mod machine;
-mod machine_events;
-mod machines;
 mod manual;
 mod module;
-mod module_client;
-mod module_remove;
-mod module_switch;
-mod module_test;
-mod module_trial;
-mod operation;
-mod output;
-mod points;
-mod recover;
-mod repair;
-mod replay;
-mod resume;
-mod secure;
+mod monitor;
 mod serve;
-mod shown;
-mod signer;
 mod sql;
-mod status;
-mod streams;
-pub(crate) mod token;
-mod top;
-mod watch;
 mod webhook;
 
 use std::{ffi::OsString, future::Future, path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use telegraft::settings::parse_duration;
+use telegraft_cli_base::{
+    connect::{self, Target, Timeout},
+    failure::{Failure, Kind},
+    output::Output,
+    secure,
+    streams::{check_stdout, keep_stderr_for_json, stdout_error},
+    token,
+};
 use telegraft_wasm::CompilerProcess;
 
-pub(crate) use cluster::hosts as hosts_of;
-pub(crate) use connect::{Connection, Timeout, endpoint};
-pub use descriptors::{Method, Service};
-pub(crate) use dev::StopSignals;
-pub(crate) use failure::{Failure, status_name};
-pub(crate) use local::{LocalCluster, free_ports, tail};
-pub(crate) use machines::all as machines_named;
-pub(crate) use module::{digest_of, list, read, upload};
-pub(crate) use module_switch::activate;
-pub(crate) use output::{Output, counted, grouped, number};
-pub(crate) use secure::{open_channel, open_stream};
-pub(crate) use streams::stderr_line;
-
 use self::{
-    connect::Target,
-    failure::Kind,
-    streams::{check_stdout, keep_stderr_for_json, stdout_error},
+    access::{audit, certs, signer},
+    cluster::repair,
+    monitor::{debug, logs, status, top},
 };
-use crate::bench;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -243,7 +196,7 @@ Examples:
     /// Print the effective settings, in the format of a settings file
     Config(Box<serve::SettingArgs>),
     /// Put load on a cluster and report its throughput and latency
-    Bench(Box<bench::BenchArgs>),
+    Bench(Box<telegraft_bench::BenchArgs>),
     /// Print the script with which a shell completes commands and options
     Completions(manual::CompletionsArgs),
     /// Write this help as man pages
@@ -316,7 +269,7 @@ pub fn run() -> ExitCode {
         Command::Bench(_) if !target.machine.is_empty() => {
             Err(Failure::usage("`bench` puts its load on the machine main: leave --machine out"))
         }
-        Command::Bench(args) => bench::run(args, &target.hosts, timeout, output),
+        Command::Bench(args) => telegraft_bench::run(args, &target.hosts, timeout, output),
         Command::Completions(args) => manual::completions(&Cli::command(), args),
         Command::ManPages(args) => manual::man_pages(Cli::command(), args, output),
         Command::CompileModule => return telegraft_wasm::compile_for_parent(),

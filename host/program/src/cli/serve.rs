@@ -9,11 +9,10 @@ use telegraft::{
     server::{RecentLines, stderr_for_log},
     settings::{KEYS, Key, Loaded, LogFormat, Settings, Sources, TelemetrySettings, load},
 };
+use telegraft_cli_base::{failure::Failure, output::Output, streams::stderr_line};
 use telegraft_ports::chain;
 use tracing_appender::non_blocking::WorkerGuard;
 use tracing_subscriber::{EnvFilter, fmt::writer::MakeWriterExt as _};
-
-use super::{failure::Failure, output::Output, streams::stderr_line};
 
 /// The flags of all settings.
 #[derive(Clone, Debug, Default)]

@@ -12,16 +12,16 @@ use clap::Args;
 use comfy_table::{Cell, Table};
 use indicatif::ProgressBar;
 use serde_json::{Map, Value, json};
-use telegraft_proto::v1::{SelectRows, SelectedRows, SqlValue, sql_value::Value as Sql};
-
-use super::{
-    call::{Freshness, to_hex},
+use telegraft_cli_base::{
     connect::Target,
     failure::Failure,
     files,
     output::{Output, counted, grouped, number},
     streams::{stderr_line, stdout_data},
 };
+use telegraft_proto::v1::{SelectRows, SelectedRows, SqlValue, sql_value::Value as Sql};
+
+use super::call::{Freshness, to_hex};
 
 /// Deadline of a statement, unless `--timeout` sets another. Hosts allow no longer one by default.
 const TIMEOUT: Duration = Duration::from_secs(60);

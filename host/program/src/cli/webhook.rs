@@ -9,15 +9,14 @@ use clap::{Args, Subcommand, ValueEnum};
 use comfy_table::Cell;
 use serde_json::{Value, json};
 use telegraft::settings::{format_size, parse_duration, parse_size};
-use telegraft_proto::v1::{ListWebhooks, NewWebhook, RemoveWebhook, UpdateWebhook, Webhook};
-
-use super::{
+use telegraft_cli_base::{
     connect::Target,
     failure::Failure,
     files,
     operation::Operation,
     output::{Output, number},
 };
+use telegraft_proto::v1::{ListWebhooks, NewWebhook, RemoveWebhook, UpdateWebhook, Webhook};
 
 /// For how long a secret still signs after its rotation, in seconds, unless `--overlap` is given.
 const OVERLAP_SECONDS_DEFAULT: u32 = 24 * 60 * 60;

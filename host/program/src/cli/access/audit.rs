@@ -3,16 +3,16 @@
 use clap::Args;
 use comfy_table::Cell;
 use serde_json::{Value, json};
-use telegraft_directory::DONE;
-use telegraft_proto::v1::{AuditEntry, GetAuditLog, GetIdentity};
-
-use super::{
-    access::time_text,
+use telegraft_cli_base::{
     connect::Target,
     failure::Failure,
     output::{Output, number},
     streams::stderr_line,
 };
+use telegraft_directory::DONE;
+use telegraft_proto::v1::{AuditEntry, GetAuditLog, GetIdentity};
+
+use super::time_text;
 
 /// Number of records that one call fetches.
 const PAGE: u32 = 1_000;

@@ -1,46 +1,28 @@
-//! `telegraft certs`: creates and revokes certificates in a folder with two CAs. Owns the layout of that folder:
-//!
-//! ```text
-//! client-ca.pem, client-ca.key    the CA for the client port: it signs clients, and what hosts present to them
-//! peer-ca.pem, peer-ca.key        the CA for the peer port
-//! hosts/NAME/                     all that a host needs, for `tls.folder`
-//! clients/NAME/                   all that a client needs
-//! ```
+//! `telegraft certs`: creates and revokes certificates in a folder with two CAs.
 
 use std::{
-    fs::{self, DirBuilder},
-    os::unix::fs::DirBuilderExt as _,
+    fs,
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
 
-use anyhow::{Context as _, bail, ensure};
 use clap::{Args, Subcommand};
 use comfy_table::Cell;
 use rustls::pki_types::ServerName;
 use serde_json::{Value, json};
 use telegraft::{
-    settings::{host_files, parse_duration},
+    settings::parse_duration,
     tls::{
-        authority::{Authority, CA_LIFE, Issued, Usage},
+        authority::CA_LIFE,
         pem::{Pem, date},
     },
 };
-
-use super::{
+use telegraft_cli_base::{
+    cert_folder::{Authorities, CLIENTS, HOSTS, Holder, client_files, for_trying, open_authority, replace},
     failure::Failure,
-    files,
     output::{Output, quoted},
-    secure::ClientFiles,
 };
 
-/// The files of a client's certificate and key.
-const CLIENT: [&str; 2] = ["client.pem", "client.key"];
-/// The folders with those of hosts and of clients.
-const HOSTS: &str = "hosts";
-const CLIENTS: &str = "clients";
-/// The client of a cluster for trying.
-const FIRST_CLIENT: &str = "admin";
 /// Maximum length of a name (RFC 5280, `ub-common-name`).
 const NAME_BYTES_MAX: usize = 64;
 
@@ -95,24 +77,6 @@ pub struct RevokeArgs {
     folder: PathBuf,
 }
 
-/// A host or a client that gets certificates.
-#[derive(Clone, Debug)]
-struct Holder {
-    name: String,
-    /// A host's addresses. A client has none.
-    addresses: Vec<String>,
-}
-
-impl Holder {
-    fn is_host(&self) -> bool {
-        !self.addresses.is_empty()
-    }
-
-    fn folder(&self, root: &Path) -> PathBuf {
-        root.join(if self.is_host() { HOSTS } else { CLIENTS }).join(&self.name)
-    }
-}
-
 fn parse_client(name: &str) -> Result<Holder, String> {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.@".contains(c);
     if name.len() > NAME_BYTES_MAX || !name.starts_with(char::is_alphanumeric) || !name.chars().all(is_allowed) {
@@ -139,32 +103,6 @@ fn parse_life(text: &str) -> Result<Duration, String> {
         return Err("must be between a second and ten years".to_owned());
     }
     Ok(life)
-}
-
-/// Hosts on this computer, and one client.
-fn for_trying(hosts: usize) -> Vec<Holder> {
-    let addresses = ["localhost", "127.0.0.1", "::1"].map(str::to_owned).to_vec();
-    let hosts = (1..=hosts).map(|id| Holder { name: format!("host-{id}"), addresses: addresses.clone() });
-    hosts.chain([Holder { name: FIRST_CLIENT.to_owned(), addresses: Vec::new() }]).collect()
-}
-
-fn client_files(folder: &Path) -> ClientFiles {
-    let [cert, key] = CLIENT.map(|name| folder.join(name));
-    ClientFiles { ca: folder.join(host_files::CLIENT_CA), cert, key }
-}
-
-/// Creates the certificates that a cluster on this computer lacks. Returns the folders of its hosts, and a client's files.
-///
-/// # Errors
-///
-/// Fails if the folder cannot be written, or has damaged files.
-pub fn for_local_cluster(root: &Path, hosts: usize) -> Result<(Vec<PathBuf>, ClientFiles), Failure> {
-    let (authorities, holders) = (Authorities::open_or_create(root)?, for_trying(hosts));
-    for holder in holders.iter().filter(|holder| !holder.folder(root).exists()) {
-        authorities.issue(holder, root, CA_LIFE)?;
-    }
-    let hosts = holders.iter().filter(|holder| holder.is_host()).map(|holder| holder.folder(root));
-    Ok((hosts.collect(), client_files(&root.join(CLIENTS).join(FIRST_CLIENT))))
 }
 
 /// Runs a command.
@@ -271,87 +209,4 @@ fn revoke(args: &RevokeArgs, output: Output) -> Result<(), Failure> {
     }
     output.line("\nNow copy the changed CA files to every host. Until then the hosts accept these certificates.");
     Ok(())
-}
-
-/// The two CAs of a folder.
-struct Authorities {
-    clients: Authority,
-    peers: Authority,
-    are_new: bool,
-}
-
-fn open_authority(file: &Path) -> anyhow::Result<Authority> {
-    Authority::open(Pem::read(file)?, &Pem::read(&file.with_extension("key"))?)
-}
-
-impl Authorities {
-    fn open(root: &Path) -> anyhow::Result<Self> {
-        let clients = open_authority(&root.join(host_files::CLIENT_CA))?;
-        Ok(Self { clients, peers: open_authority(&root.join(host_files::PEER_CA))?, are_new: false })
-    }
-
-    /// Creates the CAs only in a folder that has never had any: certificates of new ones would not work with the others.
-    fn open_or_create(root: &Path) -> anyhow::Result<Self> {
-        let files = [host_files::CLIENT_CA, host_files::PEER_CA].map(|name| root.join(name));
-        if files.iter().any(|file| file.exists() || file.with_extension("key").exists()) {
-            return Self::open(root);
-        }
-        if root.join(HOSTS).exists() || root.join(CLIENTS).exists() {
-            bail!("{} has certificates, but not their CAs: put these back, or name another --folder", root.display());
-        }
-        private_folder(root)?;
-        for (file, name) in files.iter().zip(["Telegraft client CA", "Telegraft peer CA"]) {
-            let Issued { cert, key, .. } = Authority::create(name)?;
-            write_new(&file.with_extension("key"), key.as_bytes(), SECRET)?;
-            write_new(file, cert.as_bytes(), PUBLIC)?;
-        }
-        Ok(Self { are_new: true, ..Self::open(root)? })
-    }
-
-    /// Writes the folder of a host or a client, whole or not at all. Returns when its first certificate expires.
-    fn issue(&self, holder: &Holder, root: &Path, life: Duration) -> anyhow::Result<SystemTime> {
-        let folder = holder.folder(root);
-        let parent = folder.parent().unwrap_or(root);
-        private_folder(parent)?;
-        let draft = tempfile::Builder::new().prefix(".new-").tempdir_in(parent);
-        let draft = draft.with_context(|| format!("cannot write in {}", parent.display()))?;
-        let of_host = [
-            (&self.clients, host_files::CLIENT_CA, host_files::SERVER, Usage::Server),
-            (&self.peers, host_files::PEER_CA, host_files::PEER, Usage::Peer),
-        ];
-        let of_client = [(&self.clients, host_files::CLIENT_CA, CLIENT, Usage::Client)];
-        let mut expires = SystemTime::now() + life;
-        for (ca, ca_file, [cert, key], usage) in if holder.is_host() { &of_host[..] } else { &of_client[..] } {
-            let issued = ca.issue(&holder.name, &holder.addresses, *usage, life)?;
-            write_new(&draft.path().join(key), issued.key.as_bytes(), SECRET)?;
-            write_new(&draft.path().join(cert), issued.cert.as_bytes(), PUBLIC)?;
-            write_new(&draft.path().join(ca_file), ca.file.bytes(), PUBLIC)?;
-            expires = expires.min(issued.expires);
-        }
-        ensure!(folder.symlink_metadata().is_err(), "{} exists already", folder.display());
-        // This fails if another process has just written the folder.
-        fs::rename(draft.path(), &folder).with_context(|| format!("cannot create {}", folder.display()))?;
-        Ok(expires)
-    }
-}
-
-/// The permissions of a private key, and of other files.
-const SECRET: u32 = 0o600;
-const PUBLIC: u32 = 0o644;
-
-fn private_folder(path: &Path) -> anyhow::Result<()> {
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
-    created.with_context(|| format!("cannot create the folder {}", path.display()))
-}
-
-fn write_new(path: &Path, bytes: &[u8], mode: u32) -> anyhow::Result<()> {
-    files::create(path, bytes, mode).with_context(|| format!("cannot write {}", path.display()))
-}
-
-/// Replaces a file in one step. A symbolic link stays one.
-fn replace(path: &Path, content: &str) -> anyhow::Result<()> {
-    let path = &path.canonicalize().unwrap_or_else(|_| path.to_owned());
-    let new = path.with_extension(format!("{:08x}.new", rand::random::<u32>()));
-    write_new(&new, content.as_bytes(), PUBLIC)?;
-    fs::rename(&new, path).with_context(|| format!("cannot replace {}", path.display()))
 }

@@ -1,22 +1,26 @@
 //! `telegraft token`, `grant`, `role` and `whoami`: who may do what (docs/operating/access.md).
 
+pub mod audit;
+pub mod certs;
+pub mod signer;
+
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::{Args, Subcommand};
 use comfy_table::Cell;
 use serde_json::{Value, json};
-use telegraft_proto::v1::{
-    AccessEntry, GetIdentity, ListAccessEntries, NewToken, RemoveAccessEntry, access_entry::Kind,
-};
-
-use super::{
-    call::to_hex,
+use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::Failure,
     operation::Operation,
     output::Output,
     streams::stderr_line,
 };
+use telegraft_proto::v1::{
+    AccessEntry, GetIdentity, ListAccessEntries, NewToken, RemoveAccessEntry, access_entry::Kind,
+};
+
+use crate::cli::call::to_hex;
 
 /// The last second of the year 9999, the latest time that RFC 3339 can express, in microseconds since the Unix epoch.
 const TIME_US_MAX: u64 = 253_402_300_799_000_000;

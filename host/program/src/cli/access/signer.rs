@@ -13,15 +13,15 @@ use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use rustls::pki_types::{PrivatePkcs8KeyDer, SubjectPublicKeyInfoDer, pem::PemObject as _};
 use serde_json::json;
 use telegraft::signature::{KEY_BYTES, sign};
-use telegraft_proto::v1::{AccessEntry, access_entry::Kind};
-
-use super::{
-    access::{done, list, print_list, remove, set},
+use telegraft_cli_base::{
     connect::Target,
     failure::Failure,
     files::{self, not_written},
     output::{Output, quoted},
 };
+use telegraft_proto::v1::{AccessEntry, access_entry::Kind};
+
+use super::{done, list, print_list, remove, set};
 
 /// The DER before the 32 bytes of a private key, and of a public key (RFC 8410, sections 7 and 4).
 const PRIVATE_HEAD: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";

@@ -7,19 +7,20 @@ use std::{
 };
 
 use indicatif::{HumanBytes, ProgressBar, ProgressStyle};
+use telegraft_cli_base::{
+    connect::Connection,
+    failure::{Failure, in_one_line},
+    machines,
+    streams::stderr_line,
+};
 use telegraft_directory::MAIN_NAME;
 use telegraft_machine::{ClusterInfo, ClusterWriter, SavedMachine};
 use telegraft_proto::v1::{BackupMachine, BackupPart, MachineInfo};
 use tonic::{Code, Streaming};
 use tonic_types::StatusExt as _;
 
-use super::{
-    backup_file::{lacking_in, not_written},
-    connect::Connection,
-    failure::{Failure, in_one_line},
-    machines,
-    streams::stderr_line,
-};
+use super::file::{lacking_in, not_written};
+use crate::cli::machine::lifecycle;
 
 /// Deadline of a machine's backup and of its restoration, unless `--timeout` sets another.
 pub const TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -156,6 +157,6 @@ impl<W: Write> Saving<'_, W> {
     }
 
     async fn has_its_name(&self, machine: &MachineInfo) -> Result<bool, Failure> {
-        Ok(machines::find(self.connection, &machine.name).await?.is_some_and(|now| now.group == machine.group))
+        Ok(lifecycle::find(self.connection, &machine.name).await?.is_some_and(|now| now.group == machine.group))
     }
 }

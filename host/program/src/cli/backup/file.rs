@@ -10,23 +10,24 @@ use comfy_table::Cell;
 use indicatif::HumanBytes;
 use serde_json::json;
 use telegraft::location::{Content, Location, Reader};
+use telegraft_cli_base::{
+    failure::Failure,
+    files::{is_stream, not_read},
+    output::{Output, counted, grouped, number, time},
+    shown::one_line,
+};
 use telegraft_directory::MAIN_NAME;
 use telegraft_machine::{
-    BackupInfo, BackupState, BadBackup, ClusterInfo, SavedMachine, inspect_backup, inspect_cluster_backup,
-    is_cluster_backup, read_backup, verify_cluster_backup,
+    BackupInfo, BackupState, ClusterInfo, SavedMachine, inspect_backup, inspect_cluster_backup, is_cluster_backup,
 };
-use telegraft_ports::{chain, input};
+use telegraft_ports::input;
 use tempfile::NamedTempFile;
 use tokio::task::spawn_blocking;
 
 use super::{
-    backup_stream,
     compression::Compression,
-    failure::Failure,
-    files::{is_stream, not_read},
-    machine::time,
-    output::{Output, counted, grouped, number},
-    shown::one_line,
+    contents::{Contents, refused},
+    stream,
 };
 
 /// What no backup has, because it is in the cluster's directory.
@@ -34,34 +35,16 @@ pub const NOT_SAVED: &str = "a backup has no tokens, roles, grants, signers, web
 /// Maximum number of machines that an error names.
 const NAMES_MAX: usize = 20;
 
-/// What a backup contains.
-pub enum Contents {
-    /// One machine.
-    Machine(Box<BackupInfo>),
-    /// All machines of a cluster.
-    Cluster(ClusterInfo),
-}
-
-impl Contents {
-    /// Reads and checks all of the backup in a file or a stream.
-    ///
-    /// # Errors
-    ///
-    /// If it cannot be read, or is no usable backup.
-    pub async fn of_file(file: &Path) -> Result<Self, Failure> {
-        let name = file.to_owned();
-        match Found::at(file, true).await? {
-            Found::Plain(backup) => Ok(backup.contents),
-            Found::Stream(from) => in_background(move || backup_stream::verify(&name, from, None)).await,
-        }
-    }
-
-    /// Reads and checks all of a backup, which is a cluster's or a machine's.
-    pub fn verify(backup: impl Read, of_cluster: bool) -> Result<Self, BadBackup> {
-        match of_cluster {
-            true => verify_cluster_backup(backup).map(Self::Cluster),
-            false => read_backup(backup, None).map(|info| Self::Machine(Box::new(info))),
-        }
+/// Reads and checks all of the backup in a file or a stream.
+///
+/// # Errors
+///
+/// If it cannot be read, or is no usable backup.
+pub async fn verify_file(file: &Path) -> Result<Contents, Failure> {
+    let name = file.to_owned();
+    match Found::at(file, true).await? {
+        Found::Plain(backup) => Ok(backup.contents),
+        Found::Stream(from) => in_background(move || stream::verify(&name, from, None)).await,
     }
 }
 
@@ -86,13 +69,13 @@ impl Backup {
             Found::Plain(backup) => return Ok(*backup),
             Found::Stream(from) => from,
         };
-        let copy = NamedTempFile::new().map_err(|error| backup_stream::not_copied(&error))?;
+        let copy = NamedTempFile::new().map_err(|error| stream::not_copied(&error))?;
         let mut content = open(copy.path()).await?;
         // Without a name, the system removes it when this process ends.
         let (copy, name) = (copy.into_file(), file.to_owned());
         let unpack = move || {
-            let contents = backup_stream::verify(&name, from, Some(&copy))?;
-            Ok((contents, copy.metadata().map_err(|error| backup_stream::not_copied(&error))?.len()))
+            let contents = stream::verify(&name, from, Some(&copy))?;
+            Ok((contents, copy.metadata().map_err(|error| stream::not_copied(&error))?.len()))
         };
         let (contents, bytes) = in_background(unpack).await?;
         content.bytes = bytes;
@@ -226,11 +209,6 @@ pub fn place(file: &Path) -> Result<(Location, String), Failure> {
 /// The failure of reading a backup. The error names it.
 pub fn unusable(why: &anyhow::Error) -> Failure {
     Failure::usage(format!("{why:#}"))
-}
-
-/// The failure of a file that is no usable backup.
-pub fn refused(file: &Path, bad: &BadBackup) -> Failure {
-    Failure::usage(format!("{} is no usable backup: {}", input::name(file), chain(bad)))
 }
 
 /// The failure of writing a backup.

@@ -1,5 +1,14 @@
 //! `telegraft backup` and `telegraft restore`.
 
+mod cluster;
+mod compression;
+pub mod contents;
+pub mod file;
+mod points;
+mod replay;
+mod stream;
+mod write;
+
 use std::{
     collections::BTreeSet,
     env,
@@ -16,26 +25,31 @@ use futures::StreamExt as _;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use telegraft::location::Content;
+use telegraft_cli_base::{
+    connect::{Connection, Target},
+    failure::Failure,
+    machines,
+    operation::Operation,
+    output::{Output, counted, grouped, quoted},
+    streams::stderr_line,
+};
 use telegraft_directory::MAIN_NAME;
 use telegraft_machine::SavedMachine;
 use telegraft_ports::{chain, input};
 use telegraft_proto::v1::{GetLimits, MachineInfo, RestoreMachine};
 use tokio::task::spawn_blocking;
 
-use super::{
-    backup_cluster::TIMEOUT,
-    backup_file::{Backup, Contents, NOT_SAVED, plain, replicas_of, show, unusable},
-    backup_write,
+use self::{
+    cluster::TIMEOUT,
     compression::Compression,
-    connect::{Connection, Target},
-    failure::Failure,
-    machines::{self, print, replicas},
-    module::temporary_compiler,
-    operation::Operation,
-    output::{Output, counted, grouped, quoted},
-    points::{self, Moment, Point},
+    contents::Contents,
+    file::{Backup, NOT_SAVED, plain, replicas_of, show, unusable, verify_file},
+    points::{Moment, Point},
     replay::Replay,
-    streams::stderr_line,
+};
+use crate::cli::{
+    machine::lifecycle::{self, print, replicas},
+    module::compiler::temporary_compiler,
 };
 
 /// Number of replicas of a restored machine, unless the backup or the user names one. `main` gets more by itself.
@@ -117,9 +131,9 @@ pub async fn backup(target: &Target, args: &BackupArgs, output: Output) -> Resul
         }
         (Some(BackupCommand::List { folder }), _) => points::list(folder, output).await,
         (Some(BackupCommand::Verify { file }), _) => {
-            show(&Contents::of_file(file).await?, "complete and undamaged: ", output)
+            show(&verify_file(file).await?, "complete and undamaged: ", output)
         }
-        (None, Some(file)) => backup_write::run(target, file, args.compress, output).await,
+        (None, Some(file)) => write::run(target, file, args.compress, output).await,
         (None, None) => Err(Failure::usage("name the file to write".to_owned())),
     }
 }
@@ -137,10 +151,10 @@ pub async fn restore(target: &Target, args: &RestoreArgs, output: Output) -> Res
         warn_of_unarchived(&connection, into, replay.newest_index()).await;
     }
     if args.replace && !args.yes {
-        machines::confirm_replacement(into)?;
+        lifecycle::confirm_replacement(into)?;
     }
     // The replay may take long.
-    if !args.replace && machines::find(&connection, into).await?.is_some() {
+    if !args.replace && lifecycle::find(&connection, into).await?.is_some() {
         return Err(Failure::refused(format!("the machine {into:?} already exists: name another one")));
     }
     tokio::select! {
@@ -163,7 +177,7 @@ async fn restore_file(target: &Target, args: &RestoreArgs, output: Output) -> Re
     let saved = backup.choose(&target.machine, into)?;
     let connection = Connection { machine: String::new(), ..target.connect().await? };
     if args.replace && !args.yes {
-        machines::confirm_replacement(into)?;
+        lifecycle::confirm_replacement(into)?;
     }
     print(&[create(&connection, &backup, saved, (into, args)).await?], output)
 }
@@ -185,7 +199,7 @@ async fn restore_all(target: &Target, backup: &Backup, args: &RestoreArgs, outpu
     let both: Vec<&str> = info.machines.iter().filter(|one| exists(one)).map(|one| &*one.name).collect();
     let count = counted(both.len() as u64, "machine");
     let question = format!("This permanently removes the present data of {count}: {}.\nType `all`", both.join(", "));
-    if args.replace && !args.yes && !both.is_empty() && !machines::confirmed(&question, "all") {
+    if args.replace && !args.yes && !both.is_empty() && !lifecycle::confirmed(&question, "all") {
         return Err(Failure::refused("nothing was replaced: type `all`, or give --yes"));
     }
     let wanted = info.machines.iter().filter(|machine| args.replace || !exists(machine));
@@ -194,7 +208,7 @@ async fn restore_all(target: &Target, backup: &Backup, args: &RestoreArgs, outpu
     let restored = restored.map_err(|(failure, _)| failure.after(&to_continue(backup, again)))?;
     let (replaced, kept) = if args.replace { (both, Vec::new()) } else { (Vec::new(), both) };
     if output.json {
-        let machines: Vec<_> = restored.iter().map(machines::json_of).collect();
+        let machines: Vec<_> = restored.iter().map(lifecycle::json_of).collect();
         return output.json(&json!({ "machines": machines, "replaced": replaced, "kept": kept }));
     }
     let mut table = output.table(&["machine", "replicas", "result"]);
@@ -313,7 +327,7 @@ async fn restore_point(
     let index = written.map_err(|e| failed(&e))?.index;
     let restored = create(connection, &Backup::open(&file, false).await?, None, (into, args)).await?;
     if output.json {
-        return output.json(&json!({ "machines": [machines::json_of(&restored)], "at": at.json(), "index": index }));
+        return output.json(&json!({ "machines": [lifecycle::json_of(&restored)], "at": at.json(), "index": index }));
     }
     output.line(&format!("restored the state at {at}; the log continues after index {index}"));
     print(&[restored], output)
@@ -341,14 +355,14 @@ async fn put(
         return send(connection, content, name, replicas).await;
     }
     let new = format!("{name}.restored");
-    if matches!(machines::find(connection, &new).await, Ok(Some(_))) {
+    if matches!(lifecycle::find(connection, &new).await, Ok(Some(_))) {
         return Err(Failure::refused(format!(
             "the machine {new} already exists, and its name is needed\n  what to do: if an interrupted command has left it, \
              drop it with `telegraft machine drop {new}`; otherwise rename it"
         )));
     }
     let restored = send(connection, content, &new, replicas).await?;
-    machines::replace(connection, &restored.name, name).await.map_err(|failure| {
+    lifecycle::replace(connection, &restored.name, name).await.map_err(|failure| {
         failure.after(&format!(
             "the backup was restored as {new}. If that machine still exists, continue with `telegraft machine rename {new} \
              {name} --replace`, or drop it"

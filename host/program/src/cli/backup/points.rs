@@ -14,10 +14,9 @@ use telegraft::location::{
     Location,
     names::{Archived, Kept, archive_in, end_of, segments_after},
 };
+use telegraft_cli_base::{failure::Failure, output::Output};
 use telegraft_machine::{BadBackup, inspect_backup};
 use telegraft_raft::Index;
-
-use super::{failure::Failure, output::Output};
 
 /// The last time that can be printed, at the end of the year 9999, in microseconds since the Unix epoch.
 const TIME_US_MAX: u64 = 253_402_300_799_999_999;

@@ -5,6 +5,7 @@ use std::path::Path;
 use anyhow::{Context as _, anyhow, ensure};
 use indicatif::{ProgressBar, ProgressStyle};
 use telegraft::location::names::{Archived, Kept, archive_in};
+use telegraft_cli_base::{failure::Failure, streams::stderr_line};
 use telegraft_machine::{
     BadBackup, Segment, engine_name, inspect_backup, read_backup,
     trial::{RollForward, Unconfirmed},
@@ -13,11 +14,7 @@ use telegraft_raft::Index;
 use telegraft_wasm::Compiler;
 use tokio::task::spawn_blocking;
 
-use super::{
-    failure::Failure,
-    points::{Past, Point},
-    streams::stderr_line,
-};
+use super::points::{Past, Point};
 
 /// The files from which a point is restored.
 pub struct Replay {

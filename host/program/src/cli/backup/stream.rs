@@ -8,13 +8,12 @@ use std::{
     path::Path,
 };
 
+use telegraft_cli_base::{failure::Failure, files::not_read};
 use telegraft_machine::is_cluster_backup;
 
 use super::{
-    backup_file::{Contents, refused},
     compression::Unpacked,
-    failure::Failure,
-    files::not_read,
+    contents::{Contents, refused},
 };
 
 /// Bytes that are read at a time.

@@ -8,6 +8,13 @@ use std::{
 
 use indicatif::{ProgressBar, ProgressStyle};
 use telegraft::location::Draft;
+use telegraft_cli_base::{
+    connect::{Connection, Target},
+    failure::Failure,
+    files::{self, Destination},
+    output::{Output, quoted},
+    streams::stderr_line,
+};
 use telegraft_machine::inspect_backup;
 use telegraft_proto::v1::BackupMachine;
 use tokio::{
@@ -16,15 +23,11 @@ use tokio::{
 };
 
 use super::{
-    backup_cluster::{self, TIMEOUT},
-    backup_file::{Contents, lacking_in, not_written, place, show},
-    backup_stream,
+    cluster::{self, TIMEOUT},
     compression::Compression,
-    connect::{Connection, Target},
-    failure::Failure,
-    files::{self, Destination},
-    output::{Output, quoted},
-    streams::stderr_line,
+    contents::Contents,
+    file::{lacking_in, not_written, place, show},
+    stream,
 };
 
 /// Number of bytes at the beginning of a machine's backup that have its description, which may have 16 MiB.
@@ -83,7 +86,7 @@ async fn write(target: &Target, compression: Compression, file: PathBuf) -> Resu
     let write = async {
         let lacking = receive(target, compression, &draft).await?;
         let (written, shown) = (draft.written().map_err(|e| failed(e.into()))?, file.clone());
-        let verified = spawn_blocking(move || backup_stream::verify(&shown, written, None)).await;
+        let verified = spawn_blocking(move || stream::verify(&shown, written, None)).await;
         let contents = verified.map_err(|e| failed(e.into()))??;
         finish(&draft, &name).await.map(|()| (contents, lacking)).map_err(failed)
     };
@@ -113,7 +116,7 @@ async fn receive(target: &Target, compression: Compression, to: impl Write) -> R
     let connection = target.connect().await?;
     let mut to = compression.writer(to).map_err(not_written)?;
     let lacking = match connection.machine.is_empty() {
-        true => backup_cluster::receive(&connection, to.plain()).await?,
+        true => cluster::receive(&connection, to.plain()).await?,
         false => receive_machine(&connection, to.plain()).await?,
     };
     to.finish().map(|()| lacking).map_err(not_written)

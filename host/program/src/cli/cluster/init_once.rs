@@ -5,14 +5,13 @@
 
 use std::time::{Duration, Instant};
 
-use telegraft_proto::v1::{HostStatus, InitCluster, InitializedCluster, cluster_client::ClusterClient};
-
-use super::{
+use telegraft_cli_base::{
     connect::{Connection, Target, Timeout, endpoint},
     failure::{Failure, Kind, in_one_line},
     output::Output,
     streams::stderr_line,
 };
+use telegraft_proto::v1::{HostStatus, InitCluster, InitializedCluster, cluster_client::ClusterClient};
 
 /// How long to wait for all hosts, unless `--timeout` sets another time. They may have to fetch an image first.
 const WAIT: Duration = Duration::from_secs(300);

@@ -1,5 +1,9 @@
 //! `telegraft cluster`: creates a cluster, changes its hosts, and transfers leadership.
 
+mod init_once;
+mod recover;
+pub mod repair;
+
 use std::{
     path::PathBuf,
     time::{Duration, Instant},
@@ -8,22 +12,27 @@ use std::{
 use clap::{Args, Subcommand};
 use comfy_table::Cell;
 use serde_json::{Value, json};
-use telegraft_proto::v1::{
-    BalanceMachines, ChangeHost, ChangedHost, HostInfo, HostState, InitCluster, InitializedCluster, ListHosts,
-    TransferLeadership, TransferredLeadership, change_host::Change, cluster_client::ClusterClient,
-};
-use tonic::{Code, Status, transport::Channel};
-
-use super::{
-    backup,
-    backup_file::{Backup, NOT_SAVED},
+use telegraft_cli_base::{
+    cluster::{client, hosts, init},
     connect::{Connection, Target},
     failure::Failure,
-    init_once::{Once, init_once},
     operation::Operation,
     output::{Output, counted, number},
-    recover::{RecoverArgs, recover},
     streams::stderr_line,
+};
+use telegraft_proto::v1::{
+    BalanceMachines, ChangeHost, ChangedHost, HostInfo, HostState, InitializedCluster, TransferLeadership,
+    TransferredLeadership, change_host::Change,
+};
+use tonic::{Code, Status};
+
+use self::{
+    init_once::{Once, init_once},
+    recover::{RecoverArgs, recover},
+};
+use crate::cli::backup::{
+    self,
+    file::{Backup, NOT_SAVED},
 };
 
 /// Interval at which a change of a host is checked for progress.
@@ -164,20 +173,6 @@ pub async fn run(target: &Target, command: &ClusterCommand, output: Output) -> R
     }
 }
 
-fn client(connection: &Connection) -> ClusterClient<Channel> {
-    ClusterClient::new(connection.channel.clone())
-}
-
-/// Creates a cluster whose first member is the connected host.
-///
-/// # Errors
-///
-/// Returns the host's refusal.
-pub async fn init(connection: &Connection, name: Option<String>) -> Result<InitializedCluster, Failure> {
-    let request = connection.request(InitCluster { name: name.unwrap_or_default() });
-    Operation::new("creating a cluster", "cluster hosts").run(client(connection).init(request)).await
-}
-
 /// Connects to a host that has just created a cluster, when it has begun to serve. It closes its earlier connections then.
 async fn until_it_serves(target: &Target) -> Result<Connection, Failure> {
     let begun = Instant::now();
@@ -193,18 +188,8 @@ async fn until_it_serves(target: &Target) -> Result<Connection, Failure> {
     }
 }
 
-/// Lists the hosts of the cluster.
-///
-/// # Errors
-///
-/// Returns the host's refusal.
-pub async fn hosts(connection: &Connection) -> Result<Vec<HostInfo>, Failure> {
-    let list = client(connection).hosts(connection.request(ListHosts {})).await;
-    list.map(|list| list.into_inner().hosts).map_err(|status| Failure::of_read("listing the hosts", &status))
-}
-
 /// Changes a host's part in the cluster. If the host is to leave, waits until others have replaced it.
-pub(super) async fn carry_out(connection: &Connection, id: u64, change: Change, output: Output) -> Result<(), Failure> {
+pub async fn carry_out(connection: &Connection, id: u64, change: Change, output: Output) -> Result<(), Failure> {
     let step = async |continues| {
         let request = connection.request(ChangeHost { host_id: id, change: change.into(), continues });
         let ChangedHost { votes_left, waits_for } = client(connection).change_host(request).await?.into_inner();

@@ -4,14 +4,13 @@ use clap::Args;
 use comfy_table::Cell;
 use serde_json::{Value, json};
 use telegraft::server::recovery::{Found, Survivor};
+use telegraft_cli_base::{
+    failure::Failure,
+    output::{Output, number},
+};
 use telegraft_ports::chain;
 
-use super::{
-    failure::Failure,
-    machines::confirmed,
-    output::{Output, number},
-    serve::SettingArgs,
-};
+use crate::cli::{machine::lifecycle::confirmed, serve::SettingArgs};
 
 /// `telegraft cluster recover`
 #[derive(Args, Debug)]

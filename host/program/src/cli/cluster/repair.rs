@@ -3,16 +3,19 @@
 use clap::{Args, Subcommand};
 use serde_json::json;
 use telegraft::server::recovery::OldData;
+use telegraft_cli_base::{
+    cluster::hosts,
+    connect::Target,
+    failure::Failure,
+    operation::Operation,
+    output::{Output, grouped},
+};
 use telegraft_ports::chain;
 use telegraft_proto::v1::{MachineStatus, RebuildMachine, change_host::Change};
 
-use super::{
-    cluster,
-    connect::Target,
-    failure::Failure,
-    machines::{COPY_TIMEOUT, confirmed},
-    operation::Operation,
-    output::{Output, grouped},
+use super::carry_out;
+use crate::cli::{
+    machine::lifecycle::{COPY_TIMEOUT, confirmed},
     serve::SettingArgs,
 };
 
@@ -100,10 +103,10 @@ async fn replace(target: &Target, args: &RepairArgs, output: Output) -> Result<(
     if !args.yes && !confirmed(&question, &id.to_string()) {
         return Err(Failure::refused("nothing was changed: type the host's id, or give --yes"));
     }
-    let hosts = cluster::hosts(&connection).await?;
+    let hosts = hosts(&connection).await?;
     // An earlier attempt may have removed it.
     if hosts.iter().any(|host| host.host_id == id) {
-        cluster::carry_out(&connection, id, Change::Replace, output).await?;
+        carry_out(&connection, id, Change::Replace, output).await?;
     }
     let aside = old.set_aside().map_err(failed)?;
     let join = hosts.iter().find(|host| host.host_id == status.host_id).map_or("", |host| &host.peer_address);

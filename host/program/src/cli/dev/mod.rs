@@ -1,5 +1,7 @@
 //! `telegraft dev`: runs a whole cluster on this computer until Ctrl-C.
 
+mod watch;
+
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -10,22 +12,22 @@ use bytes::Bytes;
 use clap::Args;
 use comfy_table::Cell;
 use serde_json::json;
-use telegraft_proto::v1::ModuleInfo;
-use tokio::signal::unix::{Signal, SignalKind, signal};
-
-use super::{
+use telegraft_cli_base::{
     connect::{Connection, HOST_VARIABLE, Timeout},
     descriptors::Service,
-    examples::Example,
     failure::Failure,
     local::{LocalCluster, Ports},
-    module::info_json,
+    modules::info_json,
     output::{Output, counted, grouped, number, quoted, short_digest},
     secure::ClientFiles,
+    signals::StopSignals,
     streams::stderr_line,
     token,
-    watch::{Source, Watcher, active, ensure_active, is_worth_watching, wait_for_engine, wait_until_active},
 };
+use telegraft_proto::v1::ModuleInfo;
+
+use self::watch::{Source, Watcher, active, ensure_active, is_worth_watching, wait_for_engine, wait_until_active};
+use crate::cli::module::examples::Example;
 
 /// Difference between the ports of two hosts.
 const PORTS_PER_HOST: u16 = 10;
@@ -143,32 +145,6 @@ pub async fn run(args: &DevArgs, timeout: Timeout, output: Output) -> Result<(),
         stderr_line(format_args!("host {id} did not stop within {} s and was killed", STOP_GRACE.as_secs()));
     }
     result
-}
-
-/// The signals that end `dev`: SIGINT (Ctrl-C), SIGTERM and SIGHUP.
-pub struct StopSignals([Signal; 3]);
-
-impl StopSignals {
-    /// Installs the handlers. From then on these signals no longer end the process by themselves.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the system refuses to install a handler.
-    pub fn new() -> Result<Self, Failure> {
-        let on =
-            |kind| signal(kind).map_err(|error| Failure::refused(format!("cannot install signal handlers: {error}")));
-        Ok(Self([on(SignalKind::interrupt())?, on(SignalKind::terminate())?, on(SignalKind::hangup())?]))
-    }
-
-    /// Waits for the first of the signals.
-    pub async fn wait(&mut self) {
-        let [interrupt, terminate, hangup] = &mut self.0;
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-            _ = hangup.recv() => {}
-        }
-    }
 }
 
 /// Decides whether a failure ends the command. With `--watch` it does not, because the next change may fix it: the

@@ -12,18 +12,17 @@ use std::{
 use bytes::Bytes;
 use serde_json::json;
 use telegraft_author::{Sources, project_of};
-use telegraft_proto::v1::{HostStatus, ModuleInfo, PruneModules};
-
-use super::{
-    author::build_with_progress,
+use telegraft_cli_base::{
     connect::{Connection, Timeout},
     failure::{Failure, Kind},
-    module::{digest_of, info_json, list, read, upload},
-    module_remove::prune_modules,
-    module_switch::activate,
+    modules::{digest_of, info_json, list, read, upload},
     output::{Output, short_digest},
     streams::stderr_line,
+    switch::activate,
 };
+use telegraft_proto::v1::{HostStatus, ModuleInfo, PruneModules};
+
+use crate::cli::module::{author::build_with_progress, remove::prune_modules};
 
 /// Interval at which the sources are checked for changes.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);

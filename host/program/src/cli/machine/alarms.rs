@@ -4,17 +4,16 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use clap::{Args, Subcommand, builder::NonEmptyStringValueParser};
 use comfy_table::Cell;
 use serde_json::{Value, json};
+use telegraft_cli_base::{
+    connect::{Connection, Target},
+    failure::Failure,
+    operation::Operation,
+    output::{Output, counted, grouped, number, time},
+};
 use telegraft_ports::cut;
 use telegraft_proto::v1::{Alarm, AlarmList, ChangeAlarm, ListAlarms, alarms_client::AlarmsClient};
 
-use super::{
-    connect::{Connection, Target},
-    failure::Failure,
-    machine::time,
-    machines::confirmed,
-    operation::Operation,
-    output::{Output, counted, grouped, number},
-};
+use super::lifecycle::confirmed;
 
 /// Maximum number of alarms that one call lists, or changes.
 const PAGE: u32 = 1_000;

@@ -1,4 +1,4 @@
-//! `telegraft machine create`, `list`, `rename`, `drop`, `snapshot` and `rebuild`. `machine` has the commands about one machine's
+//! `telegraft machine create`, `list`, `rename`, `drop`, `snapshot` and `rebuild`. Its parent has the commands about one machine's
 //! limits and history.
 
 use std::{
@@ -12,6 +12,17 @@ use clap::Args;
 use comfy_table::Cell;
 use indicatif::HumanBytes;
 use serde_json::{Value, json};
+use telegraft_cli_base::{
+    connect::{Connection, TIMEOUT, Target},
+    failure::{Failure, may_have_been_done},
+    machines,
+    modules::{UPLOAD_TIMEOUT, read, upload},
+    operation::Operation,
+    output::{Output, grouped},
+    shown::Shown,
+    streams::stderr_line,
+    switch::activate,
+};
 use telegraft_directory::MAIN_NAME;
 use telegraft_ports::chain;
 use telegraft_proto::v1::{
@@ -19,27 +30,14 @@ use telegraft_proto::v1::{
     TakeSnapshot, TakenSnapshot, Webhook,
 };
 use telegraft_wasm::{check_complexity, check_preamble};
-use tonic::{Code, metadata::MetadataValue};
-
-use super::{
-    connect::{Connection, TIMEOUT, Target},
-    failure::{Failure, may_have_been_done},
-    module::{UPLOAD_TIMEOUT, read, upload},
-    module_switch::activate,
-    operation::Operation,
-    output::{Output, grouped},
-    shown::Shown,
-    streams::stderr_line,
-};
+use tonic::Code;
 
 /// Deadline of commands that copy a machine's data, unless `--timeout` sets another. A host copies about 100 MB a second.
-pub(super) const COPY_TIMEOUT: Duration = Duration::from_secs(3600);
+pub const COPY_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Interval at which to look whether data has been copied.
 const COPY_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval at which progress is printed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
-/// Number of machines in one request of a list.
-const PAGE: u32 = 1_000;
 
 /// `telegraft machine create`
 #[derive(Args, Debug)]
@@ -104,7 +102,7 @@ pub struct SnapshotArgs {
     name: Option<String>,
 }
 
-pub(super) fn replicas(text: &str) -> Result<u32, String> {
+pub fn replicas(text: &str) -> Result<u32, String> {
     match text {
         "1" => Ok(1),
         "3" => Ok(3),
@@ -157,32 +155,7 @@ fn checked(file: &Path) -> Result<Bytes, Failure> {
 ///
 /// Returns the cluster's refusal.
 pub async fn list(target: &Target, args: &ListArgs, output: Output) -> Result<(), Failure> {
-    print(&all(&target.connect().await?, &args.prefix).await?, output)
-}
-
-/// The machines whose names begin with `prefix`, and which the caller may see.
-pub async fn all(connection: &Connection, prefix: &str) -> Result<Vec<MachineInfo>, Failure> {
-    pages(connection, prefix, "local").await
-}
-
-/// All machines of the cluster. A majority confirms the list, and a caller that may see only some of them is refused.
-pub(super) async fn confirmed_list(connection: &Connection) -> Result<Vec<MachineInfo>, Failure> {
-    pages(connection, "", "linearizable").await
-}
-
-async fn pages(connection: &Connection, prefix: &str, consistency: &'static str) -> Result<Vec<MachineInfo>, Failure> {
-    let (mut machines, mut page_token) = (Vec::new(), String::new());
-    loop {
-        let mut request = connection.request(ListMachines { prefix: prefix.to_owned(), limit: PAGE, page_token });
-        request.metadata_mut().insert("telegraft-consistency", MetadataValue::from_static(consistency));
-        let page = connection.machines().list(request).await;
-        let page = page.map_err(|status| Failure::of_read("listing the machines", &status))?.into_inner();
-        machines.extend(page.machines);
-        page_token = page.next_page_token;
-        if page_token.is_empty() {
-            return Ok(machines);
-        }
-    }
+    print(&machines::all(&target.connect().await?, &args.prefix).await?, output)
 }
 
 /// Renames a machine.
@@ -204,7 +177,7 @@ pub async fn rename(target: &Target, args: &RenameArgs, output: Output) -> Resul
 }
 
 /// Has the user confirm that a machine is replaced by another one.
-pub(super) fn confirm_replacement(name: &str) -> Result<(), Failure> {
+pub fn confirm_replacement(name: &str) -> Result<(), Failure> {
     let question = format!("This permanently removes the data that the machine {name} has now.\nType its name");
     match confirmed(&question, name) {
         true => Ok(()),
@@ -214,7 +187,7 @@ pub(super) fn confirm_replacement(name: &str) -> Result<(), Failure> {
 
 /// Gives the machine `name` the place of the machine `to`, as soon as a majority of its voters have its data. Names
 /// the webhooks that this removes.
-pub(super) async fn replace(connection: &Connection, name: &str, to: &str) -> Result<MachineInfo, Failure> {
+pub async fn replace(connection: &Connection, name: &str, to: &str) -> Result<MachineInfo, Failure> {
     // Not every caller may list them.
     let webhooks = connection.webhooks().list(connection.request(ListWebhooks {})).await;
     let webhooks = webhooks.map(|listed| listed.into_inner().webhooks).unwrap_or_default();
@@ -263,7 +236,7 @@ fn after_warning<T>(reply: tonic::Response<T>) -> T {
 }
 
 /// Finds a machine by its name.
-pub(super) async fn find(connection: &Connection, name: &str) -> Result<Option<MachineInfo>, Failure> {
+pub async fn find(connection: &Connection, name: &str) -> Result<Option<MachineInfo>, Failure> {
     let request = ListMachines { prefix: name.to_owned(), limit: 1, page_token: String::new() };
     let page = connection.machines().list(connection.request(request)).await;
     let page = page.map_err(|status| Failure::of_read("looking for the machine", &status))?.into_inner();
@@ -294,7 +267,7 @@ pub async fn rebuild(target: &Target, args: &RebuildArgs, output: Output) -> Res
 }
 
 /// The machine that a command is about, which is named as an argument or with `--machine`.
-pub(super) fn name_of<'a>(target: &'a Target, argument: Option<&'a String>) -> Result<&'a str, Failure> {
+pub fn name_of<'a>(target: &'a Target, argument: Option<&'a String>) -> Result<&'a str, Failure> {
     match argument {
         Some(_) if !target.machine.is_empty() => Err(Failure::usage("name the machine once")),
         Some(name) => Ok(name),
@@ -356,7 +329,7 @@ pub async fn snapshot(target: &Target, args: &SnapshotArgs, output: Output) -> R
 }
 
 /// Asks on a terminal for a confirmation, which is the text `expected`. Without a terminal, nothing is confirmed.
-pub(super) fn confirmed(question: &str, expected: &str) -> bool {
+pub fn confirmed(question: &str, expected: &str) -> bool {
     let input = std::io::stdin();
     if !input.is_terminal() {
         return false;
@@ -369,7 +342,7 @@ pub(super) fn confirmed(question: &str, expected: &str) -> bool {
     answer.trim() == expected
 }
 
-pub(super) fn print(machines: &[MachineInfo], output: Output) -> Result<(), Failure> {
+pub fn print(machines: &[MachineInfo], output: Output) -> Result<(), Failure> {
     if output.json {
         let machines: Vec<Value> = machines.iter().map(json_of).collect();
         return output.json(&json!({ "machines": machines }));
@@ -389,6 +362,6 @@ pub(super) fn print(machines: &[MachineInfo], output: Output) -> Result<(), Fail
 }
 
 /// A machine for programs. `replicas` is the number that was asked for; `main` has none, since it is on all hosts.
-pub(super) fn json_of(MachineInfo { name, group, replicas, voters }: &MachineInfo) -> Value {
+pub fn json_of(MachineInfo { name, group, replicas, voters }: &MachineInfo) -> Value {
     json!({ "name": name, "group": group, "replicas": (name != MAIN_NAME).then_some(replicas), "voters": voters })
 }

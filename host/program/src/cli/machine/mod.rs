@@ -1,27 +1,31 @@
-//! `telegraft machine`: shows a machine's limits, sets them through the log, and shows its history. `machines` creates,
+//! `telegraft machine`: shows a machine's limits, sets them through the log, and shows its history. `lifecycle` creates,
 //! lists, renames and drops machines, takes their snapshots, and rebuilds their data.
 
-use std::{
-    str::FromStr,
-    time::{Duration, SystemTime},
-};
+mod alarms;
+mod events;
+pub mod lifecycle;
+mod resume;
+
+use std::str::FromStr;
 
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 use telegraft::settings::{format_size, parse_size};
+use telegraft_cli_base::{
+    connect::Target,
+    failure::Failure,
+    operation::Operation,
+    output::{Output, grouped, number, short_digest, time},
+};
 use telegraft_proto::v1::{
     DetailPart, GetDefaultLimits, GetHistory, GetLimits, HistoryEntry, Limits, MachineLimits, SetClusterLimits,
     SetMachineLimits, detail_part::Part,
 };
 
-use super::{
-    alarms::{self, AlarmsArgs},
-    connect::Target,
-    failure::Failure,
-    machine_events::{self, EventsArgs},
-    machines::{self, CreateArgs, DropArgs, ListArgs, RebuildArgs, RenameArgs, SnapshotArgs},
-    operation::Operation,
-    output::{Output, grouped, number, short_digest},
+use self::{
+    alarms::AlarmsArgs,
+    events::EventsArgs,
+    lifecycle::{CreateArgs, DropArgs, ListArgs, RebuildArgs, RenameArgs, SnapshotArgs},
     resume::{ResumeArgs, resume},
 };
 
@@ -207,14 +211,14 @@ impl FromStr for Setting {
 /// Runs a `machine` command.
 pub async fn run(target: &Target, command: &MachineCommand, output: Output) -> Result<(), Failure> {
     match command {
-        MachineCommand::Create(args) => machines::create(target, args, output).await,
-        MachineCommand::List(args) => machines::list(target, args, output).await,
-        MachineCommand::Rename(args) => machines::rename(target, args, output).await,
-        MachineCommand::Drop(args) => machines::drop(target, args, output).await,
-        MachineCommand::Snapshot(args) => machines::snapshot(target, args, output).await,
+        MachineCommand::Create(args) => lifecycle::create(target, args, output).await,
+        MachineCommand::List(args) => lifecycle::list(target, args, output).await,
+        MachineCommand::Rename(args) => lifecycle::rename(target, args, output).await,
+        MachineCommand::Drop(args) => lifecycle::drop(target, args, output).await,
+        MachineCommand::Snapshot(args) => lifecycle::snapshot(target, args, output).await,
         MachineCommand::Resume(args) => resume(target, args, output).await,
-        MachineCommand::Rebuild(args) => machines::rebuild(target, args, output).await,
-        MachineCommand::Events(args) => machine_events::run(target, args, output).await,
+        MachineCommand::Rebuild(args) => lifecycle::rebuild(target, args, output).await,
+        MachineCommand::Events(args) => events::run(target, args, output).await,
         MachineCommand::Limits(args) => limits(target, args, output).await,
         MachineCommand::Alarms(args) => alarms::run(target, args, output).await,
         MachineCommand::History(args) => {
@@ -398,16 +402,6 @@ fn entry_json(entry: &HistoryEntry) -> Value {
         "digest": entry.digest, "name": entry.name, "version": entry.version, "schema": entry.schema,
         "engine": entry.engine, "detail": entry.detail, "commands": entry.commands,
     })
-}
-
-/// Formats a time in UTC, to the second. A time beyond the year 9999 is printed in microseconds.
-pub(super) fn time(time_us: u64) -> String {
-    /// 9999-12-31T23:59:59Z, the last time that RFC 3339 can represent.
-    const LAST_SECOND: u64 = 253_402_300_799;
-    if time_us / 1_000_000 > LAST_SECOND {
-        return format!("{time_us} us");
-    }
-    humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + Duration::from_micros(time_us)).to_string()
 }
 
 #[cfg(test)]

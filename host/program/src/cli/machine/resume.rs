@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
+use telegraft_cli_base::{connect::Target, failure::Failure, operation::Operation, output::Output};
 use telegraft_directory::MAIN_NAME;
 use telegraft_proto::v1::{ResumeMachine, ResumedMachine};
 
-use super::{connect::Target, failure::Failure, machines::name_of, operation::Operation, output::Output};
+use super::lifecycle::name_of;
 
 /// Default time limit. The hosts ask each other twice, and start their replicas again.
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -11,14 +11,13 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 use telegraft_author::{BuildError, Built, Language, MANIFEST_FILE, Scaffolded};
-use telegraft_ports::chain;
-
-use super::{
+use telegraft_cli_base::{
     failure::{Failure, Kind},
     output::{Output, grouped, quoted},
     shown::one_line,
     streams::stderr_line,
 };
+use telegraft_ports::chain;
 
 /// Interval between two frames of the spinner.
 const TURN: Duration = Duration::from_millis(100);

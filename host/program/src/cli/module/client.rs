@@ -7,16 +7,11 @@ use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use serde_json::json;
 use telegraft_author::client;
+use telegraft_cli_base::{connect::Target, failure::Failure, modules::read, output::Output};
 use telegraft_ports::chain;
 use telegraft_proto::v1::DescribeModule;
 
-use super::{
-    author,
-    connect::Target,
-    failure::Failure,
-    module::{read, temporary_compiler},
-    output::Output,
-};
+use super::{author, compiler::temporary_compiler};
 
 /// `telegraft module client`
 #[derive(Args, Debug)]

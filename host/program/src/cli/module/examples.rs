@@ -8,8 +8,7 @@ use std::{
 
 use clap::{Args, ValueEnum};
 use serde_json::json;
-
-use super::{
+use telegraft_cli_base::{
     failure::Failure,
     files::{self, Destination},
     output::{Output, quoted},

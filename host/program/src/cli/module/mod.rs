@@ -1,42 +1,39 @@
 //! `telegraft module`: uploads, activates, rolls back, removes, lists and inspects modules.
 
+pub mod author;
+mod client;
+pub mod compiler;
+pub mod examples;
+pub mod remove;
+mod test;
+mod trial;
+
 use std::{
     io::{BufRead, IsTerminal, Write},
     path::{Path, PathBuf},
-    time::Duration,
 };
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
-use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
-use telegraft::settings::Settings;
-use telegraft_ports::chain;
-use telegraft_proto::v1::{ActivatedModule, ListModules, ModuleInfo, RolledBack, UploadModule, UploadedModule};
-use telegraft_wasm::{Compiler, CompilerOptions};
-use tokio_stream::StreamExt;
-
-use super::{
-    author,
+use telegraft_cli_base::{
     connect::{Connection, Target},
-    examples,
     failure::Failure,
     files,
-    module_remove::{self, PruneArgs, RemoveArgs},
-    module_switch::{activate, roll_back},
-    module_trial::{self, RehearseArgs},
-    operation::Operation,
+    modules::{info_json, list, read, upload},
     output::{Output, counted, grouped, number, short_digest},
     shown::Shown,
+    switch::{activate, roll_back},
 };
+use telegraft_ports::chain;
+use telegraft_proto::v1::{ActivatedModule, ModuleInfo, RolledBack, UploadedModule};
 
-/// Size of the chunks of an upload, in bytes: far below gRPC's default limit of 4 MiB.
-pub const UPLOAD_CHUNK_BYTES: usize = 256 * 1024;
-
-/// Default deadline of an upload. It goes through the log in chunks and is compiled, which takes a minute for an
-/// interpreter.
-pub const UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
+use self::{
+    compiler::temporary_compiler,
+    remove::{PruneArgs, RemoveArgs},
+    trial::RehearseArgs,
+};
+use crate::cli::access::signer;
 
 /// `telegraft module`
 #[derive(Subcommand, Debug)]
@@ -48,7 +45,7 @@ pub enum ModuleCommand {
     /// Write one of the example modules that this program carries to a file. Needs no cluster
     Example(examples::ExampleArgs),
     /// Sign a component, for clusters that take only signed modules. Needs no cluster
-    Sign(super::signer::SignArgs),
+    Sign(signer::SignArgs),
     /// Upload a component; it is fully checked before anything is replicated
     Upload {
         /// The component
@@ -85,14 +82,14 @@ N newest. The database's file keeps its size, and new data fills it. The cluster
     Prune(PruneArgs),
     /// Test a component in a simulated cluster: calls and expectations from a file, while leaders
     /// crash, links break and replies are lost. Runs many seeds. Needs no cluster
-    Test(super::module_test::TestArgs),
+    Test(test::TestArgs),
     /// Inspect a component: name, world, imports, service. Needs no cluster
     Inspect {
         /// The component
         file: PathBuf,
     },
     /// Generate typed stubs that call the active module, for a client in Rust, Python or TypeScript
-    Client(super::module_client::ClientArgs),
+    Client(client::ClientArgs),
 }
 
 /// `telegraft module activate`
@@ -149,10 +146,10 @@ pub async fn run(target: &Target, command: &ModuleCommand, output: Output) -> Re
         ModuleCommand::New(args) => author::new(args, output),
         ModuleCommand::Build(args) => author::build(args, output),
         ModuleCommand::Example(args) => examples::write(args, output),
-        ModuleCommand::Sign(args) => super::signer::sign_module(args, output),
+        ModuleCommand::Sign(args) => signer::sign_module(args, output),
         ModuleCommand::Inspect { file } => inspect(file, output),
-        ModuleCommand::Test(args) => super::module_test::run(args, output).await,
-        ModuleCommand::Client(args) => super::module_client::run(target, args, output).await,
+        ModuleCommand::Test(args) => test::run(args, output).await,
+        ModuleCommand::Client(args) => client::run(target, args, output).await,
         ModuleCommand::Upload { file } => {
             let bytes = read(file)?;
             let connection = target.connect().await?;
@@ -166,7 +163,7 @@ pub async fn run(target: &Target, command: &ModuleCommand, output: Output) -> Re
                     return Err(Failure::usage("--dry-run takes a module's file, not a digest"));
                 };
                 let connection = target.connect().await?;
-                return module_trial::dry_run(&connection, bytes, args.reuse, output).await;
+                return trial::dry_run(&connection, bytes, args.reuse, output).await;
             }
             let connection = target.connect().await?;
             let digest = match wanted {
@@ -185,10 +182,10 @@ pub async fn run(target: &Target, command: &ModuleCommand, output: Output) -> Re
         ModuleCommand::Rehearse(args) => {
             let bytes = read(&args.file)?;
             let connection = target.connect().await?;
-            module_trial::rehearse(&connection, bytes, args, output).await
+            trial::rehearse(&connection, bytes, args, output).await
         }
-        ModuleCommand::Remove(args) => module_remove::remove(&target.connect().await?, args, output).await,
-        ModuleCommand::Prune(args) => module_remove::prune(&target.connect().await?, args, output).await,
+        ModuleCommand::Remove(args) => remove::remove(&target.connect().await?, args, output).await,
+        ModuleCommand::Prune(args) => remove::prune(&target.connect().await?, args, output).await,
         ModuleCommand::List => {
             let connection = target.connect().await?;
             print_list(&list(&connection).await?, output)
@@ -216,51 +213,6 @@ impl Wanted {
             "{text} is neither a file nor a digest of 8 to 64 digits (`telegraft module list` shows the digests)"
         )))
     }
-}
-
-/// Reads a component's file, or standard input for `-`.
-///
-/// # Errors
-///
-/// Fails if the file cannot be read.
-pub fn read(file: &Path) -> Result<Bytes, Failure> {
-    files::bytes(file).map(Bytes::from)
-}
-
-/// The SHA-256 of a component in hexadecimal, which identifies the module.
-pub fn digest_of(bytes: &[u8]) -> String {
-    Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// Uploads a component. Does nothing if the cluster already has it. With `bar`, shows a progress bar if stderr is a
-/// terminal.
-///
-/// # Errors
-///
-/// Returns the cluster's refusal.
-pub async fn upload(connection: &Connection, bytes: Bytes, bar: bool) -> Result<UploadedModule, Failure> {
-    let bar = if bar { progress(bytes.len() as u64) } else { ProgressBar::hidden() };
-    let seen = bar.clone();
-    let mut rest = bytes;
-    let chunks = std::iter::from_fn(move || {
-        let chunk = rest.split_to(rest.len().min(UPLOAD_CHUNK_BYTES));
-        (!chunk.is_empty()).then_some(chunk)
-    });
-    let machine = connection.machine.clone();
-    let chunks = tokio_stream::iter(chunks).map(move |data| {
-        seen.inc(data.len() as u64);
-        UploadModule { machine: machine.clone(), data }
-    });
-    let request = connection.request_within(chunks, UPLOAD_TIMEOUT);
-    Operation::repeatable("uploading the module").with_bar(bar).run(connection.modules().upload(request)).await
-}
-
-fn progress(bytes: u64) -> ProgressBar {
-    let bar = ProgressBar::new(bytes);
-    if let Ok(style) = ProgressStyle::with_template("uploading {wide_bar} {bytes}/{total_bytes}, {elapsed}") {
-        bar.set_style(style);
-    }
-    bar
 }
 
 /// Rolls back to the previously active module, without or with a loss of data as requested.
@@ -293,26 +245,6 @@ fn confirm(what: &str) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::refused("nothing was changed"))
-}
-
-/// Lists the uploaded modules.
-///
-/// # Errors
-///
-/// Returns the cluster's refusal.
-pub async fn list(connection: &Connection) -> Result<Vec<ModuleInfo>, Failure> {
-    let request = connection.request(ListModules { machine: connection.machine.clone() });
-    let result = connection.modules().list(request).await;
-    Ok(result.map_err(|status| Failure::of_read("listing the modules", &status))?.into_inner().modules)
-}
-
-/// Describes a module as JSON.
-pub fn info_json(info: &ModuleInfo) -> Value {
-    json!({
-        "digest": info.digest, "name": info.name, "version": info.version, "schema": info.schema, "size": info.size,
-        "active": info.active, "reuse": info.reuse,
-        "uploaded_index": info.uploaded_index, "activated_index": info.activated_index, "engine": info.engine,
-    })
 }
 
 fn print_uploaded(uploaded: &UploadedModule, output: Output) -> Result<(), Failure> {
@@ -400,17 +332,6 @@ fn print_list(modules: &[ModuleInfo], output: Output) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A compiler with a host's default limits, and the folder of its compiled modules, which is removed on drop.
-pub(super) fn temporary_compiler() -> Result<(tempfile::TempDir, Compiler), Failure> {
-    let cache = tempfile::tempdir()
-        .map_err(|error| Failure::refused(format!("cannot create a folder for the compiled module: {error}")))?;
-    let process = Settings::default().machine.compiler_process();
-    let process = process.map_err(|error| Failure::refused(format!("cannot find this program: {error}")))?;
-    let compiler = Compiler::new(CompilerOptions { process: Some(process), ..CompilerOptions::new(cache.path()) })
-        .map_err(|error| Failure::refused(format!("cannot start the Wasm engine: {}", chain(&error))))?;
-    Ok((cache, compiler))
-}
-
 /// Inspects a component's file, with the same checks as an upload.
 fn inspect(file: &Path, output: Output) -> Result<(), Failure> {
     let bytes = read(file)?;
@@ -465,12 +386,6 @@ fn inspect(file: &Path, output: Output) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_digest_matches_the_example_of_the_standard() {
-        // The example "abc" of FIPS 180-4.
-        assert_eq!(digest_of(b"abc"), "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
-    }
 
     #[test]
     fn activate_takes_a_file_or_a_digest() {

@@ -4,14 +4,13 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
-use telegraft_proto::v1::{PruneModules, RemoveModule, RemovedModule, RemovedModules};
-
-use super::{
+use telegraft_cli_base::{
     connect::Connection,
     failure::Failure,
     operation::Operation,
     output::{Output, counted, grouped, short_digest},
 };
+use telegraft_proto::v1::{PruneModules, RemoveModule, RemovedModule, RemovedModules};
 
 /// Default deadline of a removal. It reads every page of the removed data, and other writes wait meanwhile.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -13,15 +13,14 @@ use std::{
 use clap::Args;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Value, json};
+use telegraft_cli_base::{
+    failure::{Failure, Kind},
+    modules::read,
+    output::{Output, counted, grouped, quoted},
+    signals::StopSignals,
+};
 use telegraft_ports::chain;
 use telegraft_scenario::{Failed, Mistake, Module, NotPassed, Played, Report, Scenario, Seeds, Tally, Wrong};
-
-use super::{
-    dev::StopSignals,
-    failure::{Failure, Kind},
-    module::read,
-    output::{Output, counted, grouped, quoted},
-};
 
 /// Number of trace lines shown with a failure; a replay shows all.
 const STORY_LINES: usize = 30;

@@ -8,6 +8,16 @@ use clap::Args;
 use comfy_table::Cell;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
+use telegraft_cli_base::{
+    connect::Connection,
+    descriptors::{Method, Service},
+    failure::{Failure, Kind, code_name},
+    modules::{UPLOAD_CHUNK_BYTES, info_json},
+    operation::Operation,
+    output::{Output, counted, grouped, number, short_digest},
+    shown::{Shown, marked_lines, one_line},
+    token,
+};
 use telegraft_proto::v1::{
     DryRunReport, RehearsalCost, RehearsalDifference, RehearsalEvent, RehearsalProgress, RehearsalReport,
     RehearsedAnswer, RehearsedModule, TryModule, rehearsal_event::Event,
@@ -15,16 +25,7 @@ use telegraft_proto::v1::{
 use tokio_stream::Stream;
 use tonic::{Code, Streaming};
 
-use super::{
-    call::to_hex,
-    connect::Connection,
-    descriptors::{Method, Service},
-    failure::{Failure, Kind, code_name},
-    module::{UPLOAD_CHUNK_BYTES, info_json},
-    operation::Operation,
-    output::{Output, counted, grouped, number, short_digest},
-    shown::{Shown, marked_lines, one_line},
-};
+use crate::cli::call::to_hex;
 
 /// Default deadline of a dry run: compiling a large module and copying a large state can each take
 /// minutes.
@@ -81,7 +82,7 @@ pub async fn rehearse(
     let head = TryModule { machine, reuse, last, ..TryModule::default() };
     // There is no deadline, because the time to rebuild the state grows with the log. The host ends the rehearsal when
     // this process ends.
-    let events = connection.modules().rehearse(super::token::request(chunks(bytes, head))).await;
+    let events = connection.modules().rehearse(token::request(chunks(bytes, head))).await;
     let events = events.map_err(|status| Failure::of_read("the rehearsal", &status))?.into_inner();
     let bar = if output.json { ProgressBar::hidden() } else { progress() };
     let received = receive(events, &bar).await;

@@ -11,17 +11,17 @@ use clap::{Args, Subcommand};
 use flate2::{Compression, write::GzEncoder};
 use prost_reflect::{DescriptorPool, DynamicMessage};
 use serde_json::json;
-use telegraft_proto::v1::{FILE_DESCRIPTOR_SET, GetActivity, GetDiagnosis};
-use tonic::Status;
-
-use super::{
+use telegraft_cli_base::{
     connect::{Connection, Target},
-    each_host::{EachHost, WhichHosts, briefly, list, monitor, unless_all_failed},
     failure::{Failure, in_one_line},
     files::{Destination, create, not_written},
     output::{Output, counted, quoted},
     streams::stderr_line,
 };
+use telegraft_proto::v1::{FILE_DESCRIPTOR_SET, GetActivity, GetDiagnosis};
+use tonic::Status;
+
+use super::each_host::{EachHost, WhichHosts, briefly, list, monitor, unless_all_failed};
 
 /// Default time limit for a host's part.
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -5,13 +5,12 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use futures::future::join_all;
-use telegraft_proto::v1::{HostList, ListHosts, cluster_client::ClusterClient, monitor_client::MonitorClient};
-use tonic::{Status, transport::Channel};
-
-use super::{
+use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::{Failure, Kind},
 };
+use telegraft_proto::v1::{HostList, ListHosts, cluster_client::ClusterClient, monitor_client::MonitorClient};
+use tonic::{Status, transport::Channel};
 
 /// Interval at which a command that keeps running looks for new hosts.
 const LIST_INTERVAL: Duration = Duration::from_secs(10);

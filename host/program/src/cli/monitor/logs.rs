@@ -7,16 +7,16 @@ use std::{
 
 use clap::Args;
 use serde_json::json;
-use telegraft_proto::v1::{GetLogs, LogCursor, LogLine, LogLines, log_line::Source};
-
-use super::{
+use telegraft_cli_base::{
     connect::{Connection, Target},
-    each_host::{Asked, EachHost, WhichHosts, briefly, monitor, unless_all_failed},
     failure::Failure,
     output::{Output, counted},
     shown::{Shown, one_line},
     streams::{stderr_line, stdout_line},
 };
+use telegraft_proto::v1::{GetLogs, LogCursor, LogLine, LogLines, log_line::Source};
+
+use super::each_host::{Asked, EachHost, WhichHosts, briefly, monitor, unless_all_failed};
 
 /// Pause between two questions for new lines.
 const INTERVAL: Duration = Duration::from_millis(250);

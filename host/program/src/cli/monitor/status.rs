@@ -6,16 +6,15 @@ use clap::Args;
 use comfy_table::Cell;
 use futures::future::join_all;
 use serde_json::{Value, json};
+use telegraft_cli_base::{
+    connect::{Connection, Target, Timeout},
+    failure::{Failure, Kind, in_one_line},
+    modules::info_json,
+    output::{Output, grouped, number, short_digest},
+};
 use telegraft_directory::MAIN_NAME;
 use telegraft_proto::v1::{HostStatus, MachineStatus, Role};
 use tonic::Code;
-
-use super::{
-    connect::{Connection, Target, Timeout},
-    failure::{Failure, Kind, in_one_line},
-    module::info_json,
-    output::{Output, grouped, number, short_digest},
-};
 
 /// Lag, in entries, above which it is highlighted. A smaller lag is normal replication.
 const LAG_NOTABLE: u64 = 1_000;

@@ -11,19 +11,19 @@ use std::{
 use clap::Args;
 use serde_json::json;
 use telegraft::settings::parse_duration;
+use telegraft_cli_base::{
+    connect::{Connection, Target},
+    failure::Failure,
+    output::Output,
+    signals::StopSignals,
+};
 use telegraft_proto::v1::{GetActivity, HostActivity};
 
 use self::{
     screen::{Key, Screen},
     view::{Order, View},
 };
-use super::{
-    connect::{Connection, Target},
-    dev::StopSignals,
-    each_host::{EachHost, WhichHosts, briefly, monitor, unless_all_failed},
-    failure::Failure,
-    output::Output,
-};
+use super::each_host::{EachHost, WhichHosts, briefly, monitor, unless_all_failed};
 
 /// Default time limit of a question. A host that hangs delays the table this long.
 const TIMEOUT: Duration = Duration::from_secs(2);

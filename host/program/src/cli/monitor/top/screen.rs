@@ -10,9 +10,8 @@ use crossterm::{
     style::Print,
     terminal::{self, Clear, ClearType, DisableLineWrap, EnableLineWrap, EnterAlternateScreen, LeaveAlternateScreen},
 };
+use telegraft_cli_base::shown::Shown;
 use tokio::sync::mpsc;
-
-use crate::cli::shown::Shown;
 
 /// Number of rows of a terminal that does not tell its size.
 const ROWS_DEFAULT: u16 = 24;

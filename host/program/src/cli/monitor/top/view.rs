@@ -5,12 +5,11 @@ use std::{collections::BTreeMap, fmt};
 use clap::ValueEnum;
 use comfy_table::Cell;
 use serde::Serialize;
-use telegraft_proto::v1::{HostActivity, MachineActivity};
-
-use crate::cli::{
+use telegraft_cli_base::{
     output::{Output, grouped, number},
     shown::Shown,
 };
+use telegraft_proto::v1::{HostActivity, MachineActivity};
 
 /// The column by which machines are sorted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

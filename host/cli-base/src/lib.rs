@@ -1,0 +1,29 @@
+//! What the commands of the `telegraft` program and its load generator are built on.
+//!
+//! | modules | own |
+//! |---|---|
+//! | [`output`], [`shown`], [`streams`], [`failure`] | what a command prints, and its exit code |
+//! | [`files`], [`signals`] | its files, and the signals that end it |
+//! | [`connect`], [`secure`], [`token`] | its connections to hosts, their TLS, and who it is |
+//! | [`operation`], [`cluster`], [`machines`], [`modules`], [`switch`], [`descriptors`] | calls that several commands make |
+//! | [`local`], [`cert_folder`] | a cluster of child processes, and certificates |
+
+#![forbid(unsafe_code)]
+
+pub mod cert_folder;
+pub mod cluster;
+pub mod connect;
+pub mod descriptors;
+pub mod failure;
+pub mod files;
+pub mod local;
+pub mod machines;
+pub mod modules;
+pub mod operation;
+pub mod output;
+pub mod secure;
+pub mod shown;
+pub mod signals;
+pub mod streams;
+pub mod switch;
+pub mod token;

@@ -1,0 +1,34 @@
+//! Lists the machines of a cluster, page by page.
+
+use telegraft_proto::v1::{ListMachines, MachineInfo};
+use tonic::metadata::MetadataValue;
+
+use crate::{connect::Connection, failure::Failure};
+
+/// Number of machines in one request of a list.
+const PAGE: u32 = 1_000;
+
+/// The machines whose names begin with `prefix`, and which the caller may see.
+pub async fn all(connection: &Connection, prefix: &str) -> Result<Vec<MachineInfo>, Failure> {
+    pages(connection, prefix, "local").await
+}
+
+/// All machines of the cluster. A majority confirms the list, and a caller that may see only some of them is refused.
+pub async fn confirmed_list(connection: &Connection) -> Result<Vec<MachineInfo>, Failure> {
+    pages(connection, "", "linearizable").await
+}
+
+async fn pages(connection: &Connection, prefix: &str, consistency: &'static str) -> Result<Vec<MachineInfo>, Failure> {
+    let (mut machines, mut page_token) = (Vec::new(), String::new());
+    loop {
+        let mut request = connection.request(ListMachines { prefix: prefix.to_owned(), limit: PAGE, page_token });
+        request.metadata_mut().insert("telegraft-consistency", MetadataValue::from_static(consistency));
+        let page = connection.machines().list(request).await;
+        let page = page.map_err(|status| Failure::of_read("listing the machines", &status))?.into_inner();
+        machines.extend(page.machines);
+        page_token = page.next_page_token;
+        if page_token.is_empty() {
+            return Ok(machines);
+        }
+    }
+}

@@ -1,0 +1,30 @@
+//! What a backup contains, as a check of all its bytes finds it.
+
+use std::{io::Read, path::Path};
+
+use telegraft_cli_base::failure::Failure;
+use telegraft_machine::{BackupInfo, BadBackup, ClusterInfo, read_backup, verify_cluster_backup};
+use telegraft_ports::{chain, input};
+
+/// What a backup contains.
+pub enum Contents {
+    /// One machine.
+    Machine(Box<BackupInfo>),
+    /// All machines of a cluster.
+    Cluster(ClusterInfo),
+}
+
+impl Contents {
+    /// Reads and checks all of a backup, which is a cluster's or a machine's.
+    pub fn verify(backup: impl Read, of_cluster: bool) -> Result<Self, BadBackup> {
+        match of_cluster {
+            true => verify_cluster_backup(backup).map(Self::Cluster),
+            false => read_backup(backup, None).map(|info| Self::Machine(Box::new(info))),
+        }
+    }
+}
+
+/// The failure of a file that is no usable backup.
+pub fn refused(file: &Path, bad: &BadBackup) -> Failure {
+    Failure::usage(format!("{} is no usable backup: {}", input::name(file), chain(bad)))
+}
