@@ -20,7 +20,9 @@ const RAFT_MAY_USE: &[&str] = &["bytes", "fastrand", "thiserror", "(proptest)"];
 /// Crates that may use gRPC and the async runtime. `telegraft-proto` has only types, unless its feature with tonic is
 /// enabled.
 const ASYNC_CRATES: &[&str] = &[
-    "telegraft",
+    "telegraft-server",
+    "telegraft-config",
+    "telegraft-backup",
     "telegraft-program",
     "telegraft-bench",
     "telegraft-cli-base",
@@ -45,7 +47,7 @@ fn only_the_api_makes_statuses() -> Result<()> {
             ["new(", "with_details(", "from(", "internal(", "unavailable(", "invalid_argument(", "unimplemented("];
         makers.iter().any(|maker| code.contains(&format!("Status::{maker}")))
     };
-    let is_outside = |name: &str| name.starts_with("host/src/server/") && !name.starts_with("host/src/server/api/");
+    let is_outside = |name: &str| name.starts_with("host/server/src/") && !name.starts_with("host/server/src/api/");
     let outside = rust_files()?.into_iter().filter(|(name, text)| is_outside(name) && makes_one(text));
     ensure_none("files outside `api` that make a gRPC status", &outside.map(|(name, _)| name).collect::<Vec<_>>())
 }

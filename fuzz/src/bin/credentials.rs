@@ -7,14 +7,14 @@ use std::sync::LazyLock;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use libfuzzer_sys::fuzz_target;
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
-use telegraft::{
-    server::JwtKeys,
-    settings::AccessSettings,
-    signature::{Signed, sign},
-};
+use telegraft_config::settings::AccessSettings;
 use telegraft_directory::Grant;
 use telegraft_fuzz::JWTS;
 use telegraft_ports::Digest;
+use telegraft_server::{
+    JwtKeys,
+    signature::{Signed, sign},
+};
 
 static KEY: LazyLock<Ed25519KeyPair> = LazyLock::new(|| Ed25519KeyPair::from_seed_unchecked(&[7; 32]).expect("a key"));
 

@@ -5,9 +5,9 @@ use arbitrary::{Arbitrary, Result, Unstructured};
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 use prost::Message as _;
-use telegraft::server::wire::from_wire;
 use telegraft_proto::internal::{ConfState, RaftEntry, RaftFrame, RaftFrames, RaftMessage, RaftSnapshot};
 use telegraft_raft::{ConfChangeV2, Config, MemStorage, Raft, invariants};
+use telegraft_server::wire::from_wire;
 
 #[derive(Debug)]
 enum Event {

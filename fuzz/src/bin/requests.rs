@@ -14,7 +14,7 @@ use std::{
 };
 
 use libfuzzer_sys::fuzz_target;
-use telegraft::settings::{Sources, load};
+use telegraft_config::settings::{Sources, load};
 use telegraft_fuzz::{JWTS, folder};
 
 /// How long to wait for more of an answer. The host may be waiting for the rest of a request.
@@ -38,7 +38,7 @@ static HOST: LazyLock<SocketAddr> = LazyLock::new(|| {
     let settings = load(&Sources { file: Some(file), ..Sources::default() }).expect("valid settings").settings;
     thread::spawn(move || {
         let _folder = folder;
-        telegraft::server::serve(settings).expect("the host runs");
+        telegraft_server::serve(settings).expect("the host runs");
     });
     while TcpStream::connect(client).is_err() {
         thread::sleep(Duration::from_millis(10));

@@ -4,7 +4,7 @@
 use std::fs;
 
 use libfuzzer_sys::fuzz_target;
-use telegraft::settings::{Sources, load};
+use telegraft_config::settings::{Sources, load};
 use telegraft_fuzz::folder;
 
 fuzz_target!(|text: &[u8]| {

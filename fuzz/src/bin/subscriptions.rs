@@ -4,12 +4,10 @@
 
 use libfuzzer_sys::fuzz_target;
 use prost::Message as _;
-use telegraft::{
-    location::names::{Archived, Kept},
-    server::webhook_urls,
-};
+use telegraft_backup::names::{Archived, Kept};
 use telegraft_machine::{EntryEvents, Position, Subscription};
 use telegraft_proto::{internal::StoredEvents, v1::TopicSelection};
+use telegraft_server::webhook_urls;
 
 fuzz_target!(|input: &[u8]| {
     let (line, rest) = input.split_at(input.iter().position(|byte| *byte == b'\n').map_or(input.len(), |at| at + 1));

@@ -15,7 +15,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use telegraft::{
+use telegraft_config::{
     settings::host_files,
     tls::{
         authority::{Authority, CA_LIFE, Issued, Usage},

@@ -3,7 +3,7 @@
 use std::{error::Error, io, time::Duration};
 
 use nix::errno::Errno;
-use telegraft::tls::dial::HandshakeError;
+use telegraft_config::tls::dial::HandshakeError;
 use telegraft_proto::{
     MACHINE_METADATA,
     v1::{

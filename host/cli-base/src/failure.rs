@@ -4,7 +4,7 @@
 use std::{error::Error, fmt, iter::successors, process::ExitCode};
 
 use serde_json::{Value, json};
-use telegraft::settings::Mistakes;
+use telegraft_config::settings::Mistakes;
 use telegraft_ports::chain;
 use tonic::{Code, Status, TimeoutExpired};
 use tonic_types::StatusExt;
@@ -428,7 +428,7 @@ mod tests {
     #[test]
     fn configuration_mistakes_are_usage_errors_with_their_keys() {
         let mistakes =
-            Mistakes(vec![telegraft::settings::Mistake { key: "raft.tick".into(), message: "is odd".into() }]);
+            Mistakes(vec![telegraft_config::settings::Mistake { key: "raft.tick".into(), message: "is odd".into() }]);
         let failure = Failure::from(mistakes);
         assert_eq!(failure.kind, Kind::Usage);
         assert_eq!(failure.details["mistakes"][0]["key"], "raft.tick");

@@ -18,7 +18,7 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
-use telegraft::settings::{HostAddress, KEYS, Settings, Sources, load};
+use telegraft_config::settings::{HostAddress, KEYS, Settings, Sources, load};
 use telegraft_proto::v1::Role;
 
 use crate::{

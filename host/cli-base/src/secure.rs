@@ -9,7 +9,7 @@ use std::{
 
 use clap::Args;
 use rustls::{AlertDescription, CertificateError, ClientConfig};
-use telegraft::tls::{
+use telegraft_config::tls::{
     credentials,
     dial::{self, DialError, HandshakeError},
     pem::Pem,

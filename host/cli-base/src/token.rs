@@ -9,7 +9,7 @@ use std::{
     sync::{LazyLock, OnceLock},
 };
 
-use telegraft::settings::AccessSettings;
+use telegraft_config::settings::AccessSettings;
 use telegraft_ports::input;
 use tonic::{Request, metadata::AsciiMetadataValue};
 

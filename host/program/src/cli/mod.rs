@@ -17,7 +17,6 @@ mod webhook;
 use std::{ffi::OsString, future::Future, path::PathBuf, process::ExitCode, time::Duration};
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
-use telegraft::settings::parse_duration;
 use telegraft_cli_base::{
     connect::{self, Target, Timeout},
     failure::{Failure, Kind},
@@ -26,6 +25,7 @@ use telegraft_cli_base::{
     streams::{check_stdout, keep_stderr_for_json, stdout_error},
     token,
 };
+use telegraft_config::settings::parse_duration;
 use telegraft_wasm::CompilerProcess;
 
 use self::{
@@ -227,7 +227,7 @@ pub fn run() -> ExitCode {
     let output = Output::new(global.json);
     if output.json {
         keep_stderr_for_json();
-        telegraft::location::wait_quietly();
+        telegraft_backup::wait_quietly();
     }
     if command.has_target()
         && let Err(failure) = global.tls.apply().and_then(|()| token::load(global.token_file.as_deref()))
@@ -338,7 +338,7 @@ mod tests {
     fn every_setting_is_a_flag_of_serve() {
         let command = Cli::command();
         let serve = command.find_subcommand("serve").unwrap();
-        for key in telegraft::settings::KEYS {
+        for key in telegraft_config::settings::KEYS {
             let flag = key.flag();
             let argument = serve.get_arguments().find(|argument| argument.get_long() == Some(flag.as_str()));
             let help = argument.unwrap_or_else(|| panic!("serve has no --{flag}")).get_help().unwrap().to_string();

@@ -5,12 +5,10 @@ use std::{io::IsTerminal, path::PathBuf, sync::LazyLock};
 
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use serde_json::json;
-use telegraft::{
-    server::{RecentLines, stderr_for_log},
-    settings::{KEYS, Key, Loaded, LogFormat, Settings, Sources, TelemetrySettings, load},
-};
 use telegraft_cli_base::{failure::Failure, output::Output, streams::stderr_line};
+use telegraft_config::settings::{KEYS, Key, Loaded, LogFormat, Settings, Sources, TelemetrySettings, load};
 use telegraft_ports::chain;
+use telegraft_server::{RecentLines, stderr_for_log};
 use tracing_appender::non_blocking::WorkerGuard;
 use tracing_subscriber::{EnvFilter, fmt::writer::MakeWriterExt as _};
 
@@ -113,7 +111,7 @@ pub fn serve(args: &ServeArgs) -> Result<(), Failure> {
     }
     let loaded = args.settings.load()?;
     let _queue = start_log(&loaded.settings.telemetry)?;
-    telegraft::server::serve(loaded.settings)
+    telegraft_server::serve(loaded.settings)
         .map_err(|error| Failure::refused(format!("the host stopped: {}", chain(&*error))))
 }
 

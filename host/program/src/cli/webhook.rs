@@ -8,7 +8,6 @@ use std::{
 use clap::{Args, Subcommand, ValueEnum};
 use comfy_table::Cell;
 use serde_json::{Value, json};
-use telegraft::settings::{format_size, parse_duration, parse_size};
 use telegraft_cli_base::{
     connect::Target,
     failure::Failure,
@@ -16,6 +15,7 @@ use telegraft_cli_base::{
     operation::Operation,
     output::{Output, number},
 };
+use telegraft_config::settings::{format_size, parse_duration, parse_size};
 use telegraft_proto::v1::{ListWebhooks, NewWebhook, RemoveWebhook, UpdateWebhook, Webhook};
 
 /// For how long a secret still signs after its rotation, in seconds, unless `--overlap` is given.

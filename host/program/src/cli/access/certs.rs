@@ -10,17 +10,17 @@ use clap::{Args, Subcommand};
 use comfy_table::Cell;
 use rustls::pki_types::ServerName;
 use serde_json::{Value, json};
-use telegraft::{
+use telegraft_cli_base::{
+    cert_folder::{Authorities, CLIENTS, HOSTS, Holder, client_files, for_trying, open_authority, replace},
+    failure::Failure,
+    output::{Output, quoted},
+};
+use telegraft_config::{
     settings::parse_duration,
     tls::{
         authority::CA_LIFE,
         pem::{Pem, date},
     },
-};
-use telegraft_cli_base::{
-    cert_folder::{Authorities, CLIENTS, HOSTS, Holder, client_files, for_trying, open_authority, replace},
-    failure::Failure,
-    output::{Output, quoted},
 };
 
 /// Maximum length of a name (RFC 5280, `ub-common-name`).

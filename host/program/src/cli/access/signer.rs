@@ -12,7 +12,6 @@ use clap::{Args, Subcommand};
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use rustls::pki_types::{PrivatePkcs8KeyDer, SubjectPublicKeyInfoDer, pem::PemObject as _};
 use serde_json::json;
-use telegraft::signature::{KEY_BYTES, sign};
 use telegraft_cli_base::{
     connect::Target,
     failure::Failure,
@@ -20,6 +19,7 @@ use telegraft_cli_base::{
     output::{Output, quoted},
 };
 use telegraft_proto::v1::{AccessEntry, access_entry::Kind};
+use telegraft_server::signature::{KEY_BYTES, sign};
 
 use super::{done, list, print_list, remove, set};
 

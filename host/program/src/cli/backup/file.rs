@@ -9,7 +9,7 @@ use std::{
 use comfy_table::Cell;
 use indicatif::HumanBytes;
 use serde_json::json;
-use telegraft::location::{Content, Location, Reader};
+use telegraft_backup::{Content, Location, Reader};
 use telegraft_cli_base::{
     failure::Failure,
     files::{is_stream, not_read},

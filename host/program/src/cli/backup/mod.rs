@@ -24,7 +24,7 @@ use comfy_table::Cell;
 use futures::StreamExt as _;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
-use telegraft::location::Content;
+use telegraft_backup::Content;
 use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::Failure,

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use serde_json::{Value, json};
-use telegraft::location::{
+use telegraft_backup::{
     Location,
     names::{Archived, Kept, archive_in, end_of, segments_after},
 };

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, anyhow, ensure};
 use indicatif::{ProgressBar, ProgressStyle};
-use telegraft::location::names::{Archived, Kept, archive_in};
+use telegraft_backup::names::{Archived, Kept, archive_in};
 use telegraft_cli_base::{failure::Failure, streams::stderr_line};
 use telegraft_machine::{
     BadBackup, Segment, engine_name, inspect_backup, read_backup,

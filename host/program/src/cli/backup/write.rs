@@ -7,7 +7,7 @@ use std::{
 };
 
 use indicatif::{ProgressBar, ProgressStyle};
-use telegraft::location::Draft;
+use telegraft_backup::Draft;
 use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::Failure,

@@ -3,12 +3,12 @@
 use clap::Args;
 use comfy_table::Cell;
 use serde_json::{Value, json};
-use telegraft::server::recovery::{Found, Survivor};
 use telegraft_cli_base::{
     failure::Failure,
     output::{Output, number},
 };
 use telegraft_ports::chain;
+use telegraft_server::recovery::{Found, Survivor};
 
 use crate::cli::{machine::lifecycle::confirmed, serve::SettingArgs};
 

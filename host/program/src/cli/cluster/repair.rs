@@ -2,7 +2,6 @@
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use telegraft::server::recovery::OldData;
 use telegraft_cli_base::{
     cluster::hosts,
     connect::Target,
@@ -12,6 +11,7 @@ use telegraft_cli_base::{
 };
 use telegraft_ports::chain;
 use telegraft_proto::v1::{MachineStatus, RebuildMachine, change_host::Change};
+use telegraft_server::recovery::OldData;
 
 use super::carry_out;
 use crate::cli::{

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
-use telegraft::settings::{format_duration, format_size, parse_duration, parse_size};
 use telegraft_cli_base::{
     connect::Target,
     failure::Failure,
     operation::Operation,
     output::{Output, grouped},
 };
+use telegraft_config::settings::{format_duration, format_size, parse_duration, parse_size};
 use telegraft_proto::v1::{ConfigureEvents, EventSettings, GetEventSettings};
 
 use crate::cli::sql::printable;

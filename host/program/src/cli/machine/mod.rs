@@ -10,13 +10,13 @@ use std::str::FromStr;
 
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
-use telegraft::settings::{format_size, parse_size};
 use telegraft_cli_base::{
     connect::Target,
     failure::Failure,
     operation::Operation,
     output::{Output, grouped, number, short_digest, time},
 };
+use telegraft_config::settings::{format_size, parse_size};
 use telegraft_proto::v1::{
     DetailPart, GetDefaultLimits, GetHistory, GetLimits, HistoryEntry, Limits, MachineLimits, SetClusterLimits,
     SetMachineLimits, detail_part::Part,

@@ -1,7 +1,7 @@
 //! The compiler of the commands that look into a component without a cluster.
 
-use telegraft::settings::Settings;
 use telegraft_cli_base::failure::Failure;
+use telegraft_config::settings::Settings;
 use telegraft_ports::chain;
 use telegraft_wasm::{Compiler, CompilerOptions};
 

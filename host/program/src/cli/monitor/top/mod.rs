@@ -10,13 +10,13 @@ use std::{
 
 use clap::Args;
 use serde_json::json;
-use telegraft::settings::parse_duration;
 use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::Failure,
     output::Output,
     signals::StopSignals,
 };
+use telegraft_config::settings::parse_duration;
 use telegraft_proto::v1::{GetActivity, HostActivity};
 
 use self::{

@@ -1,0 +1,538 @@
+//! Where backups are: in a folder, or in a bucket of S3-compatible object storage, under the same names. A file gets its name
+//! there only when it is complete.
+
+#![forbid(unsafe_code)]
+
+mod bucket;
+pub mod names;
+mod patience;
+mod refused;
+
+use std::{
+    fs::{self, File},
+    io::{self, Read, Seek, SeekFrom, Write},
+    os::unix::fs::OpenOptionsExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use anyhow::{Context as _, bail};
+use bytes::{Bytes, BytesMut};
+use telegraft_machine::free_bytes;
+use tokio::{
+    io::{AsyncReadExt as _, AsyncSeekExt as _, Take},
+    runtime::Handle,
+    sync::Mutex,
+    task::spawn_blocking,
+    time::{Instant, sleep_until, timeout},
+};
+
+use self::bucket::{Bucket, Object, PART_BYTES, Upload};
+pub use self::{bucket::Listed, patience::wait_quietly};
+
+/// How much of a file a [`Reader`] gets at a time, in bytes.
+const READ_BYTES: usize = 256 << 10;
+/// Minimum time between two writes of a draft's object. Some stores allow only one write a second to a key.
+const MARK_INTERVAL: Duration = Duration::from_secs(1);
+/// Time limit for removing a draft. A store that has failed for minutes must not delay the report of that for as long again.
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A place for backups.
+#[derive(Clone, Debug)]
+pub enum Location {
+    /// A folder.
+    Folder(PathBuf),
+    /// A bucket, or what is below a prefix in it.
+    Bucket(Bucket),
+}
+
+/// What follows `s3://`, if this is the URL of a bucket.
+fn url(place: &Path) -> anyhow::Result<Option<&str>> {
+    match place.to_str().and_then(|text| text.split_once("://")) {
+        None => Ok(None),
+        Some(("s3", rest)) => Ok(Some(rest)),
+        // The text may contain a password, so no message repeats it.
+        Some(_) => bail!("must be a folder, or a URL of the form s3://BUCKET/PREFIX"),
+    }
+}
+
+impl Location {
+    /// The location that the setting `backups.folder` names; `None` if that is empty.
+    ///
+    /// # Errors
+    ///
+    /// If it names a bucket that cannot be used with this environment.
+    pub fn of_backups(folder: &Path) -> anyhow::Result<Option<Self>> {
+        (!folder.as_os_str().is_empty()).then(|| Self::open(folder).context("the setting backups.folder")).transpose()
+    }
+
+    /// Checks the form of a location, without using it.
+    ///
+    /// # Errors
+    ///
+    /// Says what the text must be.
+    pub fn check(place: &Path) -> anyhow::Result<()> {
+        url(place)?.map_or(Ok(()), |rest| bucket::parse(rest).map(drop))
+    }
+
+    /// A folder, or a bucket if `place` is a URL such as `s3://BUCKET/PREFIX`. The environment has the bucket's credentials,
+    /// region and server, in the variables that AWS's programs use.
+    ///
+    /// # Errors
+    ///
+    /// If the URL or one of these variables is wrong, or credentials are missing. Sends no request.
+    pub fn open(place: &Path) -> anyhow::Result<Self> {
+        Ok(match url(place)? {
+            None => Self::Folder(place.to_owned()),
+            Some(rest) => Self::Bucket(Bucket::open(rest)?),
+        })
+    }
+
+    /// The location of a file, and the file's name in it.
+    ///
+    /// # Errors
+    ///
+    /// Like [`Location::open`], or if no file is named.
+    pub fn of_file(file: &Path) -> anyhow::Result<(Self, String)> {
+        let Some(rest) = url(file)? else {
+            let name = file.file_name().context("names no file")?.to_str().context("is not UTF-8")?;
+            return Ok((Self::Folder(file.parent().unwrap_or(Path::new("")).to_owned()), name.to_owned()));
+        };
+        let (bucket, name) = rest.rsplit_once('/').filter(|(_, name)| !name.is_empty()).context("names no file")?;
+        Ok((Self::Bucket(Bucket::open(bucket)?), name.to_owned()))
+    }
+
+    /// The location `name` within this one.
+    #[must_use]
+    pub fn within(&self, name: &str) -> Self {
+        match self {
+            Self::Folder(folder) => Self::Folder(folder.join(name)),
+            Self::Bucket(bucket) => Self::Bucket(bucket.within(name)),
+        }
+    }
+
+    /// Creates the location within an existing one, if it is missing.
+    ///
+    /// # Errors
+    ///
+    /// If a folder cannot be created.
+    pub async fn create(&self) -> anyhow::Result<()> {
+        let Self::Folder(folder) = self else { return Ok(()) };
+        match tokio::fs::create_dir(folder).await {
+            Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
+                Err(error).with_context(|| format!("cannot create {}", folder.display()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The files in the location.
+    ///
+    /// # Errors
+    ///
+    /// If they cannot be listed.
+    pub async fn list(&self) -> anyhow::Result<Vec<Listed>> {
+        match self {
+            Self::Folder(folder) => list_folder(folder.clone(), String::new()).await,
+            Self::Bucket(bucket) => bucket.list().await,
+        }
+    }
+
+    /// The files whose names sort after `name`, in a location that has no others within it. It may be missing.
+    ///
+    /// # Errors
+    ///
+    /// If they cannot be listed.
+    pub async fn list_after(&self, name: &str) -> anyhow::Result<Vec<Listed>> {
+        match self {
+            Self::Bucket(bucket) => bucket.list_after(name).await,
+            Self::Folder(folder) if matches!(tokio::fs::try_exists(folder).await, Ok(false)) => Ok(Vec::new()),
+            Self::Folder(folder) => list_folder(folder.clone(), name.to_owned()).await,
+        }
+    }
+
+    /// Removes a file. It may be missing.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be removed.
+    pub async fn remove(&self, name: &str) -> anyhow::Result<()> {
+        let path = match self {
+            Self::Folder(folder) => folder.join(name),
+            Self::Bucket(bucket) => return bucket.remove(name).await,
+        };
+        match tokio::fs::remove_file(&path).await {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                Err(error).with_context(|| format!("cannot remove {}", path.display()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Removes what is left of a [`Draft`] with this name, whose writer has ended.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be removed.
+    pub async fn discard(&self, draft: &str) -> anyhow::Result<()> {
+        match self {
+            Self::Folder(_) => self.remove(draft).await,
+            Self::Bucket(bucket) => bucket.discard(draft).await,
+        }
+    }
+
+    /// Begins to write a file, which others see under the name `draft` until it is complete. For a bucket, it is written to
+    /// the disk of the folder `scratch` first, and leaves `left` bytes there free.
+    ///
+    /// # Errors
+    ///
+    /// If the location or the folder cannot be written.
+    pub async fn begin(&self, draft: &str, scratch: (&Path, u64)) -> anyhow::Result<Draft> {
+        let draft = self.begin_unseen(draft, scratch).await?;
+        if matches!(self, Self::Bucket(_)) {
+            draft.refresh().await?;
+        }
+        Ok(draft)
+    }
+
+    /// Like [`Location::begin`], for a file that others need not wait for. In a bucket, a small one then takes one request.
+    ///
+    /// # Errors
+    ///
+    /// If the location or the folder cannot be written.
+    pub async fn begin_unseen(&self, draft: &str, (scratch, left): (&Path, u64)) -> anyhow::Result<Draft> {
+        let (file, reserve) = match self {
+            Self::Folder(folder) => {
+                let path = folder.join(draft);
+                // The folder may be on a server that does not answer.
+                let open = move || {
+                    // A backup has all data of its machine, so only its owner may read it.
+                    let opened =
+                        File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(&path);
+                    opened.with_context(|| format!("cannot write {}", path.display()))
+                };
+                (spawn_blocking(open).await??, None)
+            }
+            Self::Bucket(_) => {
+                // It has no name, so the system removes it when this process ends.
+                let folder = scratch.to_owned();
+                let file = spawn_blocking(move || tempfile::tempfile_in(folder)).await?;
+                let file = file.with_context(|| format!("cannot write a file in {}", scratch.display()))?;
+                (file, Some((scratch.to_owned(), left)))
+            }
+        };
+        Ok(Draft { location: self.clone(), name: draft.to_owned(), file, reserve, shown: Mutex::new(Shown::NotYet) })
+    }
+
+    /// Opens a file for reading.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be read.
+    pub async fn read(&self, name: &str) -> anyhow::Result<Content> {
+        Ok(match self {
+            Self::Folder(folder) => {
+                let path = folder.join(name);
+                let file = tokio::fs::File::open(&path).await;
+                let file = file.with_context(|| format!("cannot read {}", path.display()))?;
+                Content { bytes: file.metadata().await?.len(), source: Source::File(file.take(u64::MAX)) }
+            }
+            Self::Bucket(bucket) => {
+                let object = bucket.read(name).await?;
+                Content { bytes: object.bytes(), source: Source::Object(object) }
+            }
+        })
+    }
+}
+
+/// The files in a folder whose names sort after `after`.
+async fn list_folder(folder: PathBuf, after: String) -> anyhow::Result<Vec<Listed>> {
+    let list = move || {
+        let listed = |entry: fs::DirEntry| {
+            let name = entry.file_name().into_string().ok().filter(|name| *name > after)?;
+            match entry.metadata().and_then(|file| file.modified()) {
+                // Another host has removed it now.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+                modified => Some(modified.map(|modified| Listed { name, modified })),
+            }
+        };
+        let entries = fs::read_dir(&folder).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+        let all: io::Result<Vec<_>> = entries.and_then(|entries| entries.into_iter().filter_map(listed).collect());
+        all.with_context(|| format!("cannot list {}", folder.display()))
+    };
+    spawn_blocking(list).await?
+}
+
+/// A file that is being written. Call [`Draft::discard`] if it does not become complete.
+#[derive(Debug)]
+pub struct Draft {
+    location: Location,
+    name: String,
+    file: File,
+    /// A folder on the file's disk, and the free space that must remain there.
+    reserve: Option<(PathBuf, u64)>,
+    /// Locked while it is being written to a bucket.
+    shown: Mutex<Shown>,
+}
+
+/// What others see of a draft in a bucket.
+#[derive(Debug)]
+enum Shown {
+    NotYet,
+    /// Its upload, and when that was last written.
+    As(Upload, Instant),
+    NoLonger,
+}
+
+impl Draft {
+    /// The file on the local disk.
+    pub fn file(&self) -> &File {
+        &self.file
+    }
+
+    /// What was written, from its beginning.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read.
+    pub fn written(&self) -> io::Result<File> {
+        let mut file = self.file.try_clone()?;
+        file.rewind()?;
+        Ok(file)
+    }
+
+    /// Checks that the file may grow by this many bytes.
+    ///
+    /// # Errors
+    ///
+    /// If too little disk space would remain.
+    fn check_space(&self, bytes: usize) -> io::Result<()> {
+        let Some((folder, left)) = &self.reserve else { return Ok(()) };
+        let (free, needed) = (free_bytes(folder)?, left.saturating_add(bytes as u64));
+        if free >= needed {
+            return Ok(());
+        }
+        let (free, left) = (free >> 20, left >> 20);
+        let why =
+            format!("{} has {free} MiB of free disk space, of which {left} MiB must remain free", folder.display());
+        Err(io::Error::new(io::ErrorKind::StorageFull, why))
+    }
+
+    /// Shows others that the file is still being written, by a new time of modification.
+    ///
+    /// # Errors
+    ///
+    /// If the location cannot be written.
+    pub async fn refresh(&self) -> anyhow::Result<()> {
+        match &self.location {
+            Location::Folder(_) => {
+                let file = self.file.try_clone()?;
+                Ok(spawn_blocking(move || file.set_modified(SystemTime::now())).await??)
+            }
+            Location::Bucket(bucket) => self.show(bucket, None).await,
+        }
+    }
+
+    /// Writes the draft's object in a bucket, with the upload that has `begun`, or the same as before.
+    async fn show(&self, bucket: &Bucket, begun: Option<Upload>) -> anyhow::Result<()> {
+        let mut shown = self.shown.lock().await;
+        let before = match &*shown {
+            Shown::NotYet => bucket.discard(&self.name).await.map(|()| Upload::default())?,
+            Shown::As(upload, at) => {
+                sleep_until(*at + MARK_INTERVAL).await;
+                upload.clone()
+            }
+            Shown::NoLonger => return Ok(()),
+        };
+        let upload = begun.unwrap_or(before);
+        let marked = bucket.mark(&self.name, &upload).await;
+        *shown = Shown::As(upload, Instant::now());
+        marked
+    }
+
+    /// Makes the file durable, and gives it its name, at which it replaces another one. `sent` is called with the number of
+    /// bytes of each part that was sent to a bucket.
+    ///
+    /// # Errors
+    ///
+    /// If the location cannot be written.
+    pub async fn finish(&self, name: &str, sent: &(dyn Fn(u64) + Sync)) -> anyhow::Result<()> {
+        let (file, draft) = (self.file.try_clone()?, &self.name);
+        let bucket = match &self.location {
+            Location::Bucket(bucket) => bucket,
+            Location::Folder(folder) => {
+                let (folder, from, to) = (folder.clone(), folder.join(draft), folder.join(name));
+                let finish = move || {
+                    file.sync_all()?;
+                    fs::rename(from, &to).with_context(|| format!("cannot write {}", to.display()))?;
+                    let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { &folder };
+                    anyhow::Ok(File::open(folder)?.sync_all()?)
+                };
+                return spawn_blocking(finish).await?;
+            }
+        };
+        let bytes = file.metadata()?.len();
+        if bytes <= PART_BYTES {
+            bucket.send_whole(name, file).await?;
+            sent(bytes);
+        } else {
+            if matches!(*self.shown.lock().await, Shown::NotYet) {
+                self.show(bucket, None).await?;
+            }
+            let upload = bucket.begin(name).await?;
+            // If this process ends now, the next one finds the upload there, and aborts it.
+            self.show(bucket, Some(upload.clone())).await?;
+            bucket.send(&upload, file, sent).await?;
+        }
+        let shown = std::mem::replace(&mut *self.shown.lock().await, Shown::NoLonger);
+        match shown {
+            Shown::As(..) => bucket.remove(draft).await,
+            Shown::NotYet | Shown::NoLonger => Ok(()),
+        }
+    }
+
+    /// Closes the file on a thread that may block: that frees its space, or waits for a file server.
+    pub fn close(self: Arc<Self>) {
+        spawn_blocking(move || drop(self));
+    }
+
+    /// Removes the file. Failures are ignored: later, [`Location::discard`] removes what is left.
+    pub async fn discard(&self) {
+        let _ = timeout(DISCARD_TIMEOUT, self.location.discard(&self.name)).await;
+    }
+}
+
+/// Writes to the file, if its disk has the space.
+impl Write for &Draft {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.check_space(bytes.len())?;
+        (&self.file).write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The content of a file, from its beginning to its end.
+#[derive(Debug)]
+pub struct Content {
+    /// Size of the file.
+    pub bytes: u64,
+    source: Source,
+}
+
+#[derive(Debug)]
+enum Source {
+    File(Take<tokio::fs::File>),
+    Object(Object),
+}
+
+impl Content {
+    /// The next bytes, at most `max`; none at the end.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read.
+    pub async fn next(&mut self, max: usize) -> anyhow::Result<Bytes> {
+        match &mut self.source {
+            Source::File(file) => {
+                let mut part = BytesMut::with_capacity(max);
+                file.read_buf(&mut part).await?;
+                Ok(part.freeze())
+            }
+            Source::Object(object) => object.next(max).await,
+        }
+    }
+
+    /// The `bytes` bytes of the same file from `start` on. Only the newest section of a file may be read.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read there.
+    pub async fn section(&self, start: u64, bytes: u64) -> anyhow::Result<Self> {
+        let source = match &self.source {
+            Source::File(file) => {
+                let mut file = file.get_ref().try_clone().await?;
+                file.seek(SeekFrom::Start(start)).await.context("the backup must be a file, not a pipe")?;
+                Source::File(file.take(bytes))
+            }
+            Source::Object(object) => Source::Object(object.section(start, bytes)),
+        };
+        Ok(Self { bytes, source })
+    }
+
+    /// Passes over this many bytes of a whole file.
+    async fn skip(&mut self, bytes: i64) -> io::Result<()> {
+        match &mut self.source {
+            Source::File(file) => drop(file.get_mut().seek(SeekFrom::Current(bytes)).await?),
+            Source::Object(object) => object.skip(bytes.unsigned_abs()),
+        }
+        Ok(())
+    }
+
+    /// Reads the file on a thread that may block.
+    ///
+    /// # Errors
+    ///
+    /// If `read` panics.
+    pub async fn read<T: Send + 'static>(self, read: impl FnOnce(Reader) -> T + Send + 'static) -> anyhow::Result<T> {
+        let reader = Reader { content: self, part: Bytes::new(), position: 0, runtime: Handle::current() };
+        Ok(spawn_blocking(move || read(reader)).await?)
+    }
+}
+
+/// [`Content`] for code that blocks.
+#[derive(Debug)]
+pub struct Reader {
+    content: Content,
+    part: Bytes,
+    position: u64,
+    runtime: Handle,
+}
+
+impl Reader {
+    /// The next bytes, which remain to be read; none at the end.
+    ///
+    /// # Errors
+    ///
+    /// If the file cannot be read.
+    pub fn peek(&mut self) -> io::Result<&[u8]> {
+        if self.part.is_empty() {
+            let next = self.runtime.block_on(self.content.next(READ_BYTES));
+            // By this kind, readers tell a failure of the location from a damaged file.
+            self.part = next.map_err(|error| io::Error::new(io::ErrorKind::ConnectionAborted, error))?;
+        }
+        Ok(&self.part)
+    }
+
+    /// The open file, for [`Content::section`].
+    #[must_use]
+    pub fn into_content(self) -> Content {
+        self.content
+    }
+}
+
+impl Read for Reader {
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        let read = Read::read(&mut self.peek()?, to)?;
+        drop(self.part.split_to(read));
+        self.position = self.position.saturating_add(read as u64);
+        Ok(read)
+    }
+}
+
+/// Only moves forward.
+impl Seek for Reader {
+    fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
+        let SeekFrom::Current(bytes @ 0..) = to else { return Err(io::ErrorKind::Unsupported.into()) };
+        let here = self.part.split_to(self.part.len().min(usize::try_from(bytes).unwrap_or(usize::MAX)));
+        let rest = bytes - here.len() as i64;
+        if rest > 0 {
+            self.runtime.block_on(self.content.skip(rest))?;
+        }
+        self.position = self.position.saturating_add(bytes.unsigned_abs());
+        Ok(self.position)
+    }
+}

@@ -1,0 +1,221 @@
+//! Authentication: from a caller's token or certificate to its identity. Owns the form of tokens, and the files with the
+//! admin token and the keys for JWTs.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::{Arc, Weak},
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use anyhow::{Context as _, ensure};
+use arc_swap::ArcSwap;
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
+use sha2::{Digest as _, Sha256};
+use telegraft_config::settings::AccessSettings;
+use telegraft_directory::{ADMIN_ROLE, Access};
+use telegraft_ports::{chain, input};
+use telegraft_proto::internal::{AccessKind, Actor, Identity};
+
+use super::jwt::Keys;
+use crate::{
+    process::beat,
+    refusal::{Cause, Refusal},
+};
+
+/// The proof of an identity that comes from a client certificate.
+pub const CERTIFICATE_PROOF: &str = "certificate";
+/// The beginning of every token that a cluster creates, by which people and scanners for secrets recognize it.
+const TOKEN_PREFIX: &str = "tgt_";
+/// Minimum length of the admin token, in bytes. Nothing but its length keeps it from being guessed.
+const ADMIN_TOKEN_BYTES_MIN: usize = 24;
+/// Interval at which the files are read again.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Creates the text of a token, with 256 random bits.
+pub fn new_token() -> String {
+    format!("{TOKEN_PREFIX}{}", URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()))
+}
+
+/// What is kept of a token. Only hashes are compared, so the time of a comparison says nothing about a token.
+pub fn hash(token: &str) -> [u8; 32] {
+    Sha256::digest(token).into()
+}
+
+/// The current time, in microseconds since the Unix epoch.
+pub fn now_us() -> u64 {
+    u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros()).unwrap_or(u64::MAX)
+}
+
+/// What a caller presents. A token takes precedence, so that a gateway with a certificate can pass its users' tokens.
+#[derive(Clone, Default)]
+pub struct Credentials {
+    authorization: Option<HeaderValue>,
+    /// The common name of the connection's verified certificate.
+    certificate: Option<Arc<str>>,
+}
+
+impl Credentials {
+    /// The credentials of a call.
+    pub fn of(headers: &HeaderMap, certificate: Option<&Arc<str>>) -> Self {
+        Self { authorization: headers.get(AUTHORIZATION).cloned(), certificate: certificate.cloned() }
+    }
+
+    /// Whether the caller presents nothing.
+    pub fn is_empty(&self) -> bool {
+        self.authorization.is_none() && self.certificate.is_none()
+    }
+
+    /// The bearer token (RFC 6750, section 2.1).
+    fn token(&self) -> Option<&str> {
+        let (scheme, token) = self.authorization.as_ref()?.to_str().ok()?.split_once(' ')?;
+        scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
+    }
+
+    /// The hash of the token, if it looks like one that a cluster has created.
+    pub fn created_token(&self) -> Option<[u8; 32]> {
+        self.token().filter(|token| token.starts_with(TOKEN_PREFIX)).map(hash)
+    }
+}
+
+/// The content of a file that is read again while the host runs.
+struct Watched<T> {
+    path: PathBuf,
+    /// The setting that names the file.
+    key: &'static str,
+    parse: fn(&str) -> anyhow::Result<T>,
+    /// The file's text, and what it says.
+    current: ArcSwap<(String, T)>,
+}
+
+impl<T: Send + Sync + 'static> Watched<T> {
+    /// Reads the file, and starts a task that reads it again. `None` if no file is set.
+    fn start(
+        path: &Path,
+        key: &'static str,
+        parse: fn(&str) -> anyhow::Result<T>,
+    ) -> anyhow::Result<Option<Arc<Self>>> {
+        if path.as_os_str().is_empty() {
+            return Ok(None);
+        }
+        let read = input::text(path).map_err(anyhow::Error::from).and_then(|text| Ok((parse(&text)?, text)));
+        let (content, text) = read.with_context(|| format!("cannot use {} ({key})", path.display()))?;
+        let watched =
+            Arc::new(Self { path: path.to_owned(), key, parse, current: ArcSwap::from_pointee((text, content)) });
+        tokio::spawn(Self::follow(Arc::downgrade(&watched)));
+        Ok(Some(watched))
+    }
+
+    async fn follow(watched: Weak<Self>) {
+        let mut reported = None;
+        loop {
+            beat::wait(RELOAD_INTERVAL).await;
+            let Some(watched) = watched.upgrade() else { return };
+            let failed = watched.reload().await.err().map(|error| chain(&*error));
+            if let Some(error) = &failed
+                && failed != reported
+            {
+                tracing::error!(setting = watched.key, error, "cannot use the file; its earlier content stays valid");
+            }
+            reported = failed;
+        }
+    }
+
+    async fn reload(&self) -> anyhow::Result<()> {
+        let text = input::decode(&tokio::fs::read(&self.path).await?)?;
+        if text != self.current.load().0 {
+            let content = (self.parse)(&text)?;
+            self.current.store(Arc::new((text, content)));
+            tracing::info!(setting = self.key, "the file has changed, and was read again");
+        }
+        Ok(())
+    }
+}
+
+fn admin_token_hash(text: &str) -> anyhow::Result<[u8; 32]> {
+    let token = text.trim();
+    ensure!(
+        token.len() >= ADMIN_TOKEN_BYTES_MIN && token.bytes().all(|byte| byte.is_ascii_graphic()),
+        "it must have one word of at least {ADMIN_TOKEN_BYTES_MIN} ASCII characters, such as `openssl rand -hex 32` prints"
+    );
+    Ok(hash(token))
+}
+
+/// Finds out who callers are.
+pub struct Authenticator {
+    /// The host's settings of access control.
+    pub settings: AccessSettings,
+    admin_token: Option<Arc<Watched<[u8; 32]>>>,
+    jwt_keys: Option<Arc<Watched<Keys>>>,
+}
+
+impl Authenticator {
+    /// Reads the files that the settings name, and follows their changes. Must be called within the runtime.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file cannot be read or has the wrong content.
+    pub fn start(settings: &AccessSettings) -> anyhow::Result<Arc<Self>> {
+        Ok(Arc::new(Self {
+            settings: settings.clone(),
+            admin_token: Watched::start(&settings.admin_token_file, "access.admin_token_file", admin_token_hash)?,
+            jwt_keys: Watched::start(&settings.jwt_keys_file, "access.jwt_keys_file", Keys::parse)?,
+        }))
+    }
+
+    /// The identity that credentials prove, according to the directory's `records`. `None` for an anonymous caller.
+    ///
+    /// # Errors
+    ///
+    /// Refuses a token that is unknown, revoked or expired. Its holder is never taken for an anonymous caller.
+    pub fn identify(&self, credentials: &Credentials, records: &Access) -> Result<Option<Arc<Identity>>, Refusal> {
+        let refuse = |message: &str| Refusal::new(Cause::Unauthenticated, message);
+        if let Some(token) = credentials.token()
+            && let Some(identity) = self.identify_token(token, records).map_err(|why| refuse(&why))?
+        {
+            let has_expired = identity.expires_us != 0 && identity.expires_us <= now_us();
+            return if has_expired { Err(refuse("the token has expired: get a new one")) } else { Ok(Some(identity)) };
+        }
+        // An open host ignores credentials that are meant for others, such as a proxy.
+        if credentials.authorization.is_some() && self.settings.required {
+            let is_bearer = credentials.token().is_some();
+            return Err(refuse(if is_bearer {
+                "this host does not know the token"
+            } else {
+                "the metadata `authorization` must be `Bearer TOKEN`"
+            }));
+        }
+        Ok(credentials.certificate.as_deref().map(|name| {
+            let granted = records.get(AccessKind::Certificate, name).map(|record| record.grants.clone());
+            let is_admin = self.settings.admin_certificates.iter().any(|admin| admin == name);
+            let grants = granted.into_iter().flatten().chain(is_admin.then(|| ADMIN_ROLE.to_owned())).collect();
+            identity(name, CERTIFICATE_PROOF, grants, 0)
+        }))
+    }
+
+    /// Whether [`Self::identify`] would have to verify a signature, which takes up to a millisecond.
+    pub fn must_verify(&self, credentials: &Credentials) -> bool {
+        let (Some(keys), Some(token)) = (&self.jwt_keys, credentials.token()) else { return false };
+        token.contains('.') && !keys.current.load().1.knows(&hash(token))
+    }
+
+    /// `None` if the token is of no kind that this host accepts.
+    fn identify_token(&self, token: &str, records: &Access) -> Result<Option<Arc<Identity>>, String> {
+        let hash = hash(token);
+        if self.admin_token.as_ref().is_some_and(|admin| admin.current.load().1 == hash) {
+            return Ok(Some(identity(ADMIN_ROLE, "admin-token", vec![ADMIN_ROLE.to_owned()], 0)));
+        }
+        if token.starts_with(TOKEN_PREFIX) {
+            let record = records.token(&hash).ok_or("the token was revoked, or belongs to another cluster")?;
+            return Ok(Some(identity(&record.name, "token", record.grants.clone(), record.expires_us)));
+        }
+        let Some(keys) = self.jwt_keys.as_ref().filter(|_| token.contains('.')) else { return Ok(None) };
+        let identity = keys.current.load().1.identify(token, hash, &self.settings);
+        identity.map(Some).map_err(|why| format!("the JWT is not accepted: {why}"))
+    }
+}
+
+fn identity(principal: &str, proof: &str, grants: Vec<String>, expires_us: u64) -> Arc<Identity> {
+    let actor = Actor { principal: principal.to_owned(), proof: proof.to_owned(), address: String::new() };
+    Arc::new(Identity { actor: Some(actor), grants, claims: Vec::new(), expires_us })
+}

@@ -1,0 +1,199 @@
+//! The bounds that protect a host from clients and peers (docs/operating/overload.md). Owns their names, and counts what each has
+//! refused.
+
+use std::{
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use telegraft_config::settings::OverloadSettings;
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use crate::refusal::{Cause, Refusal};
+
+/// Pause between two log lines about one bound.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// Bytes of a request or a reply for which a client gets one more second.
+const BYTES_PER_SECOND_MIN: u64 = 64 << 10;
+/// Pause after which a client may try an upload again.
+const UPLOAD_PAUSE: Duration = Duration::from_secs(1);
+/// Maximum number of calls that read a machine's history, limits, modules or alarms at once. Each takes one of the runtime's
+/// threads for blocking work, and without a free one the I/O threads would wait too.
+const INSPECTIONS_MAX: usize = 16;
+/// How long such a call waits for its turn.
+const INSPECTION_PATIENCE: Duration = Duration::from_secs(2);
+
+/// A reason to refuse a call, a connection or a peer's message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Bound {
+    /// `overload.memory_max`, or a connection's fair share of it.
+    Memory,
+    /// `overload.connection_memory_max`.
+    ConnectionMemory,
+    /// `overload.queue_time_max`, or the call's own deadline.
+    QueueTime,
+    /// `requests.pending_max`, or the length of another queue.
+    QueueLength,
+    /// `overload.metadata_bytes_max`.
+    Metadata,
+    /// `overload.uploads_max`.
+    Uploads,
+    /// The number of calls that read a machine's history, limits, modules or alarms.
+    Inspections,
+    /// `overload.transfer_time`, for a request.
+    SlowRequest,
+    /// `overload.transfer_time`, for a reply.
+    UnreadReply,
+    /// A new connection has not begun its protocol in time.
+    Handshake,
+    /// The number of connections for monitoring.
+    Monitoring,
+    /// A peer's message has a term that no elections can have reached.
+    PeerTerm,
+    /// A peer's snapshot is not a state that this host can continue from.
+    PeerSnapshot,
+    /// A peer's command is of a kind or a size that hosts do not forward.
+    PeerCommand,
+    /// A peer's message is larger than any that hosts send.
+    PeerMessage,
+    /// `events.subscribers_max`, `events.topics_max`, or the part of `events.memory_max` for topics.
+    Subscribers,
+    /// `events.slow_time`.
+    SlowSubscriber,
+}
+
+/// All bounds, with their names in metrics.
+const NAMES: [(Bound, &str); 17] = [
+    (Bound::Memory, "memory"),
+    (Bound::ConnectionMemory, "connection_memory"),
+    (Bound::QueueTime, "queue_time"),
+    (Bound::QueueLength, "queue_length"),
+    (Bound::Metadata, "metadata"),
+    (Bound::Uploads, "uploads"),
+    (Bound::Inspections, "inspections"),
+    (Bound::SlowRequest, "slow_request"),
+    (Bound::UnreadReply, "unread_reply"),
+    (Bound::Handshake, "handshake"),
+    (Bound::Monitoring, "monitoring"),
+    (Bound::PeerTerm, "peer_term"),
+    (Bound::PeerSnapshot, "peer_snapshot"),
+    (Bound::PeerCommand, "peer_command"),
+    (Bound::PeerMessage, "peer_message"),
+    (Bound::Subscribers, "subscribers"),
+    (Bound::SlowSubscriber, "slow_subscriber"),
+];
+
+/// The refusals of one bound.
+#[derive(Default)]
+struct Refusals {
+    count: AtomicU64,
+    logged: Mutex<Option<Instant>>,
+}
+
+/// The bounds of one host.
+pub struct Bounds {
+    /// Their settings.
+    pub settings: OverloadSettings,
+    /// Size of all requests and replies that wait, in bytes. Only `memory` changes it.
+    pub(super) waiting: AtomicU64,
+    /// Number of calls that have taken the last stream of their connection. Only `memory` changes it.
+    pub(super) streams_full: AtomicU64,
+    uploads: Semaphore,
+    inspections: Semaphore,
+    refusals: [Refusals; NAMES.len()],
+}
+
+impl Bounds {
+    /// Creates the bounds of a host on which nothing waits.
+    pub fn new(settings: OverloadSettings) -> Arc<Self> {
+        let (uploads, inspections) = (Semaphore::new(settings.uploads_max), Semaphore::new(INSPECTIONS_MAX));
+        let (waiting, streams_full, refusals) = Default::default();
+        Arc::new(Self { settings, waiting, streams_full, uploads, inspections, refusals })
+    }
+
+    /// Size of all requests and replies that wait, in bytes.
+    pub fn waiting_bytes(&self) -> u64 {
+        self.waiting.load(Relaxed)
+    }
+
+    /// How often a client's connection has reached `overload.streams_max`. The transport does not tell what it refuses then.
+    pub fn streams_full(&self) -> u64 {
+        self.streams_full.load(Relaxed)
+    }
+
+    /// Number of modules and backups that are being received.
+    pub fn uploads(&self) -> usize {
+        self.settings.uploads_max - self.uploads.available_permits()
+    }
+
+    /// The name of each bound, and the number of its refusals since the start.
+    pub fn refusals(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        NAMES.iter().map(|(bound, name)| (*name, self.refusals[*bound as usize].count.load(Relaxed)))
+    }
+
+    /// Counts a refusal, and logs it unless the same bound was logged a moment ago.
+    pub fn count(&self, bound: Bound, why: &str) {
+        let Refusals { count, logged } = &self.refusals[bound as usize];
+        let refused = count.fetch_add(1, Relaxed) + 1;
+        let mut logged = logged.lock().unwrap_or_else(PoisonError::into_inner);
+        if logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+            *logged = Some(Instant::now());
+            drop(logged);
+            tracing::warn!(bound = NAMES[bound as usize].1, refused, "{why}");
+        }
+    }
+
+    /// Counts the refusal of a call, and creates it.
+    pub fn refuse(&self, bound: Bound, cause: Cause, message: String) -> Refusal {
+        self.count(bound, &message);
+        Refusal::new(cause, message)
+    }
+
+    /// Lets an upload begin. It counts until the permit is dropped.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the client.
+    pub fn begin_upload(&self) -> Result<SemaphorePermit<'_>, Refusal> {
+        self.uploads.try_acquire().map_err(|_| {
+            let message = format!(
+                "this host already receives {} modules or backups (overload.uploads_max): try again later",
+                self.settings.uploads_max
+            );
+            self.refuse(Bound::Uploads, Cause::Overloaded, message).with_retry_after(UPLOAD_PAUSE)
+        })
+    }
+
+    /// Lets a call read a machine's history, limits, modules or alarms. It counts until the permit is dropped.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the client.
+    pub async fn begin_inspection(&self) -> Result<SemaphorePermit<'_>, Refusal> {
+        let turn = tokio::time::timeout(INSPECTION_PATIENCE, self.inspections.acquire()).await;
+        turn.ok().and_then(Result::ok).ok_or_else(|| {
+            let message = format!(
+                "this host already reads histories, limits, modules or alarms for {INSPECTIONS_MAX} calls: try again later"
+            );
+            self.refuse(Bound::Inspections, Cause::Overloaded, message).with_retry_after(INSPECTION_PATIENCE)
+        })
+    }
+
+    /// The time that a client has to send or to read so many bytes.
+    pub fn transfer_time(&self, bytes: u64) -> Duration {
+        self.settings.transfer_time + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_bound_is_at_its_own_position() {
+        assert!(NAMES.iter().enumerate().all(|(position, (bound, _))| *bound as usize == position));
+    }
+}

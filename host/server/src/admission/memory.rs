@@ -1,0 +1,302 @@
+//! The memory of requests and replies that wait, counted by connection. Owns how connections share it.
+//!
+//! A connection that holds little is *light*, and may use all of the host's memory. The others use three quarters of it, and
+//! each gets more only while it holds less than is still free of those. So `n` connections that take all they can settle at
+//! `1 / (n + 1)` each, and no list of connections is needed (Choudhury and Hahne, "Dynamic Queue Length Thresholds for
+//! Shared-Memory Packet Switches", 1998).
+
+use std::{
+    any::Any,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{
+            AtomicBool, AtomicU64,
+            Ordering::{Acquire, Relaxed, Release},
+        },
+    },
+    task::Context,
+};
+
+use futures::task::AtomicWaker;
+use telegraft_config::settings::format_size;
+
+use super::bounds::{Bound, Bounds};
+use crate::refusal::{Cause, Refusal};
+
+/// Bytes with which a call counts in addition to its messages: its task, its timers and its HTTP/2 stream.
+pub const CALL_BYTES: u64 = 4 << 10;
+/// Size of a request or a reply that [`CALL_BYTES`] covers, in bytes.
+pub const COVERED_BYTES: u64 = 1 << 10;
+/// Bytes up to which a connection is light: about 30 small calls.
+const LIGHT_BYTES_MAX: u64 = 128 << 10;
+
+/// How much a connection holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Weight {
+    /// A few small calls. They are the last to be refused.
+    Light,
+    /// More than that.
+    Heavy,
+}
+
+/// Refusals that a connection gets again without further work. Only the API knows their form.
+pub type Refusals = Arc<dyn Any + Send + Sync>;
+
+/// What one connection holds.
+pub struct Account {
+    bounds: Arc<Bounds>,
+    is_peer: bool,
+    held: AtomicU64,
+    /// Number of calls under way.
+    calls: AtomicU64,
+    refusals: Mutex<Option<Refusals>>,
+    /// Whether there are `refusals`, so that the usual call takes no lock.
+    has_refusals: AtomicBool,
+    /// Whether one of them was repeated since the socket was last read.
+    was_refused: AtomicBool,
+    is_closed: AtomicBool,
+    /// The task that reads and writes the socket.
+    socket: AtomicWaker,
+}
+
+impl Account {
+    /// Creates the account of a new connection. That of a peer carries the calls of many clients, so it has only the bound of
+    /// the host, and is never closed.
+    pub fn new(bounds: Arc<Bounds>, is_peer: bool) -> Arc<Self> {
+        let (held, calls, refusals, has_refusals, was_refused, is_closed, socket) = Default::default();
+        Arc::new(Self { bounds, is_peer, held, calls, refusals, has_refusals, was_refused, is_closed, socket })
+    }
+
+    /// An empty account of the same kind, for a call that is not to count with the others of this connection.
+    pub fn apart(&self) -> Arc<Self> {
+        Self::new(self.bounds.clone(), self.is_peer)
+    }
+
+    /// The bounds of the host.
+    pub fn bounds(&self) -> &Bounds {
+        &self.bounds
+    }
+
+    /// Whether the connection comes from another host.
+    pub fn is_peer(&self) -> bool {
+        self.is_peer
+    }
+
+    /// How much the connection holds now.
+    pub fn weight(&self) -> Weight {
+        if self.held.load(Relaxed) <= LIGHT_BYTES_MAX { Weight::Light } else { Weight::Heavy }
+    }
+
+    /// Counts `bytes` until the charge is dropped.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the client if there is no room.
+    pub fn charge(self: &Arc<Self>, bytes: u64) -> Result<Charge, Refusal> {
+        self.take(bytes)?;
+        Ok(Charge { account: self.clone(), bytes: AtomicU64::new(bytes), is_call: false })
+    }
+
+    /// Like [`Self::charge`], for a call that has a stream of the connection.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the client if there is no room.
+    pub fn call(self: &Arc<Self>, bytes: u64) -> Result<Charge, Refusal> {
+        let mut charge = self.charge(bytes)?;
+        charge.is_call = true;
+        if self.calls.fetch_add(1, Relaxed) + 1 >= self.bounds.settings.streams_max && !self.is_peer {
+            self.bounds.streams_full.fetch_add(1, Relaxed);
+        }
+        Ok(charge)
+    }
+
+    /// The refusals that the connection keeps.
+    pub fn refusals(&self) -> Option<Refusals> {
+        self.has_refusals.load(Relaxed).then(|| self.refusals.lock().unwrap_or_else(PoisonError::into_inner).clone())?
+    }
+
+    /// Replaces the refusals that the connection keeps.
+    pub fn keep_refusals(&self, refusals: Option<Refusals>) {
+        let mut kept = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        self.has_refusals.store(refusals.is_some(), Relaxed);
+        *kept = refusals;
+    }
+
+    /// Tells the task that reads the socket that a refusal was repeated.
+    pub fn note_refusal(&self) {
+        self.was_refused.store(true, Relaxed);
+    }
+
+    /// Whether a refusal was repeated since the last call of this function.
+    pub fn take_refusal(&self) -> bool {
+        self.was_refused.load(Relaxed) && self.was_refused.swap(false, Relaxed)
+    }
+
+    /// A charge of no bytes, which can grow.
+    pub fn empty_charge(self: &Arc<Self>) -> Charge {
+        Charge { account: self.clone(), bytes: AtomicU64::new(0), is_call: false }
+    }
+
+    /// Closes a client's connection, which frees the replies that only the transport can free.
+    pub fn close(&self, bound: Bound, why: &str) {
+        if !self.is_peer && !self.is_closed.swap(true, Release) {
+            self.bounds.count(bound, why);
+            self.socket.wake();
+        }
+    }
+
+    /// Whether the connection must end. If not, the task is woken when it must.
+    pub fn poll_closed(&self, context: &Context<'_>) -> bool {
+        self.socket.register(context.waker());
+        self.is_closed.load(Acquire)
+    }
+
+    /// Adds bytes. Returns what this connection holds with them, and what the host held without them.
+    fn add(&self, bytes: u64) -> (u64, u64) {
+        (self.held.fetch_add(bytes, Relaxed) + bytes, self.bounds.waiting.fetch_add(bytes, Relaxed))
+    }
+
+    fn release(&self, bytes: u64) {
+        if bytes > 0 {
+            self.held.fetch_sub(bytes, Relaxed);
+            self.bounds.waiting.fetch_sub(bytes, Relaxed);
+        }
+    }
+
+    fn take(&self, bytes: u64) -> Result<(), Refusal> {
+        let (held, before) = self.add(bytes);
+        let (max, own_max) = (self.bounds.settings.memory_max, self.bounds.settings.connection_memory_max);
+        let is_over_own = held > own_max && !self.is_peer;
+        let has_room =
+            if held <= LIGHT_BYTES_MAX { before + bytes <= max } else { !is_over_own && before + held <= max / 4 * 3 };
+        if has_room {
+            return Ok(());
+        }
+        self.release(bytes);
+        let (bound, whose, key, max) = match is_over_own {
+            true => (Bound::ConnectionMemory, "connection", "connection_memory_max", own_max),
+            false => (Bound::Memory, "host", "memory_max", max),
+        };
+        let message = format!(
+            "too many requests and replies wait on this {whose} (overload.{key}, {}): read the replies, send fewer calls at \
+             once, and try again later",
+            format_size(max)
+        );
+        Err(self.bounds.refuse(bound, Cause::Overloaded, message))
+    }
+}
+
+/// Bytes that count for a connection until this is dropped.
+pub struct Charge {
+    account: Arc<Account>,
+    bytes: AtomicU64,
+    /// Whether it also counts as one of the connection's calls.
+    is_call: bool,
+}
+
+impl Charge {
+    /// The connection's account.
+    pub fn account(&self) -> &Arc<Account> {
+        &self.account
+    }
+
+    /// Number of bytes that are counted.
+    pub fn bytes(&self) -> u64 {
+        self.bytes.load(Relaxed)
+    }
+
+    /// Counts more bytes.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the client if there is no room.
+    pub fn grow(&self, bytes: u64) -> Result<(), Refusal> {
+        self.account.take(bytes)?;
+        self.bytes.fetch_add(bytes, Relaxed);
+        Ok(())
+    }
+
+    /// Counts more bytes that cannot be refused, such as those of a refusal. Closes the connection if its client lets so many
+    /// of them wait that it is far above its bound, or the host above its own.
+    pub fn force(&self, bytes: u64) {
+        let (held, before) = self.account.add(bytes);
+        self.bytes.fetch_add(bytes, Relaxed);
+        let settings = &self.account.bounds.settings;
+        if held > settings.connection_memory_max / 4 * 5 || (held > LIGHT_BYTES_MAX && before > settings.memory_max) {
+            let why = "a connection was closed: its client sends calls, and lets too many of their replies wait";
+            self.account.close(Bound::UnreadReply, why);
+        }
+    }
+
+    /// Counts fewer bytes, or none if there are not so many.
+    pub fn shrink(&self, bytes: u64) {
+        let (Ok(had) | Err(had)) = self.bytes.fetch_update(Relaxed, Relaxed, |had| Some(had.saturating_sub(bytes)));
+        self.account.release(had.min(bytes));
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.account.release(*self.bytes.get_mut());
+        if self.is_call {
+            self.account.calls.fetch_sub(1, Relaxed);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use telegraft_config::settings::OverloadSettings;
+
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn bounds() -> Arc<Bounds> {
+        Bounds::new(OverloadSettings { memory_max: 128 * MIB, connection_memory_max: 40 * MIB, ..Default::default() })
+    }
+
+    #[test]
+    fn connections_that_take_all_they_can_get_equal_shares() {
+        for (connections, share) in [(1, 40), (3, 24), (7, 12)] {
+            let bounds = bounds();
+            let charges: Vec<_> =
+                (0..connections).map(|_| Account::new(bounds.clone(), false).empty_charge()).collect();
+            while charges.iter().filter(|charge| charge.grow(MIB).is_ok()).count() > 0 {}
+            assert!(charges.iter().all(|charge| charge.bytes() == share * MIB), "{connections}");
+            drop(charges);
+            assert_eq!(bounds.waiting_bytes(), 0);
+        }
+    }
+
+    #[test]
+    fn light_connections_have_room_after_any_number_of_heavy_ones() {
+        let bounds = bounds();
+        let fill = |bytes| {
+            let charge = Account::new(bounds.clone(), false).charge(bytes).ok()?;
+            while bytes > LIGHT_BYTES_MAX && charge.grow(bytes).is_ok() {}
+            Some(charge)
+        };
+        let _heavy: Vec<_> = std::iter::from_fn(|| fill(2 * LIGHT_BYTES_MAX)).collect();
+        let light: Vec<_> = std::iter::from_fn(|| fill(LIGHT_BYTES_MAX)).collect();
+        assert!(light.len() as u64 >= 32 * MIB / LIGHT_BYTES_MAX);
+        assert_eq!(bounds.waiting_bytes(), 128 * MIB);
+    }
+
+    #[test]
+    fn a_client_is_disconnected_far_above_its_bound_and_a_peer_never() {
+        for is_peer in [false, true] {
+            let charge = Account::new(bounds(), is_peer).empty_charge();
+            let is_closed = || charge.account().poll_closed(&Context::from_waker(Waker::noop()));
+            charge.force(50 * MIB);
+            assert!(!is_closed());
+            charge.force(1);
+            assert_eq!(is_closed(), !is_peer);
+            charge.shrink(u64::MAX);
+            assert_eq!(charge.account().bounds().waiting_bytes(), 0);
+        }
+    }
+}

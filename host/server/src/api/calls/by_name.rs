@@ -1,0 +1,79 @@
+//! `telegraft.v1.Telegraft`: writes and reads by method name and bytes.
+
+use std::sync::{Arc, atomic::Ordering::Relaxed};
+
+use telegraft_directory::Permission;
+use telegraft_proto::v1::{
+    CallReply, LocateMachine, MachineLocation, ReadCall, StreamCall, WriteCall, telegraft_server::Telegraft,
+};
+use tonic::{Request, Response, Status, Streaming};
+
+use super::{
+    client::Calls,
+    stream::{self, Replies},
+};
+use crate::{
+    access::who::Who,
+    api::{
+        front::{
+            admission::{Held, arrived},
+            naming,
+        },
+        request::timeout,
+    },
+    machines::Machines,
+    transport::listen::Stopped,
+};
+
+/// The gRPC service `telegraft.v1.Telegraft`, for all machines.
+pub struct ClientService {
+    /// The machines that run on this host.
+    pub machines: Arc<Machines>,
+    /// Ends the streams.
+    pub stopped: Stopped,
+}
+
+#[tonic::async_trait]
+impl Telegraft for ClientService {
+    async fn client_request(&self, mut request: Request<WriteCall>) -> Result<Response<CallReply>, Status> {
+        let weight = arrived(&mut request, |call| &mut call.payload)?;
+        let (who, timeout, call) = (Who::of(request.extensions()), timeout(request.metadata()), request.into_inner());
+        let caller = who.calling(&self.machines.shared().host, Permission::Write, &call.machine)?;
+        Ok(Response::new(
+            Calls(self.machines.named_for_calls(&call.machine).await?).write(call, caller, timeout, weight).await?,
+        ))
+    }
+
+    async fn client_query(&self, mut request: Request<ReadCall>) -> Result<Response<CallReply>, Status> {
+        let weight = arrived(&mut request, |call| &mut call.payload)?;
+        let (who, timeout, call) = (Who::of(request.extensions()), timeout(request.metadata()), request.into_inner());
+        let caller = who.calling(&self.machines.shared().host, Permission::Read, &call.machine)?;
+        Ok(Response::new(
+            Calls(self.machines.named_for_calls(&call.machine).await?).read(call, caller, timeout, weight).await?,
+        ))
+    }
+
+    async fn locate(&self, request: Request<LocateMachine>) -> Result<Response<MachineLocation>, Status> {
+        let name = &request.get_ref().machine;
+        Who::of(request.extensions()).permit(&self.machines.shared().host, Permission::Describe, name)?;
+        let machine = self.machines.named_for_calls(name).await?;
+        // The index of a host that the others refuse may be from another cluster's log.
+        machine.reads.check_member()?;
+        let leader = machine.host.client_address(machine.group.leader());
+        Ok(Response::new(MachineLocation { index: machine.group.positions.commit.load(Relaxed), leader }))
+    }
+
+    type ClientStreamStream = Replies;
+
+    async fn client_stream(&self, request: Request<Streaming<StreamCall>>) -> Result<Response<Replies>, Status> {
+        let (renewal, held) = (request.extensions().get().cloned(), Held::of(&request)?);
+        let named = naming::in_metadata(request.metadata().as_ref())?.to_owned();
+        Ok(Response::new(stream::serve(
+            (self.machines.clone(), named),
+            renewal,
+            held,
+            request.into_inner(),
+            self.stopped.clone(),
+        )))
+    }
+}

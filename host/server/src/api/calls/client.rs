@@ -1,0 +1,241 @@
+//! Writes and reads of one machine. Owns the checks that every call passes, whichever service it came by.
+
+use std::{
+    ops::Deref,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use telegraft_ports::Cause as Rejected;
+use telegraft_proto::{
+    internal::{Call, Caller, Command, command::Body},
+    v1::{CallReply, Consistency, ReadCall, WriteCall},
+};
+use telegraft_raft::Index;
+use tonic::Code;
+
+use crate::{
+    admission::memory::Weight,
+    machines::Machine,
+    refusal::{CAUSE_KEY, Cause, Refusal},
+    routing::reads::until_linearizable,
+    telemetry::calls::{Kind, Recording},
+};
+
+/// Maximum length of a `client_id`, in bytes.
+const CLIENT_ID_BYTES_MAX: usize = 64;
+/// Maximum length of a method name, in bytes.
+const METHOD_BYTES_MAX: usize = 256;
+/// Time limit for confirming that a module or a method which this replica does not know does not exist.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The calls of one machine.
+pub struct Calls(pub Arc<Machine>);
+
+impl Deref for Calls {
+    type Target = Machine;
+
+    fn deref(&self) -> &Machine {
+        &self.0
+    }
+}
+
+impl Calls {
+    /// Checks a write and has it applied.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the client.
+    pub async fn write(
+        &self,
+        call: WriteCall,
+        caller: Option<Caller>,
+        timeout: Option<Duration>,
+        weight: Weight,
+    ) -> Result<CallReply, Refusal> {
+        let deadline = self.writes.deadline(timeout);
+        self.check(&call.method, call.payload.len())?;
+        self.check_unary(&call.method)?;
+        if call.client_id.len() > CLIENT_ID_BYTES_MAX {
+            return Err(Refusal::bad_call(format!(
+                "`client_id` is {} bytes long, at most {CLIENT_ID_BYTES_MAX} are allowed",
+                call.client_id.len()
+            )));
+        }
+        if call.client_id.is_empty() != (call.request_id == 0) {
+            return Err(Refusal::bad_call(
+                "a session needs a `client_id` and a `request_id` that is greater than 0 and new for each write: set both, or neither",
+            ));
+        }
+        let admitted = self.group.write_queue.admit(&self.host.ports.bounds, weight, deadline)?;
+        let recording = Recording::begin(&self.host, self.group.id, Kind::Write, &call.method);
+        let command = Command {
+            client_id: call.client_id,
+            request_id: call.request_id,
+            caller,
+            expires_index: call.expires_index,
+            body: Some(Body::Call(Call { method: call.method, payload: call.payload })),
+            ..Command::default()
+        };
+        let answer = recording.span.around(self.writes.submit(command, deadline)).await;
+        admitted.end(&answer);
+        let (index, payload) = recording.end(answer)?;
+        Ok(CallReply { payload, index })
+    }
+
+    /// Checks a read and answers it.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the client.
+    pub async fn read(
+        &self,
+        call: ReadCall,
+        caller: Option<Caller>,
+        timeout: Option<Duration>,
+        weight: Weight,
+    ) -> Result<CallReply, Refusal> {
+        self.check_unary(&call.method)?;
+        let (generation, is_current) = (self.reader.generation(), call.consistency() == Consistency::Linearizable);
+        let answer = self.query(call, caller, timeout, weight).await;
+        // If this host waits for another engine, the answer is that of another host.
+        if !is_current && answer.as_ref().is_err_and(lacks_method) && self.group.waits_for().is_none() {
+            self.catch_up(timeout).await?;
+            if self.reader.generation() != generation {
+                return Err(other_module());
+            }
+        }
+        answer
+    }
+
+    /// Looks for a module or a method in this replica. If it is missing, catches up and looks again: clients do not retry
+    /// such a refusal, and this replica may not have applied the newest upload or activation yet.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal of `look`, or that of [`Self::catch_up`].
+    pub async fn find<T>(
+        &self,
+        timeout: Option<Duration>,
+        look: impl Fn() -> Result<T, Refusal>,
+    ) -> Result<T, Refusal> {
+        match look() {
+            Err(Refusal { cause: Cause::NotServed | Cause::NoModule | Cause::NoSuchModule, .. }) => {}
+            found => return found,
+        }
+        self.catch_up(timeout).await?;
+        look()
+    }
+
+    /// Waits until this replica has applied everything that was committed before.
+    ///
+    /// # Errors
+    ///
+    /// Returns a refusal that clients retry if that cannot be confirmed soon.
+    pub async fn catch_up(&self, timeout: Option<Duration>) -> Result<(), Refusal> {
+        let deadline = self.writes.deadline(timeout).min(Instant::now() + CATCH_UP_TIMEOUT);
+        Box::pin(until_linearizable(&self.host, &self.group, &self.node, deadline)).await.map_err(|refusal| {
+            let message = "this host has no method or module that fits the call, but may be behind: ask another host";
+            Refusal::new(Cause::NotCaughtUp, message).with_leader(&refusal.leader)
+        })
+    }
+
+    fn check_unary(&self, method: &str) -> Result<(), Refusal> {
+        if !self.is_subscription(method) {
+            return Ok(());
+        }
+        Err(Refusal::bad_call(format!(
+            "`{method}` is a subscription: call it as a gRPC stream, or with telegraft.v1.Events/Watch or `telegraft watch`"
+        )))
+    }
+
+    /// Whether a method of the active module streams its replies.
+    pub fn is_subscription(&self, method: &str) -> bool {
+        self.reader.active().is_some_and(|active| active.service.method(method).is_some_and(|one| one.stream.is_some()))
+    }
+
+    /// Like [`Self::read`], for any method that the module's `query` answers.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the client.
+    pub async fn query(
+        &self,
+        call: ReadCall,
+        caller: Option<Caller>,
+        timeout: Option<Duration>,
+        weight: Weight,
+    ) -> Result<CallReply, Refusal> {
+        let deadline = self.writes.deadline(timeout);
+        self.check(&call.method, call.payload.len())?;
+        let consistency = Consistency::try_from(call.consistency)
+            .map_err(|e| Refusal::bad_call("`consistency` cannot be read").caused_by(e))?;
+        // The client decides how long a read waits for an index, so that time says nothing about the queue.
+        let is_queued = consistency != Consistency::AtLeast || call.min_index <= self.group.applied_index();
+        let admit = || self.group.read_queue.admit(&self.host.ports.bounds, weight, deadline);
+        let admitted = is_queued.then(admit).transpose()?;
+        let recording = Recording::begin(&self.host, self.group.id, Kind::Read, &call.method);
+        let asked = Call { method: call.method, payload: call.payload };
+        let answer = self.reads.read(asked, caller, consistency, call.min_index, deadline).await;
+        if let Some(admitted) = admitted {
+            admitted.end(&answer);
+        }
+        let (index, payload) = recording.end(answer)?;
+        Ok(CallReply { payload, index })
+    }
+
+    /// Waits until this host has applied `index`, so that it can answer from its own machine. Returns early at the
+    /// deadline, or when the machine halts.
+    pub async fn wait_for(&self, index: Index, deadline: Instant) {
+        tokio::select! {
+            _ = self.group.until_visible(index, deadline) => {}
+            _ = self.group.until_halted() => {}
+        }
+    }
+
+    /// Refuses a call that this host would answer from a halted machine.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Self::halted`] if the machine has halted.
+    pub fn check_not_halted(&self) -> Result<(), Refusal> {
+        match self.group.halted() {
+            None => Ok(()),
+            Some(why) => Err(self.halted(&why)),
+        }
+    }
+
+    /// The refusal for calls to a halted machine; `why` is the reason for the halt.
+    pub fn halted(&self, why: &str) -> Refusal {
+        Refusal::halted(why).with_leader(&self.host.client_address(self.group.leader()))
+    }
+
+    fn check(&self, method: &str, payload_bytes: usize) -> Result<(), Refusal> {
+        // This also refuses the method of alarms, which has no slash.
+        let well_formed = method.split('/').count() == 2 && !method.starts_with('/') && !method.ends_with('/');
+        if !well_formed || method.len() > METHOD_BYTES_MAX {
+            return Err(Refusal::bad_call(format!(
+                "`method` must be a full gRPC method name of at most {METHOD_BYTES_MAX} bytes, such as \
+                 `chat.v1.Chat/SendMessage`"
+            )));
+        }
+        let limit = self.host.settings.requests.payload_bytes_max;
+        if payload_bytes as u64 > limit {
+            return Err(Refusal::bad_call(format!(
+                "the payload is {payload_bytes} bytes long, at most {limit} are allowed (requests.payload_bytes_max)"
+            )));
+        }
+        Ok(())
+    }
+}
+
+/// Whether a read was rejected because there is no module, or because the module does not have the method.
+fn lacks_method(refusal: &Refusal) -> bool {
+    refusal.cause == Cause::Rejected(Code::Unimplemented)
+        || refusal.metadata.get(CAUSE_KEY).is_some_and(|cause| cause == Rejected::NoModuleActive.name())
+}
+
+/// The refusal of a call that was checked against a module which is no longer active.
+pub fn other_module() -> Refusal {
+    Refusal::new(Cause::Resume, "another module was activated during the call: try again")
+}

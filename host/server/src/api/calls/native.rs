@@ -1,0 +1,224 @@
+//! The module's own gRPC service: an unmodified client calls `chat.v1.Chat/SendMessage` on any host. Methods marked
+//! `idempotency_level = NO_SIDE_EFFECTS` are reads, those that stream are subscriptions, and the others are writes.
+
+use std::{
+    num::ParseIntError,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use telegraft_directory::Permission;
+use telegraft_proto::{
+    MACHINE_METADATA,
+    v1::{Consistency, ReadCall, WriteCall},
+};
+use tonic::{
+    Request, Response, Status,
+    metadata::{MetadataMap, MetadataValue},
+};
+
+use super::client::Calls;
+use crate::{
+    access::who::Who,
+    api::{
+        codec::{
+            compression::{Compression, compress_replies},
+            unary,
+        },
+        events::subscriptions::{OfMethod, POSITION_METADATA, respond},
+        front::admission::{
+            account_of, arrived,
+            early::{self, CONSISTENCY},
+        },
+        request::{message_bytes_max, timeout},
+    },
+    machines::Machines,
+    refusal::{Cause, Refusal},
+};
+
+/// Metadata of a write: the client's id, a part of the write's session.
+const CLIENT_ID: &str = "telegraft-client-id";
+/// Metadata of a write: the client's number for this request, a part of the write's session.
+const REQUEST_ID: &str = "telegraft-request-id";
+/// Metadata of a write: the log index from which it is refused.
+const EXPIRES_INDEX: &str = "telegraft-expires-index";
+/// Metadata of a reply: the log index at which the call was applied or read.
+const INDEX: &str = "telegraft-index";
+
+/// The gRPC services of all active modules. Gets every call whose service is not one of the host's own.
+#[derive(Clone)]
+pub struct NativeService {
+    /// The machines that run on this host.
+    pub machines: Arc<Machines>,
+}
+
+impl NativeService {
+    /// Answers a call.
+    pub async fn serve(&self, request: axum::extract::Request) -> axum::response::Response {
+        let method = request.uri().path().trim_start_matches('/').to_owned();
+        let compression = Compression::of_grpc(request.headers())
+            .and_then(|compression| Some((compression, account_of(request.extensions()).ok()?.clone())));
+        let request = match unary::read(request, message_bytes_max(&self.machines.shared().host.settings)).await {
+            Ok(request) => request,
+            Err(failed) => return failed,
+        };
+        let response = self.answer(method, request).await.map_or_else(Status::into_http, unary::response);
+        let response = match compression.filter(|_| !response.headers().contains_key(POSITION_METADATA)) {
+            Some((compression, account)) => compress_replies(response, compression, account),
+            None => response,
+        };
+        response.map(axum::body::Body::new)
+    }
+
+    async fn answer(&self, method: String, mut request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
+        let weight = arrived(&mut request, |payload| payload)?;
+        let timeout = timeout(request.metadata());
+        let (who, host) = (Who::of(request.extensions()), &self.machines.shared().host);
+        let machine = text(request.metadata(), MACHINE_METADATA)?.unwrap_or_default();
+        let calls = Calls(self.machines.named_for_calls(machine).await?);
+        let is_query = is_query(&calls, &method, timeout).await?;
+        let caller = who.calling(host, if is_query { Permission::Read } else { Permission::Write }, machine)?;
+        if is_query && calls.is_subscription(&method) {
+            let end = timeout.and_then(|time| Instant::now().checked_add(time));
+            let call = OfMethod { method, request: request.into_inner(), after: None, caller };
+            let (subscriber, form) = Box::pin(call.subscribe(&calls, timeout, weight)).await?;
+            return Ok(respond(host, subscriber, form, end));
+        }
+        let (consistency, min_index) =
+            if is_query { consistency(request.metadata())? } else { (Consistency::Local, 0) };
+        // A read that waits for an index may not be in the queue.
+        if consistency != Consistency::AtLeast {
+            early::keep(&calls.0, (&method, is_query), account_of(request.extensions())?, request.metadata().as_ref());
+        }
+        let reply = if is_query {
+            let call = ReadCall {
+                machine: String::new(),
+                method,
+                payload: request.into_inner(),
+                consistency: consistency.into(),
+                min_index,
+            };
+            calls.query(call, caller, timeout, weight).await?
+        } else {
+            let (client_id, request_id) = session(request.metadata())?;
+            let (expires_index, payload) = (expires_index(request.metadata())?, request.into_inner());
+            let call = WriteCall { machine: String::new(), method, payload, client_id, request_id, expires_index };
+            calls.write(call, caller, timeout, weight).await?
+        };
+        let mut response = Response::new(reply.payload);
+        let mut index = MetadataValue::from(reply.index);
+        // Keeps it out of the connection's table of headers, which every reply would search for a value that is always new.
+        index.set_sensitive(true);
+        response.metadata_mut().insert(INDEX, index);
+        Ok(response)
+    }
+}
+
+/// Whether a method of the machine's active module is a read.
+///
+/// # Errors
+///
+/// Fails if there is no such method, or if this host cannot tell within `timeout`.
+pub async fn is_query(calls: &Calls, method: &str, timeout: Option<Duration>) -> Result<bool, Refusal> {
+    calls.find(timeout, || is_query_here(calls, method)).await
+}
+
+fn is_query_here(calls: &Calls, method: &str) -> Result<bool, Refusal> {
+    // Writes are forwarded to the leader even if this machine has halted, and reads if it waits for a change of the engine.
+    // But its module may be outdated, so this host cannot tell which methods exist and which are reads.
+    if let Some(why) = calls.group.halted() {
+        let known = calls.reader.active().and_then(|active| active.is_query(method));
+        if known.is_none() || (known == Some(true) && calls.group.waits_for().is_none()) {
+            return Err(calls.halted(&why));
+        }
+    }
+    let unimplemented = |message: String| Err(Refusal::new(Cause::NotServed, message));
+    let Some(active) = calls.reader.active() else {
+        calls.group.check_first_state()?;
+        return unimplemented(format!(
+            "this host has no method `{method}`, and no module is active: upload and activate one"
+        ));
+    };
+    match active.is_query(method) {
+        Some(query) => Ok(query),
+        None => unimplemented(format!(
+            "neither this host nor the active module `{}` has a method `{method}`",
+            active.record.name
+        )),
+    }
+}
+
+fn text<'a>(metadata: &'a MetadataMap, key: &str) -> Result<Option<&'a str>, Refusal> {
+    metadata
+        .get(key)
+        .map(|value| {
+            let refuse = |e| Refusal::bad_call(format!("the metadata `{key}` must be ASCII text")).caused_by(e);
+            value.to_str().map_err(refuse)
+        })
+        .transpose()
+}
+
+fn session(metadata: &MetadataMap) -> Result<(String, u64), Refusal> {
+    let client_id = text(metadata, CLIENT_ID)?.unwrap_or_default().to_owned();
+    let request_id = match text(metadata, REQUEST_ID)? {
+        None if client_id.is_empty() => 0,
+        None => return Err(Refusal::bad_call(format!("the metadata `{CLIENT_ID}` needs `{REQUEST_ID}` as well"))),
+        Some(number) => number.parse().map_err(|e: ParseIntError| {
+            Refusal::bad_call(format!("the metadata `{REQUEST_ID}` must be a whole number, not `{number}`"))
+                .caused_by(e)
+        })?,
+    };
+    Ok((client_id, request_id))
+}
+
+fn expires_index(metadata: &MetadataMap) -> Result<u64, Refusal> {
+    let Some(index) = text(metadata, EXPIRES_INDEX)? else { return Ok(0) };
+    index.parse().map_err(|e: ParseIntError| {
+        Refusal::bad_call(format!("the metadata `{EXPIRES_INDEX}` must be a log index, not `{index}`")).caused_by(e)
+    })
+}
+
+/// The consistency that the metadata of a read asks for, with the index of `at-least`.
+pub fn consistency(metadata: &MetadataMap) -> Result<(Consistency, u64), Refusal> {
+    match text(metadata, CONSISTENCY)? {
+        None | Some("local") => Ok((Consistency::Local, 0)),
+        Some("linearizable") => Ok((Consistency::Linearizable, 0)),
+        Some(other) => match other.strip_prefix("at-least:").and_then(|index| index.parse().ok()) {
+            Some(index) => Ok((Consistency::AtLeast, index)),
+            None => Err(Refusal::bad_call(format!(
+                "the metadata `{CONSISTENCY}` must be `local`, `linearizable` or `at-least:INDEX`, not `{other}`"
+            ))),
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn metadata(pairs: &[(&'static str, &str)]) -> MetadataMap {
+        let mut map = MetadataMap::new();
+        for (key, value) in pairs {
+            map.insert(*key, value.parse().unwrap());
+        }
+        map
+    }
+
+    #[test]
+    fn a_session_needs_both_of_its_parts() {
+        assert_eq!(session(&metadata(&[])).unwrap(), (String::new(), 0));
+        assert_eq!(session(&metadata(&[(CLIENT_ID, "a"), (REQUEST_ID, "7")])).unwrap(), ("a".into(), 7));
+        assert!(session(&metadata(&[(CLIENT_ID, "a")])).is_err());
+        assert!(session(&metadata(&[(CLIENT_ID, "a"), (REQUEST_ID, "x")])).is_err());
+    }
+
+    #[test]
+    fn consistency_is_read_from_metadata() {
+        assert_eq!(consistency(&metadata(&[])).unwrap(), (Consistency::Local, 0));
+        assert_eq!(consistency(&metadata(&[(CONSISTENCY, "at-least:9")])).unwrap(), (Consistency::AtLeast, 9));
+        assert_eq!(consistency(&metadata(&[(CONSISTENCY, "linearizable")])).unwrap(), (Consistency::Linearizable, 0));
+        assert!(consistency(&metadata(&[(CONSISTENCY, "at-least:")])).is_err());
+        assert!(consistency(&metadata(&[(CONSISTENCY, "eventually")])).is_err());
+    }
+}

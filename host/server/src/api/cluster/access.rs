@@ -1,0 +1,173 @@
+//! `telegraft.v1.Access`: tokens, the grants of certificates, roles, signers, and the audit log. `guard` has checked the
+//! permissions, which are those of the whole cluster.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use telegraft_directory::{BUILT_IN_ROLES, command_by};
+use telegraft_proto::{
+    internal::{AccessKind, AccessRecord, Actor, AuditRecord, RemoveAccess, directory_command::Body},
+    v1::{
+        AccessChanged, AccessEntries, AccessEntry, AuditEntry, AuditLog, CallerIdentity, CreatedToken, GetAuditLog,
+        GetIdentity, ListAccessEntries, NewToken, RemoveAccessEntry, access_entry::Kind, access_server::Access,
+    },
+};
+use tonic::{Request, Response, Status};
+
+use crate::{
+    access::{
+        credentials::{hash, new_token, now_us},
+        who::Who,
+    },
+    api::request::timeout,
+    host::state::HostState,
+    modules::signature::Signed,
+    refusal::{Cause, Refusal},
+    routing::writes::Writes,
+};
+
+/// Default and maximum number of records in one reply of the audit log.
+const PAGE: u32 = 100;
+const PAGE_MAX: u32 = 1_000;
+/// Maximum size of a request, in bytes. It would be replicated even if the directory refuses it.
+pub const REQUEST_BYTES_MAX: usize = 16 << 10;
+
+/// The gRPC service `telegraft.v1.Access`.
+#[derive(Clone)]
+pub struct AccessService {
+    /// This host.
+    pub host: Arc<HostState>,
+    /// Submits writes to the directory.
+    pub directory: Writes,
+}
+
+impl AccessService {
+    /// Has the directory make a change, and waits until this host has applied it.
+    pub async fn change(&self, who: &Who, body: Body, timeout: Option<Duration>) -> Result<(), Refusal> {
+        let deadline = self.directory.deadline(timeout);
+        let (index, _) = self.directory.submit(command_by(who.actor(), body), deadline).await?;
+        let mut directory = self.host.directory.subscribe();
+        let _ = tokio::time::timeout_at(deadline.into(), directory.wait_for(|state| state.index >= index)).await;
+        Ok(())
+    }
+}
+
+#[tonic::async_trait]
+impl Access for AccessService {
+    async fn who_am_i(&self, request: Request<GetIdentity>) -> Result<Response<CallerIdentity>, Status> {
+        let (who, settings) = (Who::of(request.extensions()), &self.host.settings.access);
+        let Actor { principal, proof, .. } = who.actor().unwrap_or_default();
+        let (grants, open) = (who.grants(settings).cloned().collect(), !settings.required);
+        let expires_us = who.identity().map_or(0, |identity| identity.expires_us);
+        Ok(Response::new(CallerIdentity { principal, proof, grants, expires_us, open }))
+    }
+
+    async fn create_token(&self, request: Request<NewToken>) -> Result<Response<CreatedToken>, Status> {
+        let (who, timeout) = (Who::of(request.extensions()), timeout(request.metadata()));
+        let NewToken { name, grants, valid_s } = request.into_inner();
+        let expires_us = if valid_s == 0 { 0 } else { now_us().saturating_add(valid_s.saturating_mul(1_000_000)) };
+        let token = new_token();
+        let (kind, key) = (AccessKind::Token.into(), Bytes::copy_from_slice(&hash(&token)));
+        let record = AccessRecord { kind, name, grants, permissions: Vec::new(), key, expires_us };
+        let entry = Some(entry(&record));
+        self.change(&who, Body::PutAccess(record), timeout).await?;
+        Ok(Response::new(CreatedToken { token, entry }))
+    }
+
+    async fn set(&self, request: Request<AccessEntry>) -> Result<Response<AccessChanged>, Status> {
+        let (who, timeout) = (Who::of(request.extensions()), timeout(request.metadata()));
+        let kind = kind(request.get_ref().kind())?;
+        if kind == AccessKind::Token {
+            return Err(Refusal::bad_call("a token cannot be changed: revoke it, and create another one").into());
+        }
+        let AccessEntry { name, grants, permissions, public_key: key, .. } = request.into_inner();
+        let record = AccessRecord { kind: kind.into(), name, grants, permissions, key, expires_us: 0 };
+        self.change(&who, Body::PutAccess(record), timeout).await?;
+        Ok(Response::new(AccessChanged {}))
+    }
+
+    async fn remove(&self, request: Request<RemoveAccessEntry>) -> Result<Response<AccessChanged>, Status> {
+        let (who, timeout) = (Who::of(request.extensions()), timeout(request.metadata()));
+        let remove = RemoveAccess { kind: kind(request.get_ref().kind())?.into(), name: request.into_inner().name };
+        self.change(&who, Body::RemoveAccess(remove), timeout).await?;
+        Ok(Response::new(AccessChanged {}))
+    }
+
+    async fn list(&self, request: Request<ListAccessEntries>) -> Result<Response<AccessEntries>, Status> {
+        let (kind, directory) = (kind(request.get_ref().kind())?, self.host.directory.current());
+        let built_in =
+            BUILT_IN_ROLES.iter().filter(|_| kind == AccessKind::Role).map(|(name, permissions)| AccessEntry {
+                kind: Kind::Role.into(),
+                name: (*name).to_owned(),
+                permissions: permissions.iter().map(ToString::to_string).collect(),
+                built_in: true,
+                ..AccessEntry::default()
+            });
+        Ok(Response::new(AccessEntries { entries: built_in.chain(directory.access.list(kind).map(entry)).collect() }))
+    }
+
+    async fn audit(&self, request: Request<GetAuditLog>) -> Result<Response<AuditLog>, Status> {
+        let GetAuditLog { after, limit } = request.into_inner();
+        if limit > PAGE_MAX {
+            return Err(Refusal::bad_call(format!("`limit` is at most {PAGE_MAX}")).into());
+        }
+        let (limit, directory) = (if limit == 0 { PAGE } else { limit }, self.host.directory.current());
+        let after = after.unwrap_or_else(|| directory.audit.last().saturating_sub(limit.into()));
+        Ok(Response::new(AuditLog {
+            entries: directory.audit.after(after).take(limit as usize).map(audit_entry).collect(),
+        }))
+    }
+}
+
+/// Refuses a module that none of the cluster's signers has signed, if it has any. Returns the signer's name.
+///
+/// # Errors
+///
+/// Returns the refusal to send to the client.
+pub fn check_signature(host: &HostState, module: &[u8]) -> Result<Option<String>, Refusal> {
+    let directory = host.directory.current();
+    let mut signers = directory.access.list(AccessKind::Signer).peekable();
+    if signers.peek().is_none() {
+        return Ok(None);
+    }
+    let refuse =
+        |why: &str| Refusal::new(Cause::Unsigned, format!("this cluster takes only signed modules, and {why}"));
+    let signed = Signed::of(module).ok_or_else(|| refuse("this one is not: sign it with `telegraft module sign`"))?;
+    let signer = signers.find(|signer| signer.key == signed.key);
+    let signer = signer.ok_or_else(|| refuse("this one's key is not among those of `telegraft signer list`"))?;
+    if signed.is_valid() {
+        Ok(Some(signer.name.clone()))
+    } else {
+        Err(refuse("this one was changed after it was signed"))
+    }
+}
+
+fn kind(kind: Kind) -> Result<AccessKind, Refusal> {
+    match kind {
+        Kind::Unspecified => Err(Refusal::bad_call("`kind` is missing or unknown")),
+        Kind::Token => Ok(AccessKind::Token),
+        Kind::Certificate => Ok(AccessKind::Certificate),
+        Kind::Role => Ok(AccessKind::Role),
+        Kind::Signer => Ok(AccessKind::Signer),
+    }
+}
+
+/// A record for clients, without a token's hash.
+fn entry(record: &AccessRecord) -> AccessEntry {
+    let AccessRecord { name, grants, permissions, key, expires_us, .. } = record.clone();
+    let (kind, public_key) = match record.kind() {
+        AccessKind::Unspecified => (Kind::Unspecified, Bytes::new()),
+        AccessKind::Token => (Kind::Token, Bytes::new()),
+        AccessKind::Certificate => (Kind::Certificate, Bytes::new()),
+        AccessKind::Role => (Kind::Role, Bytes::new()),
+        AccessKind::Signer => (Kind::Signer, key),
+    };
+    AccessEntry { kind: kind.into(), name, grants, permissions, public_key, expires_us, built_in: false }
+}
+
+fn audit_entry(record: &AuditRecord) -> AuditEntry {
+    let AuditRecord { number, time_us, actor, action, target, detail, outcome } = record.clone();
+    let Actor { principal, proof, address } = actor.unwrap_or_default();
+    let outcome = if outcome.is_empty() { "unknown".to_owned() } else { outcome };
+    AuditEntry { number, time_us, principal, proof, address, action, target, detail, outcome }
+}

@@ -1,0 +1,133 @@
+//! `telegraft.v1.Alarms`: lists a machine's alarms, and lets operators retry and cancel them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message as _;
+use telegraft_directory::Permission;
+use telegraft_machine::{AlarmKey, MachineReader};
+use telegraft_ports::MachineFault;
+use telegraft_proto::{
+    internal::{ChangeAlarms, Command, command::Body},
+    v1::{AlarmList, ChangeAlarm, ChangedAlarm, ListAlarms, alarms_server::Alarms},
+};
+use tonic::{Request, Response, Status};
+
+use crate::{
+    access::who::Who,
+    api::{
+        calls::client::Calls,
+        cluster::audit::Action,
+        request::{read_blocking, timeout},
+    },
+    machines::Machines,
+    refusal::Refusal,
+    routing::writes::Writes,
+};
+
+/// Default and maximum number of alarms on a page. The default is also the most that are read at once, with their payloads.
+const PAGE: usize = 100;
+const PAGE_MAX: usize = 1_000;
+/// Size at which a page ends early, in bytes. Most clients accept messages of 4 MiB.
+const PAGE_BYTES_MAX: usize = 2 << 20;
+/// Maximum length of an alarm's name, in bytes (wit/machine.wit).
+const NAME_BYTES_MAX: usize = 256;
+/// Takes the place of the time in the page token of a parked alarm.
+const PARKED: &str = "parked";
+
+/// The gRPC service `telegraft.v1.Alarms`.
+pub struct AlarmsService {
+    /// The machines that run on this host.
+    pub machines: Arc<Machines>,
+    /// Submits writes to the directory, which has the audit log.
+    pub directory: Writes,
+}
+
+#[tonic::async_trait]
+impl Alarms for AlarmsService {
+    async fn list(&self, request: Request<ListAlarms>) -> Result<Response<AlarmList>, Status> {
+        let (who, host) = (Who::of(request.extensions()), &self.machines.shared().host);
+        let ListAlarms { machine, limit, page_token, only_parked } = request.into_inner();
+        who.permit(host, Permission::Inspect, &machine)?;
+        let limit = match limit as usize {
+            0 => PAGE,
+            limit if limit <= PAGE_MAX => limit,
+            _ => return Err(Refusal::bad_call(format!("`limit` is at most {PAGE_MAX}")).into()),
+        };
+        let after = begin_of_page(&page_token, only_parked)?;
+        let calls = Calls(self.machines.named(&machine).await?);
+        calls.check_not_halted()?;
+        let _turn = host.ports.bounds.begin_inspection().await?;
+        let mut list = read_blocking(|| page(&calls.reader, after, limit))?;
+        // Payloads are the module's data.
+        if !who.may(host, Permission::Sql, &machine) {
+            list.alarms.iter_mut().for_each(|alarm| alarm.payload = Bytes::new());
+        }
+        Ok(Response::new(list))
+    }
+
+    async fn change(&self, request: Request<ChangeAlarm>) -> Result<Response<ChangedAlarm>, Status> {
+        let (who, host) = (Who::of(request.extensions()), &self.machines.shared().host);
+        let timeout = timeout(request.metadata());
+        let ChangeAlarm { machine, name, cancel } = request.into_inner();
+        who.permit(host, Permission::Machines, &machine)?;
+        if name.len() > NAME_BYTES_MAX || name.contains(char::is_control) {
+            let message = format!("the name of an alarm has at most {NAME_BYTES_MAX} bytes, and no control characters");
+            return Err(Refusal::bad_call(message).into());
+        }
+        let calls = Calls(self.machines.named(&machine).await?);
+        calls.check_not_halted()?;
+        let detail = if name.is_empty() { "all parked alarms".to_owned() } else { format!("the alarm {name}") };
+        let action =
+            Action { who: &who, name: if cancel { "alarm.cancel" } else { "alarm.retry" }, machine: &machine, detail };
+        let command = Command { body: Some(Body::ChangeAlarms(ChangeAlarms { name, cancel })), ..Command::default() };
+        let deadline = calls.writes.deadline(timeout);
+        let submitted = calls.writes.submit(command, deadline);
+        let (index, reply) = action.audited((host, &self.directory), timeout, submitted).await?;
+        let changed = ChangedAlarm::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
+        // So that this host's next list shows the change.
+        calls.wait_for(index, deadline).await;
+        Ok(Response::new(ChangedAlarm { index, ..changed }))
+    }
+}
+
+/// Reads the alarms after `after`, until the page is full.
+fn page(machine: &MachineReader, mut after: AlarmKey, limit: usize) -> Result<AlarmList, MachineFault> {
+    let (mut list, mut bytes) = (AlarmList::default(), 0);
+    loop {
+        // One more alarm shows whether there is another page.
+        let asked = (limit - list.alarms.len()).min(PAGE) + 1;
+        let (index, summary, alarms) = machine.list_alarms(&after, asked)?;
+        (list.index, list.count, list.parked) = (index, summary.count, summary.parked);
+        let is_last = alarms.len() < asked;
+        for alarm in alarms {
+            if list.alarms.len() == limit || bytes >= PAGE_BYTES_MAX {
+                return Ok(AlarmList { next_page_token: token(&after), ..list });
+            }
+            bytes += alarm.encoded_len();
+            after = AlarmKey::of(&alarm);
+            list.alarms.push(alarm);
+        }
+        if is_last {
+            return Ok(list);
+        }
+    }
+}
+
+/// The token of the page that begins after a place.
+fn token(AlarmKey { due_us, name }: &AlarmKey) -> String {
+    format!("{}:{name}", due_us.map_or(PARKED.to_owned(), |due_us| due_us.to_string()))
+}
+
+/// The place after which a page begins.
+fn begin_of_page(token: &str, only_parked: bool) -> Result<AlarmKey, Refusal> {
+    let refuse = || Refusal::bad_call("`page_token` is not the `next_page_token` of such a list");
+    match token.split_once(':') {
+        None if token.is_empty() => Ok(if only_parked { AlarmKey::FIRST_PARKED } else { AlarmKey::FIRST }),
+        Some((PARKED, name)) => Ok(AlarmKey { due_us: None, name: name.to_owned() }),
+        Some((due_us, name)) if !only_parked => {
+            Ok(AlarmKey { due_us: Some(due_us.parse().map_err(|_| refuse())?), name: name.to_owned() })
+        }
+        _ => Err(refuse()),
+    }
+}

@@ -1,0 +1,105 @@
+//! The entries of a machine's log, for people. Owns what is shown of an entry: never its entropy, or a caller's claims.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message as _;
+use telegraft_proto::{
+    internal::{Command, command::Body},
+    v1::{LogEntries, LogEntry},
+};
+use telegraft_raft::{Entry, EntryKind, Index, StorageError};
+use tokio::sync::Semaphore;
+
+use crate::{
+    machines::Machine,
+    refusal::{Cause, Refusal},
+};
+
+/// Default and maximum number of entries in a reply. With full payloads, the reply stays below gRPC's usual 4 MiB.
+const ENTRIES_DEFAULT: usize = 50;
+const ENTRIES_MAX: usize = 200;
+/// Maximum size of a payload in a reply, in bytes.
+const PAYLOAD_BYTES_MAX: usize = 16 << 10;
+/// A reply ends when its entries have this many bytes in the log.
+const READ_BYTES_MAX: u64 = 8 << 20;
+
+/// One call reads at a time, so that people never take much of the disk from Raft.
+static TURN: Semaphore = Semaphore::const_new(1);
+
+/// Reads applied entries before an index, or the newest ones if that is 0, on a thread that does not carry Raft's messages.
+///
+/// # Errors
+///
+/// Returns the refusal to send to the client.
+pub async fn read(machine: Arc<Machine>, before: Index, limit: u32) -> Result<LogEntries, Refusal> {
+    let limit = match usize::try_from(limit) {
+        Ok(0) => ENTRIES_DEFAULT,
+        Ok(limit @ ..=ENTRIES_MAX) => limit,
+        _ => return Err(Refusal::bad_call(format!("`limit` is {limit}, at most {ENTRIES_MAX} are allowed"))),
+    };
+    machine.reads.check_member()?;
+    let turn = TURN.acquire().await;
+    let read = tokio::task::spawn_blocking(move || {
+        let _turn = turn;
+        newest(&machine, before, limit)
+    });
+    let panicked = "reading the log panicked: this is a bug in Telegraft; please report it";
+    let read = read.await.map_err(|e| Refusal::defect(panicked).caused_by(e))?;
+    read.map_err(|e| Refusal::new(Cause::ReadFailed, "this host cannot read its log; ask another host").caused_by(e))
+}
+
+fn newest(machine: &Machine, before: Index, limit: usize) -> Result<LogEntries, StorageError> {
+    let (first_index, applied_index) = (machine.log.first_index(), machine.group.applied_index());
+    let last = applied_index.min(machine.log.last_index()).min(before.checked_sub(1).unwrap_or(Index::MAX));
+    let (mut entries, mut bytes) = (Vec::new(), 0);
+    for index in (first_index..=last).rev().take(limit) {
+        let read = match machine.log.entries(index, index + 1, u64::MAX) {
+            Err(StorageError::Compacted) => break,
+            read => read?,
+        };
+        bytes += read.iter().map(Entry::size).sum::<u64>();
+        entries.extend(read.into_iter().map(shown));
+        if bytes >= READ_BYTES_MAX {
+            break;
+        }
+    }
+    Ok(LogEntries { entries, first_index, applied_index })
+}
+
+fn shown(Entry { term, index, kind, data }: Entry) -> LogEntry {
+    let entry = LogEntry { index, term, bytes: data.len() as u64, ..LogEntry::default() };
+    if kind != EntryKind::Normal || data.is_empty() {
+        return LogEntry { kind: if kind == EntryKind::Normal { "new-leader" } else { "members" }.into(), ..entry };
+    }
+    let Command { time_us, client_id, request_id, caller, body, .. } = Command::decode(data).unwrap_or_default();
+    let (kind, detail) = body.as_ref().map_or(("unknown", String::new()), describe);
+    let principal = caller.unwrap_or_default().principal;
+    let entry = LogEntry { kind: kind.into(), detail, time_us, client_id, request_id, principal, ..entry };
+    let Some(Body::Call(call)) = body else { return entry };
+    // A copy, so that the reply does not keep a large entry in memory.
+    let payload = Bytes::copy_from_slice(&call.payload[..call.payload.len().min(PAYLOAD_BYTES_MAX)]);
+    LogEntry { method: call.method, truncated: payload.len() < call.payload.len(), payload, ..entry }
+}
+
+/// A command's kind, and its description.
+fn describe(body: &Body) -> (&'static str, String) {
+    let short = |digest: &Bytes| digest.iter().take(6).map(|byte| format!("{byte:02x}")).collect::<String>();
+    match body {
+        Body::Call(_) => ("write", String::new()),
+        Body::ModuleChunk(chunk) => ("module", format!("{} {} ({})", chunk.name, chunk.version, short(&chunk.digest))),
+        Body::Activate(activate) => ("activation", short(&activate.digest)),
+        Body::Rollback(rollback) => ("rollback", format!("to {}", short(&rollback.digest))),
+        Body::Remove(remove) => ("removal", short(&remove.digest)),
+        Body::SetLimits(_) => ("limits", String::new()),
+        Body::SetEngine(set) => ("engine", set.engine.clone()),
+        Body::EndReuse(end) => ("end-of-reuse", format!("because of entry {}", end.index)),
+        Body::Checkpoint(_) => ("checkpoint", String::new()),
+        Body::DigestReport(report) => {
+            ("digest", format!("host {} has {} at {}", report.host_id, short(&report.digest), report.index))
+        }
+        Body::FireAlarm(_) => ("alarm", String::new()),
+        Body::ChangeAlarms(change) => ("alarm-change", change.name.clone()),
+        Body::SetEvents(_) => ("event-settings", String::new()),
+    }
+}

@@ -1,0 +1,88 @@
+//! Answers the calls that other hosts relay to this one, because it has a replica of their machine.
+
+use std::{
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use axum::{body::Body, extract::Request, response::Response};
+use http_body_util::BodyExt as _;
+use tonic::{Status, metadata::MetadataMap};
+
+use crate::{
+    access::who::Who,
+    api::front::Front,
+    host::state::HostState,
+    refusal::{Cause, Refusal},
+    transport::peers::identity::identify,
+};
+
+/// How long a forwarded call waits until this host knows the directory as the other one does.
+const DIRECTORY_PATIENCE: Duration = Duration::from_secs(2);
+
+/// The services for clients, once this host has them. Other hosts forward their clients' calls to them.
+#[derive(Clone, Default)]
+pub struct ForOthers(Arc<Inner>);
+
+#[derive(Default)]
+struct Inner {
+    clients: OnceLock<Front>,
+    /// Number of calls that are being answered.
+    under_way: AtomicUsize,
+}
+
+/// Counts a call until it is dropped.
+struct UnderWay(ForOthers);
+
+impl Drop for UnderWay {
+    fn drop(&mut self) {
+        self.0.0.under_way.fetch_sub(1, Relaxed);
+    }
+}
+
+impl ForOthers {
+    /// Begins to serve.
+    pub fn open(&self, clients: Front) {
+        let _ = self.0.clients.set(clients);
+    }
+
+    /// Whether no call is being answered.
+    pub fn is_idle(&self) -> bool {
+        self.0.under_way.load(Relaxed) == 0
+    }
+
+    /// Answers a call that another host has forwarded.
+    pub async fn answer(self, host: Arc<HostState>, mut request: Request) -> Response {
+        self.0.under_way.fetch_add(1, Relaxed);
+        let under_way = UnderWay(self.clone());
+        let metadata = MetadataMap::from_headers(request.headers().clone());
+        let caller = identify(&metadata, &host);
+        request.extensions_mut().insert(Who::forwarded(&metadata));
+        if let Ok(caller) = &caller {
+            // The caller may know of a machine that was just created.
+            let mut directory = host.directory.subscribe();
+            let knows = directory.wait_for(|state| state.index >= caller.as_of);
+            let _ = tokio::time::timeout(DIRECTORY_PATIENCE, knows).await;
+        }
+        let answered = match (caller, self.0.clients.get()) {
+            (Err(refusal), _) => Err(refusal),
+            (_, None) => Err(Refusal::new(Cause::Stopping, "this host is starting: try again")),
+            (_, Some(front)) => Ok(front.call(request.map(tonic::body::Body::new)).await),
+        };
+        match answered {
+            Ok(Ok(response)) => response.map(|body| {
+                // The call ends with its body.
+                let counted = move |frame| {
+                    let _ = &under_way;
+                    frame
+                };
+                Body::new(body.map_frame(counted))
+            }),
+            Ok(Err(never)) => match never {},
+            Err(refusal) => Status::from(refusal).into_http(),
+        }
+    }
+}

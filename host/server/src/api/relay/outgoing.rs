@@ -1,0 +1,168 @@
+//! Calls to machines that have no replica on this host. They are forwarded as they are, over the connections between hosts,
+//! to a host that has one, and so are the answers. Owns this host's end; `incoming` has the other one.
+
+use std::{error::Error, sync::Arc};
+
+use axum::{body::Body, extract::Request, response::Response};
+use futures::future::poll_fn;
+use http::HeaderValue;
+use telegraft_ports::Root;
+use telegraft_proto::MACHINE_METADATA;
+use tonic::{ConnectError, Status, TimeoutExpired, metadata::MetadataMap};
+use tower::Service as _;
+
+use super::replies;
+use crate::{
+    access::who::Who,
+    api::{
+        events::{delivery, subscriptions::POSITION_METADATA},
+        front::{
+            admission::{account_of, pass_weight_on},
+            guard::Guard,
+            naming,
+        },
+        standard::descriptors,
+    },
+    host::state::{HostState, PeerState},
+    machines::Machines,
+    refusal::{Applied, Cause, Refusal},
+    telemetry::context::Context,
+    transport::{
+        listen::Stopped,
+        peers::{
+            dial::Callee,
+            identity::{add_identity, is_introduced, relay_channel},
+        },
+    },
+};
+
+/// The services that only hosts may call. A client's call of them is never forwarded: it would arrive on the peer port with
+/// this host's identity and certificate.
+const BETWEEN_HOSTS: &str = "/telegraft.internal.";
+/// The service with the host's own subscriptions.
+const EVENTS: &str = "/telegraft.v1.Events/";
+/// The methods that a host with a quarantined directory still answers, besides those for health: its operator needs them.
+const FOR_RESCUE: [&str; 5] = [
+    "/telegraft.v1.Cluster/Status",
+    "/telegraft.v1.Cluster/Hosts",
+    "/telegraft.v1.Machines/Backup",
+    "/telegraft.v1.Monitor/Activity",
+    "/telegraft.v1.Monitor/Diagnose",
+];
+/// Metadata of a call that was forwarded twice.
+const AGAIN: &str = "telegraft-forwarded-again";
+
+/// Forwards a call that the guard admits, if this host does not answer those of its machine. A call that another host has
+/// forwarded is forwarded at most once more, to the leader.
+pub async fn forward<F: Future<Output = Response>>(
+    (guard, machines, stopped): (&Guard, &Arc<Machines>, &Stopped),
+    mut request: Request,
+    next: impl FnOnce(Request) -> F,
+) -> Response {
+    // Before the guard, which would take a new token for a wrong one, so that its client would not try another host.
+    if let Err(refusal) = machines.check_directory()
+        && !(FOR_RESCUE.contains(&request.uri().path()) || descriptors::is_health(request.uri().path()))
+    {
+        return Status::from(refusal).into_http();
+    }
+    let proven = match guard.admit(&mut request).await {
+        Ok(proven) => proven,
+        Err(refusal) => return Status::from(refusal).into_http(),
+    };
+    let headers = request.headers();
+    // Most calls need no look at their messages.
+    let is_plain = !machines.some_are_elsewhere() && !is_introduced(headers) && !headers.contains_key(MACHINE_METADATA);
+    let response = if is_plain { next(request).await } else { Box::pin(answer(machines, request, next)).await };
+    let revoked = |proven| {
+        let (changed, quarantined) = (guard.until_changed(proven), machines.until_quarantined());
+        async move {
+            tokio::select! { refusal = changed => refusal, refusal = quarantined => refusal }
+        }
+    };
+    delivery::complete(response, &machines.shared().host, || proven.map(revoked), stopped)
+}
+
+async fn answer<F: Future<Output = Response>>(
+    machines: &Machines,
+    request: Request,
+    next: impl FnOnce(Request) -> F,
+) -> Response {
+    let comes_from_host = is_introduced(request.headers());
+    let may_leave = (machines.some_are_elsewhere() || comes_from_host) && !request.headers().contains_key(AGAIN);
+    let (mut request, name) = match naming::settle(request, &machines.shared().host.settings).await {
+        Ok((request, name)) => (request, name.filter(|_| may_leave)),
+        Err(refused) => return refused,
+    };
+    if let Some(name) = &name {
+        machines.directory_with(name).await;
+    }
+    let Some(peer) = name.and_then(|name| machines.elsewhere(&name, comes_from_host)) else {
+        return next(request).await;
+    };
+    if comes_from_host {
+        request.headers_mut().insert(AGAIN, HeaderValue::from_static("1"));
+    }
+    // A module's subscriptions are recognized by their responses, and so are the others.
+    let path = request.uri().path();
+    let streams = descriptors::streams_replies(path) && !path.starts_with(EVENTS);
+    let account = account_of(request.extensions()).cloned();
+    let received = async {
+        let account = account?;
+        let mut response = replies::receive(send(request, &peer, &machines.shared().host), streams, &account).await?;
+        if response.headers().contains_key(POSITION_METADATA) {
+            response.extensions_mut().insert(account);
+        }
+        Ok::<_, Refusal>(response)
+    };
+    Box::pin(received).await.unwrap_or_else(|refusal| Status::from(refusal).into_http())
+}
+
+/// Forwards a call to `peer`, and returns its answer, or the refusal if none comes.
+pub async fn send(request: Request, peer: &PeerState, host: &HostState) -> Response {
+    if request.uri().path().starts_with(BETWEEN_HOSTS) {
+        let refusal = Refusal::new(Cause::NotServed, "this service is for hosts, on their peer ports");
+        return Status::from(refusal).into_http();
+    }
+    let channel = match peer.for_clients.get() {
+        Some(channel) => Ok(channel),
+        None => relay_channel(&peer.address.peer, Callee::member(host, peer.address.id))
+            .map(|new| peer.for_clients.get_or_init(|| new)),
+    };
+    let mut channel = match channel {
+        Ok(channel) => channel.clone(),
+        Err(error) => return Status::from(unreachable(Applied::No).caused_by(Root(error))).into_http(),
+    };
+    let (mut parts, body) = request.into_parts();
+    let mut metadata = MetadataMap::from_headers(std::mem::take(&mut parts.headers));
+    add_identity(&mut metadata, host);
+    Who::of(&parts.extensions).forward(&mut metadata);
+    parts.headers = metadata.into_headers();
+    Context::current().add_to(&mut parts.headers);
+    pass_weight_on(&mut parts);
+    let request = http::Request::from_parts(parts, tonic::body::Body::new(body));
+    let answer = match poll_fn(|context| channel.poll_ready(context)).await {
+        Ok(()) => channel.call(request).await,
+        Err(error) => Err(error),
+    };
+    answer.map_or_else(|error| Status::from(lost(error)).into_http(), |answer| answer.map(Body::new))
+}
+
+fn unreachable(applied: Applied) -> Refusal {
+    let message = match applied {
+        Applied::No => "a host that has this machine cannot be reached",
+        _ => "the host that has this machine became unreachable during the call, so a write may have been applied",
+    };
+    Refusal::new(Cause::LeaderChanged, message).with_applied(applied)
+}
+
+/// The refusal of a call whose answer did not come.
+fn lost(error: tonic::transport::Error) -> Refusal {
+    let causes = || std::iter::successors(error.source(), |error: &&(dyn Error + 'static)| (*error).source());
+    if causes().any(|cause| cause.is::<TimeoutExpired>()) {
+        let message =
+            "the deadline passed before the host that has this machine had answered, so a write may have been applied";
+        return Refusal::new(Cause::Deadline, message).with_applied(Applied::Unknown);
+    }
+    let was_sent = !causes().any(|cause| cause.is::<ConnectError>());
+    unreachable(if was_sent { Applied::Unknown } else { Applied::No }).caused_by(error)
+}

@@ -1,0 +1,157 @@
+//! Archives the rest of a log before its replica ends on this host, or says what is missing. Each host does so for itself, when
+//! it stops and before it removes a replica. The host that a client asks to drop a machine looks at the result.
+
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use anyhow::{anyhow, bail, ensure};
+use futures::StreamExt as _;
+use telegraft_backup::{
+    Location,
+    names::{end_of, segments_after},
+};
+use telegraft_ports::chain;
+use telegraft_proto::internal::MachineRecord;
+use telegraft_raft::Index;
+use tokio::time::timeout_at;
+
+use super::Progress;
+use crate::{
+    backup::place::Place,
+    machines::{Machine, Machines},
+    refusal::Refusal,
+};
+
+/// Time limit for all machines when the host stops. Service managers allow 30 seconds or more for the whole stop.
+const STOP_TIME_MAX: Duration = Duration::from_secs(10);
+/// Time limit for one replica that is removed. Other machines may wait meanwhile for their start.
+const REMOVAL_TIME_MAX: Duration = Duration::from_secs(5);
+/// How long a replica may take to apply what is committed, or to tell how far that is.
+const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(1);
+/// Number of machines that are archived at a time when the host stops.
+const MACHINES_AT_ONCE: usize = 16;
+/// The first pause between two looks at the archive of a dropped machine. It doubles: a bucket charges for each.
+const LOOK_PAUSE_FIRST: Duration = Duration::from_millis(10);
+const LOOK_PAUSE_MAX: Duration = Duration::from_millis(500);
+
+/// Why an archive can have no entries.
+const NO_BACKUP: &str = "it has no backup yet, which its log could follow";
+const TOO_SLOW: &str = "backups.folder does not answer, or is too slow";
+
+impl Machines {
+    /// The location of all machines, if this host archives logs.
+    fn archives(&self) -> Option<&Location> {
+        self.backups.as_ref().filter(|_| self.shared().host.settings.backups.archives())
+    }
+
+    /// Archives the rest of all logs. The host must not take writes from clients any more.
+    pub async fn archive_before_stop(&self) {
+        let (directory, deadline) = (self.shared().host.directory.current(), Instant::now() + STOP_TIME_MAX);
+        let records: Vec<_> = directory.machines.values().cloned().collect();
+        let archive = |record: Arc<MachineRecord>| async move { self.archive_rest(&record, deadline).await };
+        futures::stream::iter(records).for_each_concurrent(MACHINES_AT_ONCE, archive).await;
+    }
+
+    /// Archives the rest of the log of a machine whose replica is about to be removed, if its record is known.
+    pub async fn archive_before_removal(&self, record: Option<Arc<MachineRecord>>) {
+        if let Some(record) = record {
+            self.archive_rest(&record, Instant::now() + REMOVAL_TIME_MAX).await;
+        }
+    }
+
+    /// Archives the committed entries of a machine that runs here. Logs those that are left at the deadline.
+    async fn archive_rest(&self, record: &MachineRecord, deadline: Instant) {
+        let (Some(location), Some(machine)) = (self.archives(), self.of_group(record.group)) else { return };
+        let (group, place) = (&machine.group, Place::of(location, &machine.host, record));
+        let committed = || group.positions.commit.load(Relaxed).max(group.applied_ahead());
+        let mut progress = Progress { draft_suffix: format!("-{:08x}", rand::random::<u32>()), ..Progress::default() };
+        let mut last = committed();
+        let archive = async {
+            // Writes that were under way may be committed during the first pass.
+            for _ in 0..2 {
+                last = committed();
+                if group.archive.through.load(Relaxed) >= last {
+                    break;
+                }
+                ensure!(Instant::now() < deadline, TOO_SLOW);
+                group.until_visible(last, Instant::now() + CATCH_UP_TIME_MAX).await;
+                ensure!(progress.catch_up(&place, self, &machine).await?, NO_BACKUP);
+            }
+            ensure!(group.archive.through.load(Relaxed) >= last, "this host has not applied all of them");
+            Ok(())
+        };
+        let archived = timeout_at(deadline.into(), archive).await.unwrap_or_else(|_| Err(anyhow!(TOO_SLOW)));
+        if let Err(error) = archived {
+            let (name, first) = (&record.name, group.archive.through.load(Relaxed) + 1);
+            let why = chain(&*error);
+            tracing::warn!("this host has not archived the entries {first} to {last} of the machine {name}: {why}");
+        }
+    }
+
+    /// Runs a change of the directory that drops the machine `name`, if there is one, and waits until the hosts have archived its
+    /// writes. Returns the change's result, and a warning if they have not done so within the client's `timeout`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal of the change.
+    pub async fn check_archive_after<T>(
+        &self,
+        change: impl Future<Output = Result<T, Refusal>>,
+        name: Option<&str>,
+        timeout: Option<Duration>,
+    ) -> Result<(T, Option<String>), Refusal> {
+        let (host, begun, timeout) = (&self.shared().host, Instant::now(), timeout.unwrap_or(Duration::MAX));
+        let record = name.and_then(|name| host.directory.current().machine(name).cloned());
+        let (Some(location), Some(record)) = (self.archives(), record) else { return Ok((change.await?, None)) };
+        let here = self.of_group(record.group);
+        let before = self.newest_write(&record, here.as_deref(), begun + CATCH_UP_TIME_MAX.min(timeout / 4)).await;
+        let changed = change.await?;
+        let after = here.map_or(0, |machine| machine.group.positions.work.load(Relaxed));
+
+        let deadline = (Instant::now() + REMOVAL_TIME_MAX).min(begun + STOP_TIME_MAX.min(timeout / 4 * 3));
+        let place = Place::of(location, host, &record);
+        let missing = until_archived(&place, before.map(|before| before.max(after)), deadline).await.err();
+        let warning = missing.map(|why| {
+            format!(
+                "writes of the dropped machine {} may be missing from backups.folder: {}",
+                record.name,
+                chain(&*why)
+            )
+        });
+        Ok((changed, warning))
+    }
+
+    /// The newest entry that may have changed a machine. `None` if no current replica tells that before the deadline.
+    async fn newest_write(&self, record: &MachineRecord, here: Option<&Machine>, deadline: Instant) -> Option<Index> {
+        let elsewhere = self.elsewhere(&record.name, false).map(|peer| peer.channel.clone());
+        let here = here.filter(|_| elsewhere.is_none());
+        if elsewhere.is_none() {
+            self.replica(record.group)?.until_current(&self.shared().host, deadline).await.ok()?;
+        }
+        timeout_at(deadline.into(), self.newest_change(here, elsewhere, &record.name)).await.ok()?.ok()
+    }
+}
+
+/// Waits until the state after the entry `wanted` can be restored. Otherwise says how far the archive goes.
+async fn until_archived(place: &Place, wanted: Option<Index>, deadline: Instant) -> anyhow::Result<()> {
+    let (mut pause, mut reached) = (LOOK_PAUSE_FIRST, None);
+    let look = async {
+        loop {
+            let Some((_, newest)) = place.backed_up().await? else { bail!(NO_BACKUP) };
+            let end = *reached.insert(end_of(&segments_after(&place.archive(), newest).await?, newest));
+            match wanted {
+                None => bail!("its archived log ends at index {end}, and no host has told how far its log goes"),
+                Some(wanted) if end >= wanted => return Ok(()),
+                Some(_) => tokio::time::sleep(pause).await,
+            }
+            pause = LOOK_PAUSE_MAX.min(pause * 2);
+        }
+    };
+    let looked = timeout_at(deadline.into(), look).await;
+    looked.unwrap_or_else(|_| match reached.zip(wanted) {
+        Some((end, wanted)) => bail!("its archived log ends at index {end}, but it was at index {wanted}"),
+        None => bail!(TOO_SLOW),
+    })
+}

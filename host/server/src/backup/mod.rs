@@ -1,0 +1,15 @@
+//! Backups and archives of logs that the host writes by itself, and restores. `telegraft-backup` has their locations.
+//!
+//! | module | owns |
+//! |---|---|
+//! | `schedule` | backups at intervals |
+//! | `archive` | the archives of logs |
+//! | `place` | the files of one machine in `backups.folder` |
+//! | `status` | what is known of the newest backups and archives |
+//! | `restores` | the backups from which machines are being created |
+
+pub mod archive;
+mod place;
+pub mod restores;
+pub mod schedule;
+pub mod status;

@@ -1,0 +1,84 @@
+//! [`Event`]: one event for a subscriber. All subscribers share its entry, and the bytes to which it was encoded.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use bytes::Bytes;
+use telegraft_machine::{EntryEvents, Position, Subscription};
+
+use super::bounds::Queued;
+
+/// Bytes with which an event counts in addition to its topic and its payload.
+const EVENT_BYTES: usize = 128;
+
+/// The events of an entry, while subscribers need them.
+pub struct SharedEntry {
+    pub entry: Arc<EntryEvents>,
+    /// The result of [`bytes_of`].
+    pub bytes: u64,
+    /// Encodings by the number of the event and their form. `None` if the entry has one subscriber.
+    encoded: Option<Mutex<HashMap<(u32, u32), Bytes>>>,
+    _queued: Option<Queued>,
+}
+
+/// The memory of an entry's events, in bytes.
+pub fn bytes_of(entry: &EntryEvents) -> u64 {
+    let sizes = entry.events.iter().map(|one| EVENT_BYTES + one.topic.len() + one.other.len() + one.payload.len());
+    sizes.sum::<usize>() as u64
+}
+
+impl SharedEntry {
+    /// Wraps an entry for so many subscribers.
+    pub fn new(entry: Arc<EntryEvents>, subscribers: usize, queued: Option<Queued>) -> Arc<Self> {
+        let (bytes, encoded) = (bytes_of(&entry), (subscribers > 1).then(Mutex::default));
+        Arc::new(Self { entry, bytes, encoded, _queued: queued })
+    }
+
+    /// Moves a subscription past this entry, and appends the events that it selects. Returns whether its topics have changed.
+    pub fn deliver(self: &Arc<Self>, subscription: &mut Subscription, events: &mut Vec<Event>) -> bool {
+        subscription.take(&self.entry, |position, _| events.push(Event { position, of: self.clone() }))
+    }
+}
+
+/// An event.
+#[derive(Clone)]
+pub struct Event {
+    position: Position,
+    of: Arc<SharedEntry>,
+}
+
+impl Event {
+    /// The event's position.
+    pub fn position(&self) -> Position {
+        self.position
+    }
+
+    /// The event's topic.
+    pub fn topic(&self) -> &str {
+        &self.of.entry.events[self.position.number as usize].topic
+    }
+
+    /// The event's payload.
+    pub fn payload(&self) -> &Bytes {
+        &self.of.entry.events[self.position.number as usize].payload
+    }
+
+    /// The time of the event's entry, in microseconds since the Unix epoch.
+    pub fn time_us(&self) -> u64 {
+        self.of.entry.time_us
+    }
+
+    /// The result of `encode`, which runs once for all subscribers that pass the same `form`.
+    pub fn encoded(&self, form: u32, encode: impl FnOnce(&Self) -> Bytes) -> Bytes {
+        let Some(encoded) = &self.of.encoded else { return encode(self) };
+        let (key, lock) = ((self.position.number, form), || encoded.lock().unwrap_or_else(PoisonError::into_inner));
+        let known = lock().get(&key).cloned();
+        known.unwrap_or_else(|| {
+            let new = encode(self);
+            lock().insert(key, new.clone());
+            new
+        })
+    }
+}

@@ -1,0 +1,270 @@
+//! This host's condition, and what it knows of the others': whether they have disk space for more writes, and whether their
+//! clocks agree. Hosts tell it to each other with their Raft messages. Owns whether a group may take clients' writes, whether
+//! an entry may get this host's time, and whether this host should lead.
+
+use std::{
+    fs,
+    path::Path,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use telegraft_config::settings::{format_duration, format_roughly};
+use telegraft_machine::free_bytes;
+use telegraft_proto::internal::HostCondition;
+use telegraft_raft::{ConfState, NodeId};
+
+use super::{
+    clock::Origin,
+    space::Level,
+    state::{HostState, PeerState},
+};
+use crate::{
+    process::{beat, simulated::Simulated},
+    replica::state::GroupState,
+};
+
+/// Interval at which the condition is examined.
+const INTERVAL: Duration = Duration::from_millis(500);
+/// How long a host may be silent before a majority is counted without it. Longer than the pauses of a busy computer.
+const SILENCE_MAX: Duration = Duration::from_secs(3);
+
+/// Change of another host's clock after which the clocks are compared at once, in microseconds. Delays of messages look like
+/// changes.
+const CLOCK_CHANGE_US: u64 = 1_000_000;
+
+/// Examines this host's condition as long as it runs.
+pub async fn watch(host: Arc<HostState>) {
+    let simulated = Simulated::of_environment();
+    loop {
+        let (examined, simulated) = (host.clone(), simulated.clone());
+        // A failing disk may take long to answer.
+        let _ = tokio::task::spawn_blocking(move || examine(&examined, &simulated)).await;
+        beat::wait(INTERVAL).await;
+    }
+}
+
+fn examine(host: &HostState, simulated: &Simulated) {
+    examine_space(host, simulated.read().free_bytes);
+    compare_clocks(host);
+    let clock_off = clock_off(host, host.clock.now_us());
+    if host.clock.set_off(clock_off.is_some()) {
+        match &clock_off {
+            Some(why) => tracing::error!("{why}"),
+            None => tracing::info!("this host's clock agrees with those of the other hosts again"),
+        }
+    }
+    let is_unfit = host.space.is_full() || clock_off.is_some();
+    host.unfit.send_if_modified(|unfit| std::mem::replace(unfit, is_unfit) != is_unfit);
+}
+
+fn examine_space(host: &HostState, simulated: Option<u64>) {
+    let (settings, data_dir) = (&host.settings.disk, &host.settings.data_dir);
+    // If the disk does not tell, the next write will.
+    if let Some(free) = simulated.or_else(|| free_in_all(data_dir))
+        && let Some(level) = host.space.measured(free, settings)
+    {
+        match host.space.describe(settings) {
+            None => tracing::info!(free_bytes = free, "there is enough disk space again"),
+            Some(text) if level == Level::Low => tracing::warn!("{text}"),
+            Some(text) => tracing::error!("{text}"),
+        }
+    }
+    let others_full = host.peers().values().any(|(peer, _)| peer.is_full());
+    host.space.set_any_is_full(others_full || host.space.is_full());
+}
+
+/// Compares this host's clock with those of the hosts that are up: all of them then come to the same result.
+fn compare_clocks(host: &HostState) {
+    let peers = host.peers();
+    let up = peers.values().filter(|(peer, _)| host.silence(peer) <= SILENCE_MAX);
+    host.clock.compare(|| up.filter_map(|(peer, _)| peer.clock()).collect());
+}
+
+/// The least free space of the data folder and the folders in it, which may be on other disks.
+fn free_in_all(data_dir: &Path) -> Option<u64> {
+    let folders = fs::read_dir(data_dir).into_iter().flatten().flatten().map(|item| item.path());
+    let all = folders.filter(|path| path.is_dir()).chain([data_dir.to_owned()]);
+    all.filter_map(|folder| free_bytes(&folder).ok()).min()
+}
+
+/// This host's condition, for another host, whose next heartbeat is `pause` later than usual.
+pub fn of(host: &HostState, pause: Duration) -> HostCondition {
+    let leads = (!host.stopping.load(Relaxed)).then(|| host.leads.load(Relaxed));
+    HostCondition {
+        disk_full: host.space.is_full(),
+        clock_us: host.clock.now_us(),
+        leads,
+        load: Some(host.load.load(Relaxed)),
+        stretch: host.own_stretch.load(Relaxed),
+        pause_ms: Some(u32::try_from(pause.as_millis()).unwrap_or(u32::MAX)),
+    }
+}
+
+/// Takes in what another host says of its condition.
+pub fn heard(host: &HostState, peer: &PeerState, condition: &HostCondition) {
+    peer.set_full(condition.disk_full);
+    peer.leads.store(condition.leads.unwrap_or(u32::MAX), Relaxed);
+    peer.load.store(condition.load.unwrap_or(u32::MAX), Relaxed);
+    peer.stretch.store(condition.stretch, Relaxed);
+    peer.allows_pauses.store(condition.pause_ms.is_some(), Relaxed);
+    host.hear(peer, Duration::from_millis(condition.pause_ms.unwrap_or(0).into()));
+    let clock = host.clock.origin(condition.clock_us);
+    // A host that has just been elected must know the clocks of its voters before its first entry.
+    if peer.set_clock(clock).is_none_or(|before| clock.abs_diff(before) > CLOCK_CHANGE_US) {
+        compare_clocks(host);
+    }
+}
+
+/// Whether another host may get this one's leadership.
+pub fn is_fit(host: &HostState, peer: &PeerState) -> bool {
+    !peer.is_full() && peer.clock().is_none_or(|clock| !is_off(host, clock))
+}
+
+fn is_off(host: &HostState, clock: Origin) -> bool {
+    Duration::from_micros(host.clock.offset_us(clock).unsigned_abs()) > host.settings.clock.max_offset
+}
+
+/// Why this host's clock, which shows `now_us`, gives entries no time, and what to do; `None` if it does.
+pub fn clock_off(host: &HostState, now_us: u64) -> Option<String> {
+    let clock = host.clock.origin(now_us);
+    is_off(host, clock).then(|| {
+        let offset_us = host.clock.offset_us(clock);
+        let offset = format_roughly(Duration::from_secs(offset_us.unsigned_abs() / 1_000_000));
+        let direction = if offset_us > 0 { "ahead of" } else { "behind" };
+        let max = format_duration(host.settings.clock.max_offset);
+        format!(
+            "the clock of host {} is {offset} {direction} the median of the hosts' clocks, more than clock.max_offset ({max}): \
+             other hosts lead instead, if they can. Synchronize the hosts' clocks",
+            host.id()
+        )
+    })
+}
+
+/// Why a group takes no clients' writes, and what to do; `None` if it takes them. They are refused when too few of the
+/// voters have enough disk space, so that no majority of them is ever stopped by a full disk.
+pub fn lacks_space(host: &HostState, group: &GroupState) -> Option<String> {
+    if !host.space.any_is_full() {
+        return None;
+    }
+    let me = host.id();
+    let is_full = |id| if id == me { host.space.is_full() } else { host.peer(id).is_some_and(|peer| peer.is_full()) };
+    let is_silent = |id| id != me && host.peer(id).is_none_or(|peer| host.silence(&peer) > SILENCE_MAX);
+    let mut full = full_voters(&group.members(), is_full, is_silent);
+    if full.is_empty() && host.space.level() == Level::Reserve {
+        // The others may continue without this host, but not with it as their leader.
+        full.push(me);
+    }
+    if full.is_empty() {
+        return None;
+    }
+    let names: Vec<String> = full.iter().map(|id| format!("host {id}")).collect();
+    Some(format!(
+        "there is too little free disk space for more writes, on {}. Free some there, for example by removing machines and \
+         modules that are not needed, or lower disk.free_min; `telegraft status` shows how much is missing",
+        names.join(" and ")
+    ))
+}
+
+/// The voters with full disks, if the others that can be reached are not a majority. Otherwise empty.
+fn full_voters(
+    members: &ConfState,
+    is_full: impl Fn(NodeId) -> bool,
+    is_silent: impl Fn(NodeId) -> bool,
+) -> Vec<NodeId> {
+    let lacks_majority = |voters: &&Vec<NodeId>| {
+        let with_room = voters.iter().filter(|id| !is_full(**id) && !is_silent(**id)).count();
+        !voters.is_empty() && with_room <= voters.len() / 2
+    };
+    let lacking = [&members.voters, &members.voters_outgoing].into_iter().filter(lacks_majority);
+    let mut full: Vec<NodeId> = lacking.flatten().copied().filter(|id| is_full(*id)).collect();
+    full.sort_unstable();
+    full.dedup();
+    full
+}
+
+#[cfg(test)]
+mod tests {
+    use telegraft_config::settings::{DiskSettings, HostAddress, Settings};
+    use tonic::transport::Endpoint;
+
+    use super::*;
+    use crate::transport::peers::outboxes::Outboxes;
+
+    fn full(voters: &[NodeId], outgoing: &[NodeId], full: &[NodeId], silent: &[NodeId]) -> Vec<NodeId> {
+        let members = ConfState { voters: voters.to_vec(), voters_outgoing: outgoing.to_vec(), ..ConfState::default() };
+        full_voters(&members, |id| full.contains(&id), |id| silent.contains(&id))
+    }
+
+    #[test]
+    fn writes_need_a_majority_of_the_voters_with_space() {
+        let none: [NodeId; 0] = [];
+        assert_eq!(full(&[1, 2, 3], &[], &[], &[]), none);
+        assert_eq!(full(&[1, 2, 3], &[], &[3], &[]), none, "the others continue without host 3");
+        assert_eq!(full(&[1, 2, 3], &[], &[1, 3], &[]), [1, 3]);
+        assert_eq!(full(&[1, 2, 3], &[], &[3], &[2]), [3], "host 3 would be needed");
+        assert_eq!(full(&[1, 2, 3], &[], &[], &[2, 3]), none, "no disk is to blame");
+        assert_eq!(full(&[1, 2, 3], &[], &[4, 5], &[]), none, "they do not vote");
+        assert_eq!(full(&[1], &[], &[1], &[]), [1]);
+        assert_eq!(full(&[1, 2], &[], &[2], &[]), [2]);
+        assert_eq!(full(&[1, 2, 3], &[1, 4, 5], &[4, 5], &[]), [4, 5], "both majorities count");
+    }
+
+    #[tokio::test]
+    async fn a_host_that_is_full_refuses_writes_and_should_not_lead() {
+        let folder = tempfile::tempdir().unwrap();
+        let disk = DiskSettings { free_alarm: 2 << 30, free_min: 1 << 30 };
+        let settings = Settings { data_dir: folder.path().to_owned(), disk, ..Settings::default() };
+        let (host, group) = (HostState::alone(settings), GroupState::new(1, 0));
+        group.set_members(ConfState { voters: vec![1], ..ConfState::default() });
+        let file = folder.path().join("conditions");
+        let simulated = Simulated::in_file(&file);
+        for (mib, refused) in [(5000_u64, false), (1500, false), (1000, true), (1100, true), (1200, false)] {
+            fs::write(&file, format!("free_bytes = {}", mib << 20)).unwrap();
+            examine(&host, &simulated);
+            let why = lacks_space(&host, &group);
+            assert_eq!((why.is_some(), *host.unfit.borrow()), (refused, refused), "{mib} MiB: {why:?}");
+            assert!(why.is_none_or(|why| why.contains("on host 1.")));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_host_whose_clock_is_off_stamps_nothing_and_should_not_lead() {
+        let host = HostState::alone(Settings::default());
+        let peer = |id| {
+            let channel = Endpoint::from_static("http://127.0.0.1:1").connect_lazy();
+            let address = HostAddress { id, ..host.address.clone() };
+            (id, (Arc::new(PeerState::new(address, 0, channel)), Outboxes::new().0))
+        };
+        *host.peers.write().unwrap() = Arc::new([2, 3].map(peer).into());
+        let second = host.peer(2).unwrap();
+        let set = |peer: &PeerState, ahead_s: i64| {
+            let clock_us = host.clock.now_us().saturating_add_signed(ahead_s * 1_000_000);
+            heard(&host, peer, &HostCondition { clock_us, ..HostCondition::default() });
+        };
+        let off = || clock_off(&host, host.clock.now_us());
+        assert!(off().is_none() && is_fit(&host, &second), "nothing is known of the others");
+        set(&second, 3600);
+        assert!(off().is_none() && !is_fit(&host, &second), "of two clocks, the earlier one counts");
+        set(&second, -3600);
+        assert!(off().is_some_and(|why| why.contains("host 1 is 1h ahead of the median") || why.contains("59m")));
+        set(&host.peer(3).unwrap(), 5);
+        assert!(off().is_none() && !is_fit(&host, &second), "two of three agree");
+        // This host's clock is set to 2099 while it runs: not even one entry gets this time.
+        host.clock.simulate(73 * 365 * 86_400 * 1_000_000);
+        assert!(off().is_some());
+        examine(&host, &Simulated::default());
+        assert!(*host.unfit.borrow());
+        host.clock.simulate(0);
+        examine(&host, &Simulated::default());
+        assert!(off().is_none() && !*host.unfit.borrow());
+    }
+
+    #[test]
+    fn the_free_space_is_that_of_the_fullest_disk() {
+        let folder = tempfile::tempdir().unwrap();
+        fs::create_dir(folder.path().join("log")).unwrap();
+        assert!(free_in_all(folder.path()).is_some_and(|free| free > 0));
+        assert_eq!(free_in_all(&folder.path().join("nowhere")), None);
+    }
+}

@@ -1,0 +1,20 @@
+//! This host as a whole. Owns who it is, its data folder, and its condition.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `state`, `directory` | what all features share; this host's copy of the directory's state |
+//! | `identity`, `folder_lock`, `migration` | the data folder: whose it is, its lock, and its conversion from release 21d23c1 |
+//! | `condition`, `clock`, `space`, `disk` | the condition that hosts tell each other: clocks and disk space; diagnosis of the disk |
+//! | `checks`, `troubles` | whether this host should get requests; its problems, for operators |
+
+pub mod checks;
+pub mod clock;
+pub mod condition;
+mod directory;
+pub mod disk;
+pub mod folder_lock;
+pub mod identity;
+pub mod migration;
+pub mod space;
+pub mod state;
+pub mod troubles;

@@ -1,0 +1,402 @@
+//! The state of the host as a whole: its settings, its membership, and the other hosts. `replica::state` has the state of
+//! each group.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, OnceLock, PoisonError, RwLock,
+        atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use telegraft_config::settings::{HostAddress, Settings};
+use telegraft_directory::bad_name;
+use telegraft_machine::Limits;
+use telegraft_raft::{Index, NodeId};
+use tokio::sync::watch;
+use tonic::transport::Channel;
+
+use super::{
+    clock::{HostClock, Origin},
+    directory::DirectoryCopy,
+    identity::{Id, Membership},
+    space::Space,
+};
+use crate::{
+    backup::status::Backups,
+    events::bounds::Subscribers,
+    membership::moves::Moves,
+    refusal::{Cause, Refusal},
+    replica::integrity::damage::Damage,
+    transport::{connections::Ports, peers::outboxes::Outboxes},
+};
+
+/// How long a refusal by another host stays valid. That host is asked again at least every second.
+const REFUSAL_LASTS: Duration = Duration::from_secs(2);
+
+/// Interval of a host's heartbeats to another one for which it has long had no Raft messages. Also the longest pause.
+pub const IDLE_HEARTBEAT: Duration = Duration::from_millis(500);
+
+/// The origin of a clock that is not known.
+const UNKNOWN: Origin = Origin::MIN;
+
+/// Another host of the cluster, as seen from this one.
+pub struct PeerState {
+    /// The host's id and addresses.
+    pub address: HostAddress,
+    /// Index of the directory's entry that the addresses come from.
+    pub as_of: Index,
+    /// A connection for calls. Raft messages have a connection of their own.
+    pub channel: Channel,
+    /// A connection for the calls of this host's clients, which may read their answers slowly. Made when it is needed.
+    pub for_clients: OnceLock<Channel>,
+    /// Number of open streams of Raft messages from this peer: two, or briefly more while it reconnects.
+    pub streams: Arc<AtomicU64>,
+    /// When the peer was last heard from, or the end of the pause that it has announced, in milliseconds after this host's start.
+    heard_ms: Arc<AtomicU64>,
+    /// Whether the peer has too little disk space for clients' writes.
+    full: Arc<AtomicBool>,
+    /// The peer's clock, or [`UNKNOWN`].
+    clock: Arc<AtomicI64>,
+    /// The name of the peer's engine. Empty until it has opened a stream.
+    engine: Arc<Mutex<Arc<str>>>,
+    /// Number of groups that the peer leads; `u32::MAX` if it wants no more of them.
+    pub leads: AtomicU32,
+    /// Entries a second of these groups; `u32::MAX` if the peer has not said it.
+    pub load: AtomicU32,
+    /// The factor by which the peer wants ticks to be longer.
+    pub stretch: AtomicU32,
+    /// Set when a stream to the peer ends that it had accepted, until the quiescent nodes are taken care of.
+    pub stream_has_ended: AtomicBool,
+    /// Set while the peer is lost, if the groups in which it is a learner will be woken when it is back.
+    pub is_away: AtomicBool,
+    /// Whether the peer knows that heartbeats may pause.
+    pub allows_pauses: AtomicBool,
+    /// Why the peer refuses this host, and when it last did.
+    refusal: Mutex<Option<(Arc<str>, Instant)>>,
+}
+
+impl PeerState {
+    /// Creates the state of a peer that has not been heard from.
+    pub fn new(address: HostAddress, as_of: Index, channel: Channel) -> Self {
+        let (streams, heard_ms, full, engine) = (Arc::default(), Arc::default(), Arc::default(), Arc::default());
+        let (for_clients, clock) = (OnceLock::new(), Arc::new(AtomicI64::new(UNKNOWN)));
+        let (stream_has_ended, is_away) = (AtomicBool::new(false), AtomicBool::new(false));
+        let (leads, load, refusal) = (AtomicU32::new(u32::MAX), AtomicU32::new(u32::MAX), Mutex::default());
+        Self {
+            address,
+            as_of,
+            channel,
+            for_clients,
+            streams,
+            heard_ms,
+            full,
+            clock,
+            engine,
+            leads,
+            load,
+            stretch: AtomicU32::new(1),
+            stream_has_ended,
+            is_away,
+            allows_pauses: AtomicBool::new(false),
+            refusal,
+        }
+    }
+
+    /// The same peer with a new address. The streams that it has opened stay.
+    pub fn moved(&self, address: HostAddress, as_of: Index, channel: Channel) -> Self {
+        let (streams, heard_ms, engine) = (self.streams.clone(), self.heard_ms.clone(), self.engine.clone());
+        let (full, clock) = (self.full.clone(), self.clock.clone());
+        Self { streams, heard_ms, full, clock, engine, ..Self::new(address, as_of, channel) }
+    }
+
+    /// Records the name of the peer's engine.
+    pub fn runs_on(&self, engine: &str) {
+        *self.engine.lock().unwrap_or_else(PoisonError::into_inner) = engine.into();
+    }
+
+    /// The name of the peer's engine; `None` while the peer is not connected.
+    pub fn engine(&self) -> Option<Arc<str>> {
+        self.connected().then(|| self.engine.lock().unwrap_or_else(PoisonError::into_inner).clone())
+    }
+
+    /// Whether the peer has an open stream to this host.
+    pub fn connected(&self) -> bool {
+        self.streams.load(Relaxed) > 0
+    }
+
+    /// Records whether the peer has too little disk space for clients' writes.
+    pub fn set_full(&self, full: bool) {
+        self.full.store(full, Relaxed);
+    }
+
+    /// Records the peer's clock. Returns the one that was known before.
+    pub fn set_clock(&self, clock: Origin) -> Option<Origin> {
+        Some(self.clock.swap(clock, Relaxed)).filter(|before| *before != UNKNOWN)
+    }
+
+    /// The peer's clock; `None` if it has not said it.
+    pub fn clock(&self) -> Option<Origin> {
+        Some(self.clock.load(Relaxed)).filter(|clock| *clock != UNKNOWN)
+    }
+
+    /// Whether the peer has too little disk space for clients' writes.
+    pub fn is_full(&self) -> bool {
+        self.full.load(Relaxed)
+    }
+
+    /// Records that the peer refuses this host.
+    pub fn refuses(&self, why: &str) {
+        let mut refusal = self.refusal.lock().unwrap_or_else(PoisonError::into_inner);
+        if refusal.as_ref().is_none_or(|(known, at)| **known != *why || at.elapsed() > REFUSAL_LASTS) {
+            tracing::error!(peer = self.address.id, why, "another host refuses this one");
+        }
+        *refusal = Some((why.into(), Instant::now()));
+    }
+
+    /// Why the peer refuses this host; `None` if it does not.
+    fn refusal(&self) -> Option<Arc<str>> {
+        let refusal = self.refusal.lock().unwrap_or_else(PoisonError::into_inner);
+        refusal.as_ref().filter(|(_, at)| at.elapsed() < REFUSAL_LASTS).map(|(why, _)| why.clone())
+    }
+}
+
+/// Maximum factor by which ticks are longer.
+pub const STRETCH_MAX: u32 = 8;
+
+/// The other hosts by id, with the queues of messages to them.
+pub type Peers = BTreeMap<NodeId, (Arc<PeerState>, Outboxes)>;
+
+/// The state of a host.
+pub struct HostState {
+    /// The host's settings.
+    pub settings: Settings,
+    /// The id of the host's data folder.
+    pub folder_id: Id,
+    /// The host's membership of its cluster.
+    pub member: Membership,
+    /// The addresses at which others reach this host.
+    pub address: HostAddress,
+    /// When the process started.
+    pub started: Instant,
+    /// The newest state of the directory that this host has applied. Empty until the host has applied as much as the
+    /// hosts that admitted it had.
+    pub directory: DirectoryCopy,
+    /// The other hosts. Only `transport::peers::roster` changes them.
+    pub peers: RwLock<Arc<Peers>>,
+    /// The host's ports and their connections.
+    pub ports: Arc<Ports>,
+    /// What the subscribers of events hold.
+    pub subscribers: Arc<Subscribers>,
+    /// The free disk space.
+    pub space: Space,
+    /// This host's clock.
+    pub clock: HostClock,
+    /// The backups that this host writes at intervals.
+    pub backups: Backups,
+    /// The logs that this host archives.
+    pub archives: Backups,
+    /// Machines whose data is damaged on this host.
+    pub damage: Damage,
+    /// What RocksDB has found in a table of the log that it could not merge.
+    pub damaged_table: watch::Sender<Option<String>>,
+    /// Held by the machine whose checkpoint is next. The others wait in the order of their arrival.
+    pub checkpoint_turn: tokio::sync::Mutex<()>,
+    /// The groups that this host leads, and in which a new voter is catching up.
+    pub moves: Moves,
+    /// Number of groups that this host leads, as of a moment ago.
+    pub leads: AtomicU32,
+    /// Entries a second that these groups have had lately; `u32::MAX` until that is measured.
+    pub load: AtomicU32,
+    /// The factor by which this host wants ticks to be longer; see [`Self::stretch`].
+    pub own_stretch: AtomicU32,
+    /// Whether this host was told to stop. Then it must not get leadership again.
+    pub stopping: AtomicBool,
+    /// Whether other hosts should lead instead of this one.
+    pub unfit: watch::Sender<bool>,
+    /// Notified when [`PeerState::stream_has_ended`] is set.
+    pub stream_ended: tokio::sync::Notify,
+}
+
+impl HostState {
+    /// Creates the state of a host that has not heard from any other.
+    pub fn new(
+        settings: Settings,
+        folder_id: Id,
+        member: Membership,
+        address: HostAddress,
+        ports: Arc<Ports>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            own_stretch: AtomicU32::new(1),
+            subscribers: Subscribers::new(&settings),
+            moves: Moves::new(settings.machine.move_rate_max),
+            settings,
+            folder_id,
+            member,
+            address,
+            started: Instant::now(),
+            directory: DirectoryCopy::default(),
+            peers: RwLock::default(),
+            ports,
+            space: Space::default(),
+            clock: HostClock::default(),
+            backups: Backups::new("backup"),
+            archives: Backups::new("log archive"),
+            damage: Damage::default(),
+            damaged_table: watch::Sender::new(None),
+            checkpoint_turn: tokio::sync::Mutex::default(),
+            leads: AtomicU32::new(0),
+            load: AtomicU32::new(u32::MAX),
+            stopping: AtomicBool::new(false),
+            unfit: watch::Sender::default(),
+            stream_ended: tokio::sync::Notify::new(),
+        })
+    }
+
+    /// Creates a host without others, for tests.
+    #[cfg(test)]
+    pub fn alone(settings: Settings) -> Arc<Self> {
+        let member = Membership {
+            cluster_id: Id::random(),
+            cluster: settings.cluster.clone(),
+            host_id: 1,
+            listed_id: 0,
+            listed_cluster: settings.cluster.clone(),
+            founder: 1,
+            hosts: Vec::new(),
+            as_of: 0,
+            certificate_names: BTreeMap::new(),
+        };
+        let address = HostAddress { id: 1, client: "127.0.0.1:7400".into(), peer: "127.0.0.1:7401".into() };
+        let ports = Arc::new(Ports::new(&settings));
+        Self::new(settings, Id::random(), member, address, ports)
+    }
+
+    /// The current name of a group's machine. Empty for the directory and for a dropped machine.
+    pub fn machine_name(&self, group: u64) -> String {
+        self.directory.current().machines.get(&group).map(|machine| machine.name.clone()).unwrap_or_default()
+    }
+
+    /// The origin of a machine, which names its log. A machine that is restored or recovered has another one.
+    pub fn origin(&self, group: u64) -> String {
+        let cluster: String = self.member.cluster_id.to_string().chars().take(8).collect();
+        format!("{cluster}.{group}")
+    }
+
+    /// The refusal of a call to a machine that does not exist. It suggests similar names only if every caller may know them.
+    pub fn unknown_machine(&self, name: &str) -> Refusal {
+        if let Some(rule) = bad_name(name).filter(|_| !name.is_empty()) {
+            return Refusal::bad_call(rule);
+        }
+        let directory = if self.settings.access.required { Arc::default() } else { self.directory.current() };
+        Refusal::new(Cause::NoSuchTarget, directory.unknown_machine(name))
+    }
+
+    /// The limits of a machine that has none yet: the cluster's defaults, and else those in this host's settings.
+    pub fn initial_limits(&self) -> Limits {
+        let of_cluster = self.directory.current().default_limits.unwrap_or_default();
+        Limits::from(&of_cluster).or(Limits::from(&self.settings.machine.limits()).effective())
+    }
+
+    /// This host's id.
+    pub fn id(&self) -> NodeId {
+        self.member.host_id
+    }
+
+    /// The other hosts.
+    pub fn peers(&self) -> Arc<Peers> {
+        self.peers.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// The peer's state, if `id` is another host of the cluster.
+    pub fn peer(&self, id: NodeId) -> Option<Arc<PeerState>> {
+        let peers = self.peers.read().unwrap_or_else(PoisonError::into_inner);
+        peers.get(&id).map(|(peer, _)| peer.clone())
+    }
+
+    /// Connections for calls to all other hosts.
+    pub fn channels(&self) -> Vec<(NodeId, Channel)> {
+        self.peers().iter().map(|(id, (peer, _))| (*id, peer.channel.clone())).collect()
+    }
+
+    /// The client address of a host. Empty if the host is unknown.
+    pub fn client_address(&self, id: NodeId) -> String {
+        if id == self.id() {
+            return self.address.client.clone();
+        }
+        self.peer(id).map(|peer| peer.address.client.clone()).unwrap_or_default()
+    }
+
+    /// Why another host refuses this one; `None` if none does.
+    pub fn refused(&self) -> Option<String> {
+        let peers = self.peers();
+        let mut refusals = peers.iter().filter_map(|(id, (peer, _))| Some((*id, peer.refusal()?)));
+        refusals.next().map(|(id, why)| format!("host {id} refuses this host: {why}"))
+    }
+
+    /// Why this host must not answer from its own data; `None` if it may. It must not if most of the hosts that it
+    /// knows refuse it: then its data belongs to another cluster, or is outdated. With fewer refusals this host may be
+    /// right, since a host that all others refuse refuses each of them too.
+    pub fn shut_out(&self) -> Option<String> {
+        let peers = self.peers();
+        let hosts = peers.len() + 1;
+        let majority = hosts / 2 + 1;
+        let refusing = peers.values().filter(|(peer, _)| peer.refusal().is_some()).count();
+        if refusing < majority { None } else { self.refused() }
+    }
+
+    /// The free space, in bytes, that a copy of a machine's data must leave on this host's disk.
+    pub fn left_by_copies(&self) -> u64 {
+        self.space.left_by_copies(&self.settings.disk)
+    }
+
+    /// Records that a peer was heard from, and that its next heartbeat comes `pause` later than usual.
+    pub fn hear(&self, peer: &PeerState, pause: Duration) {
+        let until = self.started.elapsed() + pause.min(IDLE_HEARTBEAT);
+        // A frame of the other stream does not end the pause.
+        peer.heard_ms.fetch_max(u64::try_from(until.as_millis()).unwrap_or(u64::MAX), Relaxed);
+    }
+
+    /// What is left of the pause that a peer has announced.
+    pub fn pause_left(&self, peer: &PeerState) -> Duration {
+        Duration::from_millis(peer.heard_ms.load(Relaxed)).saturating_sub(self.started.elapsed())
+    }
+
+    /// The factor by which ticks are longer than `raft.tick`, because a host has many groups awake (`replica::ticks`). It is the
+    /// largest that a connected host wants: a leader's heartbeats must fit its followers' timeouts.
+    pub fn stretch(&self) -> u32 {
+        let peers = self.peers.read().unwrap_or_else(PoisonError::into_inner);
+        let wanted = peers.values().filter(|(peer, _)| peer.connected()).map(|(peer, _)| peer.stretch.load(Relaxed));
+        wanted.fold(self.own_stretch.load(Relaxed), u32::max).min(STRETCH_MAX)
+    }
+
+    /// Time since a peer was last heard from, or since this host's start if it never was. An announced pause does not count.
+    pub fn silence(&self, peer: &PeerState) -> Duration {
+        self.started.elapsed().saturating_sub(Duration::from_millis(peer.heard_ms.load(Relaxed)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::transport::Endpoint;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_host_is_shut_out_by_a_majority_alone() {
+        let host = HostState::alone(Settings::default());
+        let channel = Endpoint::from_static("http://127.0.0.1:1").connect_lazy();
+        let peer = |id| {
+            let address = HostAddress { id, ..host.address.clone() };
+            (id, (Arc::new(PeerState::new(address, 0, channel.clone())), Outboxes::new().0))
+        };
+        *host.peers.write().unwrap() = Arc::new([2, 3].map(peer).into());
+        assert_eq!(host.shut_out(), None);
+        host.peer(3).unwrap().refuses("the caller is of another cluster");
+        assert!(host.refused().is_some() && host.shut_out().is_none(), "host 3 may be the one of another cluster");
+        host.peer(2).unwrap().refuses("the caller is of another cluster");
+        assert_eq!(host.shut_out().as_deref(), Some("host 2 refuses this host: the caller is of another cluster"));
+    }
+}

@@ -1,0 +1,6 @@
+//! Which host leads a group, apart from Raft's elections. Owns transfers of leadership (`transfer`), the choice of the next
+//! leader (`successor`), and how leaders are spread over the hosts (`balance`).
+
+pub mod balance;
+pub mod successor;
+pub mod transfer;

@@ -1,0 +1,335 @@
+//! Transfers leadership: on an operator's request, before a planned stop, and while the leader's machine has halted or its
+//! host should not lead.
+//! Owns how a request is forwarded to the leader, and the wait until another host leads. The leader's node chooses that
+//! host ([`successor`](super::successor)).
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use telegraft_ports::WaitsFor;
+use telegraft_proto::internal::{
+    ConditionReply, ConditionRequest, TransferReply, TransferRequest, peer_client::PeerClient,
+};
+use telegraft_raft::{NodeId, Role, Term};
+use tonic::{Request, transport::Channel};
+
+use super::successor::Unfit;
+use crate::{
+    host::{condition, state::HostState},
+    refusal::{Cause, Refusal},
+    replica::{
+        inbox::NodeHandle,
+        state::{GroupState, Leadership},
+    },
+    transport::peers::{identity::introduce, refusals},
+};
+
+/// Pause before the request is forwarded to a leader again.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// Pause before a leader that should not lead looks again for another host.
+const UNFIT_PAUSE: Duration = Duration::from_millis(500);
+/// Time limit for another host's report of its machine's condition.
+const CONDITION_TIMEOUT: Duration = Duration::from_millis(500);
+/// How often the others are asked before a command is refused because none has answered.
+const CONDITION_ATTEMPTS: u32 = 4;
+/// Number of entries by which another host's machine may be behind to get leadership that this host need not give up.
+const OFFER_LAG_MAX: u64 = 1_000;
+
+/// A completed transfer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Transferred {
+    /// The new leader.
+    pub leader: NodeId,
+    /// The term in which the new leader leads.
+    pub term: Term,
+    /// The leader before the transfer.
+    pub previous: NodeId,
+}
+
+/// Transfers the leadership of one group. Cheap to clone.
+#[derive(Clone)]
+pub struct Transfers {
+    host: Arc<HostState>,
+    group: Arc<GroupState>,
+    node: NodeHandle,
+}
+
+impl Transfers {
+    /// Creates the transfers of `group`. The first part of this file explains them.
+    pub fn new(host: Arc<HostState>, group: Arc<GroupState>, node: NodeHandle) -> Self {
+        Self { host, group, node }
+    }
+
+    /// Transfers leadership to `to`, or to any suitable host, whichever host leads now.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the client.
+    pub async fn transfer(&self, to: Option<NodeId>, deadline: Instant) -> Result<Transferred, Refusal> {
+        let mut leadership = self.group.leadership.subscribe();
+        loop {
+            let now = *leadership.borrow_and_update();
+            if deadline <= Instant::now() {
+                return Err(self.no_leader(now));
+            }
+            let answer = match now {
+                Leadership { role: Role::Leader, .. } => self.transfer_here(to, deadline).await,
+                Leadership { leader: 0, .. } => None,
+                _ => self.ask_leader(now, to, deadline).await,
+            };
+            if let Some(answer) = answer {
+                return answer;
+            }
+            let pause = Instant::now() + PAUSE;
+            let wait = if now.leader == 0 { deadline } else { pause.min(deadline) };
+            let _ = tokio::time::timeout_at(wait.into(), leadership.changed()).await;
+        }
+    }
+
+    /// Transfers leadership if this host leads, and returns `None` if it does not. For requests that other hosts
+    /// forward.
+    pub async fn transfer_here(&self, to: Option<NodeId>, deadline: Instant) -> Option<Result<Transferred, Refusal>> {
+        let mut leadership = self.group.leadership.subscribe();
+        let before = *leadership.borrow_and_update();
+        let chosen = match self.node.hand_over(to).await {
+            Err(_) => {
+                let message = "this host is stopping, or busy with other transfers: try again";
+                return Some(Err(self.led(Refusal::new(Cause::Stopping, message))));
+            }
+            Ok(Err(Unfit::NotLeader)) => return None,
+            Ok(Err(unfit)) => return Some(Err(self.unfit(unfit))),
+            Ok(Ok(chosen)) => chosen,
+        };
+        let me = self.host.id();
+        if chosen == me {
+            return Some(Ok(Transferred { leader: me, term: before.term, previous: me }));
+        }
+        // The core gives up after an election timeout. An election that began just before that may take another one.
+        let raft = &self.host.settings.raft;
+        let end = deadline.min(Instant::now() + raft.election_min + raft.election_max);
+        let moved = leadership.wait_for(|now| now.leader != 0 && now.leader != me);
+        let now = tokio::time::timeout_at(end.into(), moved).await.ok().and_then(Result::ok).map(|now| *now);
+        Some(match now {
+            Some(now) if now.leader == chosen => Ok(Transferred { leader: now.leader, term: now.term, previous: me }),
+            Some(now) => Err(self.not_transferred(format!(
+                "host {chosen} was chosen to lead, but host {} won the election and leads now: try again",
+                now.leader
+            ))),
+            None => Err(self.not_transferred(format!(
+                "host {chosen} did not take over leadership in time: it may be far behind, slow or disconnected"
+            ))),
+        })
+    }
+
+    /// Forwards the request to the leader. Returns `None` if that host does not lead or cannot be reached.
+    async fn ask_leader(
+        &self,
+        asked: Leadership,
+        to: Option<NodeId>,
+        deadline: Instant,
+    ) -> Option<Result<Transferred, Refusal>> {
+        let leader = self.host.peer(asked.leader)?;
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let mut request = Request::new(TransferRequest {
+            group: self.group.id,
+            to: to.unwrap_or(0),
+            timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
+        });
+        introduce(&mut request, &self.host);
+        let mut leader = PeerClient::new(leader.channel.clone());
+        match tokio::time::timeout_at(deadline.into(), leader.transfer(request)).await {
+            Ok(Ok(reply)) => {
+                let TransferReply { not_leader, leader_id, term, previous_leader_id } = reply.into_inner();
+                let done = Transferred { leader: leader_id, term, previous: previous_leader_id };
+                (!not_leader).then_some(Ok(done))
+            }
+            // The leader's own refusal is passed to the client unchanged.
+            Ok(Err(status)) => match refusals::said_by_host(&status) {
+                Some(refusal) => Some(Err(refusal)),
+                None => self.seen(asked, to).map(Ok),
+            },
+            Err(_) => self.seen(asked, to).map(Ok),
+        }
+    }
+
+    /// Returns the transfer if it happened although the leader's answer was lost. Without `to`, any new leader counts.
+    fn seen(&self, asked: Leadership, to: Option<NodeId>) -> Option<Transferred> {
+        let now = *self.group.leadership.borrow();
+        let done = now.leader != 0 && now.leader != asked.leader && to.is_none_or(|to| to == now.leader);
+        done.then_some(Transferred { leader: now.leader, term: now.term, previous: asked.leader })
+    }
+
+    /// Transfers leadership before a planned stop, within two election timeouts. Clients are served meanwhile. Returns
+    /// whether this host led.
+    pub async fn before_stop(&self) -> bool {
+        if !self.group.leads() {
+            return false;
+        }
+        let deadline = Instant::now() + self.host.settings.raft.election_max * 2;
+        while self.group.leads() && Instant::now() < deadline {
+            match self.node.hand_over(None).await {
+                Ok(Ok(to)) => {
+                    let mut leadership = self.group.leadership.subscribe();
+                    let moved = leadership.wait_for(|now| now.leader != 0 && now.leader != self.host.id());
+                    // The core gives up after an election timeout. By then another host may be suitable.
+                    let end = deadline.min(Instant::now() + self.host.settings.raft.election_max);
+                    if tokio::time::timeout_at(end.into(), moved).await.is_ok_and(|moved| moved.is_ok()) {
+                        tracing::info!(
+                            group = self.group.id,
+                            leader = to,
+                            "leadership was transferred before the stop"
+                        );
+                    } else {
+                        tracing::warn!(group = self.group.id, to, "leadership was not taken over in time");
+                    }
+                }
+                Ok(Err(unfit)) => {
+                    tracing::info!(group = self.group.id, ?unfit, "leadership is not transferred");
+                    break;
+                }
+                Err(_) => break,
+            }
+        }
+        true
+    }
+
+    /// Transfers leadership to another voter whenever this host leads although its machine has halted, or although it should
+    /// not lead. If there is no suitable voter this host keeps leading, since one may come back. Runs as long as the group.
+    pub async fn pass_on_while_unfit(self) {
+        let mut leadership = self.group.leadership.subscribe();
+        let mut unfit = self.host.unfit.subscribe();
+        loop {
+            tokio::select! {
+                _ = self.group.until_halted() => {}
+                _ = unfit.wait_for(|unfit| *unfit) => {}
+            }
+            if leadership.wait_for(|now| now.role == Role::Leader).await.is_err() {
+                return;
+            }
+            // Both may have changed meanwhile.
+            let is_halted = self.group.halted().is_some();
+            let is_unfit = is_halted || *self.host.unfit.borrow();
+            if is_unfit {
+                Box::pin(self.pass_on(is_halted)).await;
+                // Two hosts that both consider the other one fit must not pass it on all the time.
+                tokio::time::sleep(UNFIT_PAUSE).await;
+            }
+        }
+    }
+
+    /// Tries the voters with running machines, first those that should lead, and of these the one that has applied most.
+    /// Only a halted machine is worse than a host that should not lead. If the machine here has halted, then tries those that
+    /// only wait for an entry with their engine, which this host cannot propose if it lacks more than that. Returns whether one
+    /// of them leads now.
+    async fn pass_on(&self, is_halted: bool) -> bool {
+        let may_set_engine = self.group.waits_for() == Some(WaitsFor::Entry);
+        let peers = self.host.peers();
+        let is_fit = |id: &NodeId| peers.get(id).is_some_and(|(peer, _)| condition::is_fit(&self.host, peer));
+        let others = peers.iter().filter(|(id, _)| is_halted || is_fit(id));
+        let asked = others.map(|(id, (peer, _))| self.condition(*id, peer.channel.clone()));
+        let mut others: Vec<(NodeId, ConditionReply)> =
+            futures::future::join_all(asked).await.into_iter().flatten().collect();
+        others.retain(|(_, other)| !other.halted || (is_halted && other.awaits_engine && !may_set_engine));
+        others.sort_unstable_by_key(|(id, other)| {
+            (other.halted, !is_fit(id), std::cmp::Reverse(other.applied_index), *id)
+        });
+        for (id, _) in others {
+            match self.node.hand_over(Some(id)).await {
+                Ok(Ok(_)) => {
+                    let mut leadership = self.group.leadership.subscribe();
+                    let moved = leadership.wait_for(|now| now.role != Role::Leader && now.leader != 0);
+                    // The core gives up after an election timeout.
+                    let patience = self.host.settings.raft.election_max;
+                    if tokio::time::timeout(patience, moved).await.is_ok_and(|moved| moved.is_ok()) {
+                        let group = self.group.id;
+                        let why =
+                            if is_halted { "the machine here has halted" } else { "this host should not lead now" };
+                        tracing::info!(group, to = id, "leadership was transferred: {why}");
+                        return true;
+                    }
+                }
+                Ok(Err(unfit)) => {
+                    tracing::debug!(group = self.group.id, ?unfit, to = id, "leadership is not transferred");
+                }
+                Err(_) => return false,
+            }
+        }
+        false
+    }
+
+    /// Transfers leadership to a voter, if its machine runs and has kept up. Does not wait for the result.
+    pub async fn offer_to(&self, id: NodeId) {
+        let needed = self.group.applied_ahead().saturating_sub(OFFER_LAG_MAX).max(1);
+        let Some(peer) = self.host.peer(id).filter(|_| self.group.match_index(id) >= needed) else { return };
+        let condition = self.condition(id, peer.channel.clone()).await;
+        if condition.is_some_and(|(_, other)| !other.halted && other.applied_index >= needed) {
+            let _ = self.node.hand_over(Some(id)).await;
+        }
+    }
+
+    /// Whether another voter answers that its machine is not halted.
+    pub async fn runs_elsewhere(&self) -> bool {
+        let voters = self.group.members().voters;
+        for _ in 0..CONDITION_ATTEMPTS {
+            let channels = self.host.channels().into_iter().filter(|(id, _)| voters.contains(id));
+            let conditions = futures::future::join_all(channels.map(|(id, channel)| self.condition(id, channel))).await;
+            if conditions.into_iter().flatten().any(|(_, condition)| !condition.halted) {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// The condition of another host's machine. `None` if the host does not answer.
+    async fn condition(&self, id: NodeId, channel: Channel) -> Option<(NodeId, ConditionReply)> {
+        let mut request = Request::new(ConditionRequest { group: self.group.id, ..ConditionRequest::default() });
+        introduce(&mut request, &self.host);
+        let mut peer = PeerClient::new(channel);
+        let reply = tokio::time::timeout(CONDITION_TIMEOUT, peer.condition(request)).await.ok()?.ok()?;
+        Some((id, reply.into_inner()))
+    }
+
+    fn unfit(&self, unfit: Unfit) -> Refusal {
+        let timeout = telegraft_config::settings::format_duration(self.host.settings.raft.election_max);
+        match unfit {
+            Unfit::NotLeader => self.not_transferred("this host no longer leads: try again"),
+            Unfit::Unknown(id) => {
+                let voters: Vec<String> = self.group.members().voters.iter().map(NodeId::to_string).collect();
+                let message = format!("host {id} has no replica of this machine; its voters are {}", voters.join(", "));
+                self.led(Refusal::new(Cause::NoSuchTarget, message))
+            }
+            Unfit::Learner(id) => {
+                let message = format!("host {id} is a learner: it has no vote and cannot lead");
+                self.led(Refusal::new(Cause::NoVote, message))
+            }
+            Unfit::Silent(id) => self.not_transferred(format!(
+                "host {id} has not been heard from for {timeout} or longer: is it up and connected?"
+            )),
+            Unfit::Alone => {
+                self.not_transferred(format!("this host has heard from no other voter within the last {timeout}"))
+            }
+        }
+    }
+
+    fn no_leader(&self, leadership: Leadership) -> Refusal {
+        if leadership.leader == 0 {
+            let message = "no leader was known until the deadline: is a majority of the hosts up and connected?";
+            self.led(Refusal::new(Cause::NoLeader, message))
+        } else {
+            let message = "the leader could not be reached until the deadline";
+            self.led(Refusal::new(Cause::LeaderChanged, message))
+        }
+    }
+
+    fn not_transferred(&self, message: impl Into<String>) -> Refusal {
+        self.led(Refusal::new(Cause::NotTransferred, message))
+    }
+
+    /// Adds the leader's address to a refusal.
+    fn led(&self, refusal: Refusal) -> Refusal {
+        refusal.with_leader(&self.host.client_address(self.group.leader()))
+    }
+}

@@ -1,0 +1,485 @@
+//! Starts a host, connects its features, and stops it when a signal or a fault says so.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::{Arc, atomic::Ordering::Relaxed},
+    thread::JoinHandle,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, bail};
+use telegraft_config::settings::{LogKind, Settings};
+use telegraft_directory::DIRECTORY_GROUP;
+use telegraft_log::KEEP_DATA;
+use telegraft_ports::{LogWriter, chain};
+use telegraft_proto::internal::{FoundCluster, HostRecord, SnapshotInfo, directory_command::Body};
+use telegraft_wasm::{Compiler, CompilerOptions};
+use tokio::{
+    net::TcpListener,
+    sync::{mpsc, watch},
+};
+
+use crate::{
+    access::credentials::Authenticator,
+    api::{ForOthers, Services, front::guard::Guard, waiting::Waiting, web::Web},
+    backup::{restores, schedule},
+    events::webhooks,
+    host::{
+        condition, disk,
+        folder_lock::FolderLock,
+        identity::{Identity, Recovery},
+        migration,
+        state::HostState,
+    },
+    leadership::balance,
+    machines::{Logs, Machines, directory_data, directory_log, engines, follow},
+    membership::{
+        hosts::Hosts,
+        joining::{become_member, check_folder, keep, own_address, record},
+        members,
+    },
+    modules::unneeded,
+    process::{
+        blame,
+        crashes::{self, Crashes},
+        faults::{Fault, Faults, spawn_task},
+        priority,
+        signals::{Stop, exit_at_once},
+        systemd,
+    },
+    replica::{Replica, Shared, groups::Groups, log::LogThread, start, tasks::Pools},
+    routing::forward::Forward,
+    snapshots::{fetch::Fetches, take},
+    telemetry::{guests, http, slow, traces},
+    transport::{
+        connections::{self, Ports},
+        listen,
+        listen::{Incoming, bind},
+        peers::{certificate_names, roster::Roster, round_trips},
+    },
+};
+
+/// How long calls under way may take to end when the host is told to stop, after leadership was transferred.
+const STOP_GRACE: Duration = Duration::from_secs(1);
+/// How long the machines may take to apply their queued entries when the host stops. The log keeps the rest.
+const APPLY_GRACE: Duration = Duration::from_secs(5);
+/// Maximum number of I/O threads.
+const IO_THREADS_MAX: usize = 8;
+/// Interval at which a host that starts or stops checks its progress.
+const INTERVAL: Duration = Duration::from_millis(5);
+
+/// Runs a host until it is told to stop (SIGTERM, SIGINT).
+///
+/// # Errors
+///
+/// Fails if the host cannot start, or if a fault (of the disk, of the machine) stops it.
+pub fn serve(settings: Settings) -> anyhow::Result<()> {
+    telegraft_machine::stop_counting_memory();
+    telegraft_machine::keep_less_memory();
+    if settings.overload.urgent_threads {
+        priority::allow();
+    }
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(io_threads())
+        .thread_name("tg-io")
+        // The threads for blocking work start like the I/O threads, but never park.
+        .on_thread_start(priority::become_usual)
+        .on_thread_park(priority::become_urgent)
+        .enable_all()
+        .build()
+        .context("cannot start the I/O threads")?;
+    let result = runtime.block_on(run(settings));
+    runtime.shutdown_timeout(STOP_GRACE);
+    result
+}
+
+/// Number of threads for connections and for the turns of nodes: one for every two cores, since the machines need the
+/// others. Threads without enough work only wake each other.
+fn io_threads() -> usize {
+    (std::thread::available_parallelism().map_or(1, usize::from) / 2).clamp(1, IO_THREADS_MAX)
+}
+
+/// The listening sockets of a host.
+struct Sockets {
+    client: TcpListener,
+    peer: TcpListener,
+    http: TcpListener,
+}
+
+impl Sockets {
+    async fn bind(settings: &Settings) -> anyhow::Result<Self> {
+        Ok(Self {
+            client: bind(settings.client_listen, "client_listen").await?,
+            peer: bind(settings.peer_listen, "peer_listen").await?,
+            http: bind(settings.http_listen, "http_listen").await?,
+        })
+    }
+
+    /// Duplicates the listening sockets. Connections that the first set does not accept wait for the second.
+    fn share(self) -> anyhow::Result<(Self, Self)> {
+        let twice = |socket: TcpListener| {
+            let socket = socket.into_std()?;
+            anyhow::Ok((TcpListener::from_std(socket.try_clone()?)?, TcpListener::from_std(socket)?))
+        };
+        let (client, peer, http) = (twice(self.client)?, twice(self.peer)?, twice(self.http)?);
+        Ok((
+            Self { client: client.0, peer: peer.0, http: http.0 },
+            Self { client: client.1, peer: peer.1, http: http.1 },
+        ))
+    }
+}
+
+async fn run(settings: Settings) -> anyhow::Result<()> {
+    match connections::raise_open_files() {
+        Ok(limit) => tracing::debug!(limit, "files that this process may open"),
+        Err(error) => tracing::warn!(%error, "the limit of open files cannot be raised"),
+    }
+    let mut stop = Stop::listen().context("cannot listen for signals")?;
+    let authenticator = Authenticator::start(&settings.access)?;
+    settings.exposures().iter().for_each(|exposure| tracing::warn!("{exposure}"));
+    // Bind the sockets first: a host that cannot be reached should not touch its data.
+    let (sockets, waiting_sockets) = Sockets::bind(&settings).await?.share()?;
+    let ports = Arc::new(Ports::new(&settings).with_tls(&settings)?);
+    let mut lock = FolderLock::of(&settings.data_dir)?;
+    if settings.log == LogKind::Memory {
+        start::forget(&settings.data_dir)?;
+    }
+    migration::migrate(&settings)?;
+    let known = Identity::read(&settings.data_dir)?;
+    if known.as_ref().is_none_or(|identity| identity.member.is_none()) {
+        start::refuse_unidentified_data(&settings.data_dir)?;
+    }
+    // While the host waits to become a member, these servers say why.
+    let address = own_address(&settings, settings.host_id)?.client;
+    let Sockets { client, peer, http } = waiting_sockets;
+    let mut waiting = Waiting::start(client, peer, http, &ports, address, &settings, authenticator.clone());
+    let identity = match known {
+        Some(identity) if identity.member.is_some() => Some(identity),
+        known => become_member(&settings, &mut waiting, &ports.peer, (known, &mut lock), stop.clone()).await?,
+    };
+    let Some(Identity { member: Some(member), folder_id, has_log, recovery, .. }) = identity else { return Ok(()) };
+    check_folder(&settings, &member)?;
+    if recovery.as_ref().is_some_and(|recovery| !recovery.is_prepared) {
+        bail!("`telegraft cluster recover` was interrupted on this host: run it again");
+    }
+    waiting.is_member(&member).await;
+
+    let (faults, mut fault_inbox) = mpsc::unbounded_channel();
+    let address = own_address(&settings, member.host_id)?;
+    let host = HostState::new(settings, folder_id, member, address, ports);
+    let host = Host::start(host, authenticator, has_log, faults)?;
+    if let Some(recovery) = recovery {
+        host.finish_recovery(recovery);
+    }
+    let peers = Incoming::new(sockets.peer, host.services.host.ports.peer.clone(), listen::FIRST_BYTE);
+    let peer_server = tokio::spawn(listen::serve_peers(peers, host.services.for_peers()));
+    tokio::select! {
+        () = host.until_main(&waiting.why) => {}
+        () = systemd::report_waiting(&waiting.why, systemd::SERVING_WAIT_MAX) => {}
+        fault = fault_inbox.recv() => {
+            return fault.map_or(Ok(()), |fault| Err(fault.into()));
+        }
+        () = stop.wait() => {
+            waiting.stop().await;
+            return host.stop(false).await;
+        }
+    }
+    waiting.stop().await;
+    host.serve((sockets.client, sockets.http), fault_inbox, (stop, peer_server)).await
+}
+
+/// A host whose threads and tasks run.
+struct Host {
+    services: Services,
+    log_thread: JoinHandle<()>,
+    faults: Faults,
+}
+
+impl Host {
+    /// Starts everything but the servers. Must be called within the runtime. `has_log` says whether the host has had a
+    /// log before.
+    fn start(
+        host: Arc<HostState>,
+        authenticator: Arc<Authenticator>,
+        has_log: bool,
+        faults: Faults,
+    ) -> anyhow::Result<Self> {
+        let settings = &host.settings;
+        telegraft_machine::keep_temporary_files_in(&settings.data_dir);
+        let crashes = watch_crashes(&settings.data_dir)?;
+        let process =
+            settings.machine.compiler_process().context("cannot find this program, which compiles modules")?;
+        let compiler = Compiler::new(CompilerOptions {
+            cache_dir: settings.data_dir.join("modules"),
+            module_bytes_max: settings.machine.module_bytes_max,
+            process: Some(process),
+        })?;
+        start_telemetry(&host, &faults)?;
+        let (logs, writer) = open_log(&host, has_log)?;
+        let (log, log_thread) = LogThread::start(writer, faults.clone())?;
+        let groups = Groups::default();
+        let pools = Pools::start(&host, &faults)?;
+        spawn_task("idle machines", faults.clone(), pools.open.clone().close_idle());
+        spawn_task("records", faults.clone(), members::watch_directory(host.clone(), groups.clone()));
+        spawn_task("condition", faults.clone(), condition::watch(host.clone()));
+        let roster = Roster::start(host.clone(), groups.clone(), faults.clone());
+        let forward = Forward::new(host.clone(), faults.clone());
+        let shared = Shared { host: host.clone(), groups, log, pools, forward, faults: faults.clone(), crashes };
+        let machines = Machines::start(shared, logs, compiler.clone())?;
+        let directory = machines.replica(DIRECTORY_GROUP).context("the directory does not run")?;
+        spawn_task("restores", faults.clone(), restores::remove_unused(host.clone(), directory.clone()));
+        spawn_task("directory's data", faults.clone(), directory_data::catch_up(machines.clone(), directory.clone()));
+        let directory = directory.writes.clone();
+        let hosts = Hosts::new(host.clone(), directory.clone());
+        spawn_task("machines", faults.clone(), follow::follow_directory(machines.clone()));
+        spawn_task("leaders", faults.clone(), balance::spread(machines.clone()));
+        spawn_task("snapshots", faults.clone(), take::keep_logs_short(machines.clone()));
+        spawn_task("damaged table", faults.clone(), machines.clone().check_logs_after_damage());
+        spawn_task("backups", faults.clone(), schedule::write_at_intervals(machines.clone()));
+        spawn_task("directory's log", faults.clone(), directory_log::keep_short(machines.clone()));
+        let unneeded = unneeded::remove_from_directory(machines.clone(), directory.clone());
+        spawn_task("unneeded modules", faults.clone(), unneeded);
+        spawn_task("webhooks", faults.clone(), webhooks::deliver(machines.clone(), directory.clone()));
+        let accepting = machines.clone();
+        let accept = move |group, info: &SnapshotInfo, files: &[PathBuf]| accepting.accept(group, info, files);
+        let fetches = Fetches::new(host.clone(), machines.shared().groups.clone(), Arc::new(accept));
+        spawn_task("missing modules", faults.clone(), fetches.clone().fetch_missing_modules());
+        spawn_task("engines", faults.clone(), engines::follow_versions(machines.clone(), fetches.clone()));
+        let own = record(settings, &host.address, host.folder_id);
+        let creation = (host.id() == host.member.founder).then(|| create_cluster(&host, own.clone()));
+        let (started, known) = (machines.clone(), hosts.clone().keep_known(own, creation));
+        spawn_task("known", faults.clone(), async move {
+            // The founder would take a withheld directory for one that it has yet to create.
+            started.until_directory_is_published().await;
+            drop(started);
+            known.await;
+        });
+        let for_others = ForOthers::default();
+        let guard = Guard::new(authenticator, host.directory.subscribe());
+        let services = Services { host, guard, roster, machines, hosts, directory, compiler, for_others, fetches };
+        Ok(Self { services, log_thread, faults })
+    }
+
+    /// Removes the hosts from the directory that were given up by `telegraft cluster recover`.
+    fn finish_recovery(&self, recovery: Recovery) {
+        let Services { host, hosts, .. } = &self.services;
+        let (host, hosts) = (host.clone(), hosts.clone());
+        spawn_task("recovery", self.faults.clone(), async move {
+            hosts.remove_lost(&recovery.lost_hosts).await;
+            let done = Identity::read(&host.settings.data_dir)
+                .and_then(|known| known.context("the file `identity` is gone"))
+                .and_then(|known| keep(&host.settings, &Identity { recovery: None, ..known }));
+            if let Err(error) = done {
+                // The next start does it again.
+                tracing::warn!(error = chain(&*error), "the end of the recovery cannot be recorded");
+            }
+        });
+    }
+
+    /// Waits until the machine `main` runs on this host, which takes time only on a new host. If it cannot be started, the host's
+    /// other machines do not wait for it.
+    async fn until_main(&self, why: &watch::Sender<String>) {
+        while self.services.machines.main().is_none() {
+            if let Some(failed) = self.services.machines.main_failed() {
+                if self.services.machines.has_others_than_main() {
+                    return;
+                }
+                why.send_replace(format!("this host cannot start yet, and tries again: {failed}"));
+            } else if let Some(rebuilds) = self.services.machines.rebuilds_directory() {
+                why.send_replace(rebuilds);
+            }
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+
+    /// Serves until a signal or a fault stops the host.
+    async fn serve(
+        self,
+        (client, http): (TcpListener, TcpListener),
+        mut faults: mpsc::UnboundedReceiver<Fault>,
+        (mut told, peer_server): (Stop, tokio::task::JoinHandle<anyhow::Result<()>>),
+    ) -> anyhow::Result<()> {
+        let (stop, stopped) = watch::channel(());
+        let Services { host, machines, .. } = &self.services;
+        let front = self.services.for_clients(&self.faults, stopped.clone());
+        let routes = Web::new(front, &host.settings, Some(machines.clone()));
+        let router = http::router(machines.clone());
+        let clients = Incoming::new(client, host.ports.client.clone(), listen::FIRST_BYTE);
+        let monitoring = Incoming::new(http, host.ports.http.clone(), listen::BETWEEN_REQUESTS);
+        let servers = [
+            tokio::spawn(listen::serve_clients(clients, routes, stopped.clone())),
+            tokio::spawn(listen::serve_http(monitoring, router, stopped)),
+        ];
+        tracing::info!(
+            host = host.id(),
+            cluster = host.member.cluster,
+            client = %host.settings.client_listen,
+            peer = %host.settings.peer_listen,
+            http = %host.settings.http_listen,
+            "this host is up"
+        );
+
+        let fault = tokio::select! {
+            () = told.wait() => None,
+            fault = faults.recv() => fault,
+            () = systemd::report_serving(host.id(), &host.member.cluster, || machines.not_ready()) => None,
+        };
+        if matches!(fault, Some(Fault::Log(_))) {
+            machines.replicas().iter().for_each(|replica| replica.end_turns());
+        }
+        let fault = match fault {
+            Some(fault) => Some(explained(fault, &host.settings.data_dir).await),
+            None => None,
+        };
+        match &fault {
+            None => tracing::info!("stopping"),
+            Some(fault) => tracing::error!(fault = chain(&**fault), "a fault stops this host"),
+        }
+        host.stopping.store(true, Relaxed);
+        systemd::report_stopping().await;
+        // The host serves as usual until other hosts lead its groups.
+        let led = fault.is_none() && hand_over(machines).await;
+        // Calls under way may end. They need the connections to the peers, whose streams never end by themselves.
+        drop(stop);
+        machines.all().iter().for_each(|machine| machine.events.close("this host is stopping"));
+        let ended = async {
+            futures::future::join_all(servers).await;
+            if led {
+                answer_forwarded(host, machines).await;
+            }
+            while !self.services.for_others.is_idle() {
+                tokio::time::sleep(INTERVAL).await;
+            }
+        };
+        let _ = tokio::time::timeout(STOP_GRACE, ended).await;
+        if fault.is_none() {
+            machines.archive_before_stop().await;
+        }
+        peer_server.abort();
+        self.stop(fault.is_some() || !faults.is_empty()).await?;
+        // A fault may have occurred while the host was stopping.
+        fault.or_else(|| faults.try_recv().ok().map(anyhow::Error::from)).map_or(Ok(()), Err)
+    }
+
+    /// Ends all threads, and waits for them. If that takes too long, ends the process; its status says whether it `has_failed`.
+    async fn stop(self, has_failed: bool) -> anyhow::Result<()> {
+        let Self { services, log_thread, .. } = self;
+        let stopped = tokio::task::spawn_blocking(move || {
+            let replicas = services.machines.replicas();
+            replicas.iter().for_each(|replica| replica.end_turns());
+            replicas.iter().for_each(|replica| replica.stop());
+            services.machines.shared().log.stop();
+            // A panic has been reported as a fault already.
+            let _ = log_thread.join();
+        });
+        let Ok(stopped) = tokio::time::timeout(APPLY_GRACE, stopped).await else {
+            tracing::warn!(
+                "this host ends before its machines have applied all entries: they continue at the next start"
+            );
+            exit_at_once(i32::from(has_failed));
+        };
+        Ok(stopped?)
+    }
+}
+
+/// Reads the crashes of earlier processes, and has one of this process recorded. Must precede the start of the Wasm engine.
+fn watch_crashes(data_dir: &Path) -> anyhow::Result<Arc<Crashes>> {
+    let opened = Crashes::open(data_dir);
+    let (crashes, file) = opened.with_context(|| format!("cannot open {}", data_dir.join(crashes::FILE).display()))?;
+    blame::record_crashes_in(file).context("cannot handle fatal signals")?;
+    Ok(Arc::new(crashes))
+}
+
+/// Starts what the host records about its own work.
+fn start_telemetry(host: &Arc<HostState>, faults: &Faults) -> anyhow::Result<()> {
+    slow::set_threshold(host.settings.telemetry.slow_time);
+    guests::name_by(host.directory.subscribe());
+    spawn_task("round trips", faults.clone(), round_trips::measure(host.clone()));
+    spawn_task("samples", faults.clone(), http::samples::take(host.clone()));
+    if let Some(export) = traces::start(host)? {
+        spawn_task("traces", faults.clone(), export);
+    }
+    Ok(())
+}
+
+/// Opens the log of all groups. If the host has had a log that is now missing, fails instead of creating a new one: the
+/// lost log had votes and acknowledged writes.
+fn open_log(host: &HostState, has_log: bool) -> anyhow::Result<(Logs, Box<dyn LogWriter>)> {
+    let settings = &host.settings;
+    if settings.log == LogKind::Memory {
+        let (store, writer) = telegraft_log::memory();
+        return Ok((Logs::Memory(store), Box::new(writer)));
+    }
+    let path = settings.data_dir.join(start::LOG_FOLDER);
+    if has_log && !path.exists() {
+        bail!(
+            "{} is missing: this host has lost writes that it acknowledged, and must not vote any more. {KEEP_DATA}",
+            path.display()
+        );
+    }
+    let (store, mut writer) = telegraft_log::open(&path, telegraft_log::Options::default())?;
+    let damaged_table = host.damaged_table.clone();
+    writer.on_damaged_table(move |found| drop(damaged_table.send_replace(Some(found))));
+    if !has_log {
+        let known = Identity::read(&settings.data_dir)?.context("the file `identity` is gone")?;
+        keep(settings, &Identity { has_log: true, ..known })?;
+    }
+    Ok((Logs::Durable(store), Box::new(writer)))
+}
+
+/// The first command of the directory, which creates the cluster.
+fn create_cluster(host: &HostState, own: HostRecord) -> Body {
+    let (member, settings) = (&host.member, &host.settings);
+    let own =
+        HostRecord { certificate_name: certificate_names::own(host).as_deref().unwrap_or_default().into(), ..own };
+    let others = settings.hosts.iter().filter(|host| host.id != member.host_id).map(|host| HostRecord {
+        id: host.id,
+        client_address: host.client.clone(),
+        peer_address: host.peer.clone(),
+        ..HostRecord::default()
+    });
+    Body::FoundCluster(FoundCluster {
+        cluster_id: member.cluster_id.to_string(),
+        name: member.cluster.clone(),
+        hosts: others.chain([own]).collect(),
+        founder: member.founder,
+    })
+}
+
+/// Transfers the leadership of all groups that this host leads. Returns whether there were any.
+async fn hand_over(machines: &Machines) -> bool {
+    let replicas = machines.replicas();
+    let handed = replicas.iter().map(|replica| replica.transfers.before_stop());
+    futures::future::join_all(handed).await.into_iter().any(|led| led)
+}
+
+/// Converts a fault to an error, with a diagnosis of the disk if the disk may be the cause.
+async fn explained(fault: Fault, data_dir: &Path) -> anyhow::Error {
+    let of_disk = matches!(fault, Fault::Log(_) | Fault::Machine(_) | Fault::Node(_));
+    let found = if of_disk { disk::diagnose(data_dir).await } else { None };
+    let fault = anyhow::Error::from(fault);
+    match found {
+        Some(found) => fault.context(found),
+        None => fault,
+    }
+}
+
+/// Waits until all writes that other hosts forwarded to this one are answered, and no more have arrived for as long as
+/// those hosts need to learn of the new leader.
+async fn answer_forwarded(host: &HostState, machines: &Machines) {
+    let is_busy = || {
+        let replicas = machines.replicas();
+        let positions = |replica: &Arc<Replica>| {
+            let positions = &replica.group.positions;
+            positions.forwarded.load(Relaxed) + positions.pending.load(Relaxed)
+        };
+        replicas.iter().any(|replica| positions(replica) > 0)
+    };
+    let mut quiet_since = Instant::now();
+    while quiet_since.elapsed() < host.settings.raft.heartbeat {
+        if is_busy() {
+            quiet_since = Instant::now();
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}

@@ -1,0 +1,57 @@
+//! A host whose replica of the directory is quarantined. Its tokens and names no longer change, so it would accept revoked
+//! tokens, and send writes to machines that have been renamed. Owns that it is not ready, and the refusal of its clients.
+
+use std::sync::Arc;
+
+use super::Machines;
+use crate::{
+    refusal::{Cause, Refusal},
+    replica::state::GroupState,
+};
+
+/// What an operator does about such a host.
+const ADVICE: &str = "While it still runs, save the machines that have no other replica with `telegraft backup FILE --machine \
+                      NAME`. Then replace it; docs/operating/repair/quarantined-directory.md has the steps";
+
+/// It has no details, because the caller is not authenticated: its token may be newer than this host's directory.
+fn refusal() -> Refusal {
+    let message = format!(
+        "this host's copy of the cluster's directory is quarantined, so it serves no clients: ask another host. {ADVICE}"
+    );
+    Refusal::new(Cause::Halted, message)
+}
+
+impl Machines {
+    /// The directory's group, if its replica is quarantined. This takes no lock.
+    fn quarantined_directory(&self) -> Option<&Arc<GroupState>> {
+        self.directory_group.get().filter(|group| group.has_forked())
+    }
+
+    /// Why this host serves no clients, and what to do; `None` unless its directory is quarantined.
+    pub fn directory_quarantine(&self) -> Option<String> {
+        let why = self.quarantined_directory()?.halted().unwrap_or_default();
+        Some(format!(
+            "the cluster's directory is quarantined here, so this host serves no clients. {ADVICE}. The cause: {why}"
+        ))
+    }
+
+    /// Refuses a client's call if the directory is quarantined.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the client.
+    pub fn check_directory(&self) -> Result<(), Refusal> {
+        self.quarantined_directory().map_or(Ok(()), |_| Err(refusal()))
+    }
+
+    /// Waits until the directory is quarantined, and returns the refusal that ends a subscription.
+    pub fn until_quarantined(&self) -> impl Future<Output = Refusal> + use<> {
+        let group = self.directory_group.get().cloned();
+        async move {
+            let Some(group) = group else { return std::future::pending().await };
+            // This cannot fail: the group owns the sender.
+            let _ = group.halted.subscribe().wait_for(|_| group.has_forked()).await;
+            refusal()
+        }
+    }
+}

@@ -1,0 +1,585 @@
+//! The machines that have a replica on this host, and the directory. Owns which replicas run: starts and stops them as the
+//! directory says, and finds them for calls.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `follow`, `elsewhere` | starts and stops as the directory changes; machines that have no replica here |
+//! | `rebuild`, `resume`, `orders`, `engines` | replicas that start again: after damage, by an operator's order, with another engine |
+//! | `directory_data`, `directory_log` | the directory's file and log |
+//! | `withheld`, `frozen` | a directory that is too old, or quarantined |
+//! | `applied_log`, `overview` | a log as it was applied; all machines at a glance |
+
+mod applied_log;
+pub mod directory_data;
+pub mod directory_log;
+mod elsewhere;
+pub mod engines;
+pub mod follow;
+mod frozen;
+mod orders;
+pub mod overview;
+pub mod rebuild;
+pub mod resume;
+mod withheld;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs, io,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, atomic::AtomicBool},
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, ensure};
+use telegraft_backup::Location;
+use telegraft_directory::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, ModuleFiles, State, Stored, has_replica};
+use telegraft_log::{MemoryStore, Store};
+use telegraft_machine::{ActiveModule, MachineReader, SnapshotFolder};
+use telegraft_ports::{LogReader, MachineFault, chain};
+use telegraft_proto::internal::{MachineRecord, SnapshotInfo};
+use telegraft_raft::Storage;
+use telegraft_wasm::Compiler;
+
+use self::withheld::Withheld;
+use crate::{
+    backup::restores,
+    events::{
+        Events,
+        alarms::{firing::Firing, next::NextAlarm},
+    },
+    host::{clock, state::HostState},
+    leadership::transfer::Transfers,
+    membership::given_up::{self, GivenUp},
+    modules::{
+        readiness::Readiness,
+        stored::DirectoryModules,
+        trials::{TrialRoom, Trials},
+    },
+    process::{blame::Blame, crashes::Work, faults::spawn_task},
+    refusal::{Cause, Refusal},
+    replica::{
+        Replica, Shared,
+        inbox::NodeHandle,
+        integrity::checkpoints,
+        start::{self, MACHINES_FOLDER},
+        state::GroupState,
+    },
+    routing::{
+        reads::{ReadThreads, Reads},
+        writes::Writes,
+    },
+};
+
+/// Maximum time for which a call waits until its machine runs, and the interval at which it looks.
+const START_PATIENCE: Duration = Duration::from_secs(2);
+const START_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Number of machines that a periodic task looks at in its usual interval.
+const SCANNED_PER_INTERVAL: usize = 1_250;
+
+/// The logs of all groups.
+pub enum Logs {
+    /// In RocksDB, on disk.
+    Durable(Store),
+    /// In memory. They are lost when the process ends.
+    Memory(MemoryStore),
+}
+
+/// A machine with everything that its calls need.
+pub struct Machine {
+    /// This host.
+    pub host: Arc<HostState>,
+    /// The state of the machine's group.
+    pub group: Arc<GroupState>,
+    /// Reads what the machine has applied on this host.
+    pub reader: MachineReader,
+    /// The machine's log on this host, with the skipped entries marked.
+    pub log: Arc<dyn Storage + Send + Sync>,
+    /// Submits writes.
+    pub writes: Writes,
+    /// Answers reads.
+    pub reads: Reads,
+    /// Begins subscriptions.
+    pub events: Events,
+    /// The machine's snapshots on this host.
+    pub snapshots: SnapshotFolder,
+    /// Sends inputs to the group's node.
+    pub node: NodeHandle,
+    /// Runs trials of modules.
+    pub trials: Trials,
+    /// Transfers the leadership of the machine's group.
+    pub transfers: Transfers,
+    /// Checks whether all hosts have compiled a module.
+    pub readiness: Readiness,
+}
+
+/// All machines that run on this host, and what they share.
+pub struct Machines {
+    shared: Shared,
+    logs: Logs,
+    /// The location that `backups.folder` names.
+    pub backups: Option<Location>,
+    compiler: Compiler,
+    modules: Arc<DirectoryModules>,
+    read_threads: ReadThreads,
+    /// The room for trials, in which backups are prepared too.
+    pub trial_room: TrialRoom,
+    /// Locked while a snapshot is taken: one at a time.
+    pub snapshot_turn: Arc<tokio::sync::Mutex<()>>,
+    /// Held by the SQL statement of a person, so that several of them never take all threads for reads.
+    pub sql_turn: tokio::sync::Mutex<()>,
+    running: RwLock<BTreeMap<u64, Running>>,
+    /// Whether some machines have no replica on this host.
+    some_are_elsewhere: AtomicBool,
+    /// Why machines could not be started on this host, by group.
+    failed: Mutex<BTreeMap<u64, String>>,
+    withheld: Arc<Withheld>,
+    /// The group of the directory, which each call looks at.
+    directory_group: OnceLock<Arc<GroupState>>,
+}
+
+#[derive(Clone)]
+struct Running {
+    replica: Arc<Replica>,
+    /// `None` for the directory.
+    machine: Option<Arc<Machine>>,
+}
+
+impl Machines {
+    /// Starts the directory, and the machine `main` if the directory already knows it. Must be called within the runtime.
+    ///
+    /// # Errors
+    ///
+    /// Fails if data is damaged, or if the system lacks a resource.
+    pub fn start(shared: Shared, logs: Logs, compiler: Compiler) -> anyhow::Result<Arc<Self>> {
+        let read_threads = ReadThreads::start(&shared.host, &shared.faults)?;
+        let trial_room = TrialRoom::new(&shared.host)?;
+        compiler.clear_leftovers();
+        let files = start::module_files(&shared.host.settings.data_dir);
+        let modules = DirectoryModules { files, directory: shared.host.directory.subscribe() };
+        let machines = Self {
+            backups: Location::of_backups(&shared.host.settings.backups.folder)?,
+            shared,
+            logs,
+            compiler,
+            modules: Arc::new(modules),
+            read_threads,
+            trial_room,
+            snapshot_turn: Arc::default(),
+            sql_turn: tokio::sync::Mutex::default(),
+            running: RwLock::default(),
+            some_are_elsewhere: AtomicBool::new(false),
+            failed: Mutex::default(),
+            withheld: Arc::default(),
+            directory_group: OnceLock::new(),
+        };
+        machines.start_directory()?;
+        let state = machines.shared.host.directory.current();
+        machines.clear_dropped(&state)?;
+        // The host is ready with this one; `follow_directory` starts the others. If modules must be fetched first, it starts this
+        // one too.
+        let has_all = || state.modules.iter().all(|(digest, module)| machines.modules.files.has(digest, module));
+        if let Some(main) = state.machine(MAIN_NAME).filter(|_| has_all())
+            && let Err(error) = machines.start_one(main)
+        {
+            // A damaged module is set aside when it is read, and then fetched.
+            ensure!(!has_all() || machines.has_others_than_main(), error);
+            machines.set_failed(main.group, chain(&*error));
+        }
+        Ok(Arc::new(machines))
+    }
+
+    fn start_directory(&self) -> anyhow::Result<()> {
+        let founder = [self.shared.host.member.founder];
+        let replica = match &self.logs {
+            Logs::Durable(logs) => {
+                let log = logs.group(DIRECTORY_GROUP)?;
+                let directory = Box::new(self.open_directory(&log)?);
+                directory.take_modules_from(&log)?;
+                Replica::start(&self.shared, DIRECTORY_GROUP, (&founder, None, None), log, directory, None)?
+            }
+            Logs::Memory(logs) => {
+                let log = logs.group(DIRECTORY_GROUP);
+                let directory = Box::new(self.open_directory(&log)?);
+                Replica::start(&self.shared, DIRECTORY_GROUP, (&founder, None, None), log, directory, None)?
+            }
+        };
+        self.directory_group.get_or_init(|| replica.group.clone());
+        self.add(Running { replica: Arc::new(replica), machine: None });
+        Ok(())
+    }
+
+    /// Starts a machine that does not run. If this host had begun to give up its replica, finishes that first.
+    fn start_one(&self, record: &MachineRecord) -> anyhow::Result<()> {
+        let given_up = GivenUp::read(&self.shared.host.settings.data_dir, record.group)?;
+        if let Some(given_up) = given_up.filter(|given_up| !given_up.is_removed) {
+            self.remove_given_up(record.group, given_up)?;
+        }
+        let started = match &self.logs {
+            Logs::Durable(logs) => logs
+                .group_lazily(record.group)
+                .map_err(anyhow::Error::from)
+                .and_then(|log| self.start_machine(record, given_up, log)),
+            Logs::Memory(logs) => self.start_machine(record, given_up, logs.group(record.group)),
+        };
+        started.with_context(|| format!("the machine {}", record.name))
+    }
+
+    /// Records why a machine does not run on this host.
+    fn set_failed(&self, group: u64, why: String) {
+        self.shared.groups.forget(group);
+        let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        if failed.get(&group) != Some(&why) {
+            tracing::error!("a machine cannot be started on this host, which will try again: {why}");
+            failed.insert(group, why);
+        }
+    }
+
+    fn start_machine<S: LogReader>(
+        &self,
+        record: &MachineRecord,
+        given_up: Option<GivenUp>,
+        log: S,
+    ) -> anyhow::Result<()> {
+        let (host, faults) = (&self.shared.host, &self.shared.faults);
+        let folder = self.folder().join(record.group.to_string());
+        if given_up.is_some() && log.last_index() == 0 {
+            // A snapshot may have arrived while the earlier replica stopped.
+            remove_folder(&folder)?;
+            if !has_replica(record, host.id()) {
+                return Ok(());
+            }
+        } else if !record.restored.is_empty() && record.first_voters == [host.id()] && log.last_index() == 0 {
+            restores::place(&host.settings.data_dir, record, &folder)?;
+        }
+        let blame = Blame::begin(record.group, record.resumed(), Work::Open);
+        let options = self.options_for(record, log.last_index())?;
+        let (machine, reader) = self.open_or_rebuild(record.group, &folder, &log, &options)?;
+        drop(blame);
+        let begins = (&*record.first_voters, given_up, record.resumption.clone());
+        let next_alarm = NextAlarm::of(reader.clone());
+        let (next_us, next_alarm) = (next_alarm.subscribe(), Some(next_alarm));
+        let replica = Replica::start(&self.shared, record.group, begins, log.clone(), Box::new(machine), next_alarm)?;
+        let (group, node, writes) = (replica.group.clone(), replica.node.clone(), replica.writes.clone());
+        let queries = Arc::new(reader.clone());
+        let reads = Reads::new(host.clone(), group.clone(), node.clone(), queries, self.read_threads.clone());
+        let log = Arc::new(applied_log::AppliedLog(log, group.clone()));
+        let machine = Machine {
+            host: host.clone(),
+            group: group.clone(),
+            events: Events::new(host.clone(), group.clone(), node.clone(), reader.clone(), reads.clone()),
+            reads,
+            snapshots: SnapshotFolder::of(&folder),
+            node,
+            log: log.clone(),
+            trials: Trials::new(
+                &self.trial_room,
+                host.clone(),
+                self.compiler.clone(),
+                reader.clone(),
+                log,
+                (record.group, folder),
+            ),
+            transfers: replica.transfers.clone(),
+            readiness: Readiness::new(host.clone(), group.clone(), self.compiler.clone()),
+            writes: writes.clone(),
+            reader: reader.clone(),
+        };
+        let firing =
+            Firing { host: host.clone(), group: group.clone(), machine: reader.clone(), writes: writes.clone() };
+        replica.add_task(spawn_task("alarms", faults.clone(), firing.run(next_us)));
+        replica.add_task(spawn_task("clock", faults.clone(), clock::watch(reader, group.applied.subscribe())));
+        let checkpoints = checkpoints::propose_checkpoints(host.clone(), group, writes);
+        replica.add_task(spawn_task("checkpoint", faults.clone(), checkpoints));
+        self.add(Running { replica: Arc::new(replica), machine: Some(Arc::new(machine)) });
+        Ok(())
+    }
+
+    fn add(&self, running: Running) {
+        let group = running.replica.group.id;
+        self.failed.lock().unwrap_or_else(PoisonError::into_inner).remove(&group);
+        self.running.write().unwrap_or_else(PoisonError::into_inner).insert(group, running);
+    }
+
+    /// Stops a machine that was dropped, and removes its data.
+    fn drop_one(&self, group: u64) {
+        self.stop_one(group);
+        self.remove_data(group);
+        tracing::info!(group, "the machine was dropped");
+    }
+
+    fn stop_one(&self, group: u64) {
+        self.shared.groups.forget(group);
+        let running = self.running.write().unwrap_or_else(PoisonError::into_inner).remove(&group);
+        self.failed.lock().unwrap_or_else(PoisonError::into_inner).remove(&group);
+        if let Some(Running { replica, machine }) = running {
+            machine.inspect(|machine| machine.events.close("the machine has stopped on this host"));
+            self.shared.groups.remove(group);
+            self.trial_room.forget(group);
+            replica.stop();
+        }
+    }
+
+    /// Removes the data of a stopped replica whose machine is now on other hosts. Its promises are kept.
+    fn give_up(&self, group: u64) -> anyhow::Result<()> {
+        let data_dir = &self.shared.host.settings.data_dir;
+        let earlier = GivenUp::read(data_dir, group)?;
+        let given_up = match &self.logs {
+            Logs::Durable(logs) => GivenUp::of(&logs.group(group)?, earlier)?,
+            Logs::Memory(logs) => GivenUp::of(&logs.group(group), earlier)?,
+        };
+        given_up.write(data_dir, group)?;
+        self.remove_given_up(group, given_up)?;
+        tracing::info!(group, "the machine's replica on this host was removed: others have it now");
+        Ok(())
+    }
+
+    fn remove_given_up(&self, group: u64, given_up: GivenUp) -> anyhow::Result<()> {
+        ensure!(self.shared.log.remove(group), "the host is stopping");
+        remove_folder(&self.folder().join(group.to_string()))?;
+        GivenUp { is_removed: true, ..given_up }.write(&self.shared.host.settings.data_dir, group)
+    }
+
+    /// What this host has of a machine, which may be on other hosts now.
+    pub fn stored(&self, group: u64) -> Stored {
+        match GivenUp::read(&self.shared.host.settings.data_dir, group) {
+            _ if self.folder().join(group.to_string()).exists() => Stored::Data,
+            Ok(None) => Stored::Nothing,
+            Ok(Some(_)) | Err(_) => Stored::Promises,
+        }
+    }
+
+    /// The size of a machine's database on this host.
+    pub fn database_bytes(&self, group: u64) -> u64 {
+        start::database_bytes(&self.shared.host.settings, group)
+    }
+
+    fn folder(&self) -> PathBuf {
+        self.shared.host.settings.data_dir.join(MACHINES_FOLDER)
+    }
+
+    /// Removes the data of a dropped machine that has been stopped.
+    pub fn remove_data(&self, group: u64) {
+        self.shared.log.remove(group);
+        if let Err(error) = remove_folder(&self.folder().join(group.to_string())) {
+            // The next start of the host tries again.
+            tracing::warn!(error = %chain(&*error), "the data of a dropped machine cannot be removed");
+        }
+        given_up::forget(&self.shared.host.settings.data_dir, group);
+    }
+
+    /// Removes the data of machines that were dropped while this host was down or could not remove it.
+    fn clear_dropped(&self, state: &State) -> anyhow::Result<()> {
+        let is_dropped =
+            |group: &u64| (MAIN_GROUP..=state.last_group).contains(group) && !state.machines.contains_key(group);
+        let mut groups: Vec<u64> = match &self.logs {
+            Logs::Durable(logs) => logs.groups()?,
+            Logs::Memory(_) => Vec::new(),
+        };
+        if let Ok(folders) = fs::read_dir(self.folder()) {
+            groups.extend(folders.flatten().filter_map(|folder| folder.file_name().to_str()?.parse::<u64>().ok()));
+        }
+        groups.extend(given_up::groups(&self.shared.host.settings.data_dir));
+        groups.sort_unstable();
+        groups.dedup();
+        groups.into_iter().filter(is_dropped).for_each(|group| self.remove_data(group));
+        Ok(())
+    }
+
+    /// Removes the compiled modules that no machine has any more.
+    fn clear_compiled(&self) {
+        let modules: Vec<_> = self.all().iter().map(|machine| machine.reader.module_digests()).collect();
+        self.compiler.keep_only(&modules.iter().flat_map(|of_one| of_one.iter().copied()).collect::<Vec<_>>());
+    }
+
+    /// All machines that run on this host, without the directory.
+    pub fn all(&self) -> Vec<Arc<Machine>> {
+        let running = self.running.read().unwrap_or_else(PoisonError::into_inner);
+        running.values().filter_map(|running| running.machine.clone()).collect()
+    }
+
+    /// The interval of a task that looks at all machines: `usual`, or longer if there are thousands, so that idle ones cost little.
+    pub fn scan_interval(&self, usual: Duration) -> Duration {
+        let running = self.running.read().unwrap_or_else(PoisonError::into_inner).len();
+        usual * u32::try_from(1 + running / SCANNED_PER_INTERVAL).unwrap_or(1)
+    }
+
+    /// The active modules of all machines that run on this host, each once, with that of `main` first.
+    pub fn active_modules(&self, of_group: impl Fn(u64) -> bool) -> Vec<Arc<ActiveModule>> {
+        let mut digests = BTreeSet::new();
+        let machines = self.all().into_iter().filter(|machine| of_group(machine.group.id));
+        let active = machines.filter_map(|machine| machine.reader.active());
+        active.filter(|active| digests.insert(active.record.digest)).collect()
+    }
+
+    /// All groups that run on this host, with the directory's.
+    pub fn replicas(&self) -> Vec<Arc<Replica>> {
+        let running = self.running.read().unwrap_or_else(PoisonError::into_inner);
+        running.values().map(|running| running.replica.clone()).collect()
+    }
+
+    /// The replica of one group, if it runs on this host.
+    pub fn replica(&self, group: u64) -> Option<Arc<Replica>> {
+        let running = self.running.read().unwrap_or_else(PoisonError::into_inner);
+        running.get(&group).map(|running| running.replica.clone())
+    }
+
+    /// The machine `main`, which every cluster has. `None` until this host has learned of it.
+    pub fn main(&self) -> Option<Arc<Machine>> {
+        self.of_group(self.main_group()?)
+    }
+
+    fn main_group(&self) -> Option<u64> {
+        self.shared.host.directory.current().machine(MAIN_NAME).map(|main| main.group)
+    }
+
+    /// The machine of a group, if it runs on this host.
+    pub fn of_group(&self, group: u64) -> Option<Arc<Machine>> {
+        self.running.read().unwrap_or_else(PoisonError::into_inner).get(&group)?.machine.clone()
+    }
+
+    /// Moves the complete files of another host's snapshot to a machine, and checks them.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the machine does not run here, or cannot continue with this state.
+    pub fn accept(&self, group: u64, info: &SnapshotInfo, files: &[PathBuf]) -> Result<(), MachineFault> {
+        let machine = self.of_group(group).ok_or_else(|| MachineFault::new("the machine has stopped"))?;
+        machine.snapshots.accept(&machine.reader, info, files)
+    }
+
+    /// Checks that this host could run the machine whose backup was unpacked into a folder.
+    ///
+    /// # Errors
+    ///
+    /// Fails if it could not.
+    pub fn check_backup(&self, folder: &Path) -> Result<(), MachineFault> {
+        telegraft_machine::check_folder(&self.compiler, &*self.modules, folder)
+    }
+
+    /// Like [`Self::named_for_calls`], for a caller that uses the machine's reader itself: it sees the writes that this host
+    /// has applied.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no machine has this name, or if it cannot be started on this host.
+    pub async fn named(&self, name: &str) -> Result<Arc<Machine>, Refusal> {
+        let machine = self.named_for_calls(name).await?;
+        machine.group.refresh().await;
+        Ok(machine)
+    }
+
+    /// The machine with this name; an empty name stands for `main`. After a start of the host, waits until the machine
+    /// runs here.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no machine has this name, or if it cannot be started on this host.
+    pub async fn named_for_calls(&self, name: &str) -> Result<Arc<Machine>, Refusal> {
+        let state = self.directory_with(name).await;
+        let Some(record) = state.machine(name) else {
+            return Err(Box::pin(self.refuse_unknown(name)).await);
+        };
+        if !has_replica(record, self.shared.host.id()) && self.replica(record.group).is_none() {
+            return Err(self.refuse_elsewhere(record));
+        }
+        let Some(running) = self.until_running(record.group).await else {
+            let failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+            let message = match failed.get(&record.group) {
+                Some(why) => format!("this host cannot start a machine; ask another host ({why})"),
+                None => format!("the machine {} is starting on this host: try again, or ask another host", record.name),
+            };
+            return Err(Refusal::new(Cause::Stopping, message));
+        };
+        running.machine.ok_or_else(|| self.shared.host.unknown_machine(name))
+    }
+
+    /// The replica of a group. After a start of the host, waits until it runs.
+    pub async fn replica_soon(&self, group: u64) -> Option<Arc<Replica>> {
+        self.until_running(group).await.map(|running| running.replica)
+    }
+
+    /// A group, as soon as it runs on this host. `None` if it cannot be started, or not soon.
+    async fn until_running(&self, group: u64) -> Option<Running> {
+        let begun = Instant::now();
+        loop {
+            if let Some(running) = self.running.read().unwrap_or_else(PoisonError::into_inner).get(&group) {
+                return Some(running.clone());
+            }
+            if !self.will_run(group) || begun.elapsed() > START_PATIENCE {
+                return None;
+            }
+            self.shared.groups.want(group, None);
+            tokio::time::sleep(START_INTERVAL).await;
+        }
+    }
+
+    /// Why this host should not get requests now; `None` if it is ready.
+    pub fn not_ready(&self) -> Option<String> {
+        match self.main() {
+            Some(main) => main.group.not_ready(&main.host).or_else(|| self.directory_quarantine()),
+            None => Some(self.main_failed().unwrap_or_else(|| "the machine main is being started".to_owned())),
+        }
+    }
+
+    /// Why the machine `main` could not be started on this host.
+    pub fn main_failed(&self) -> Option<String> {
+        self.failed(self.main_group()?)
+    }
+
+    /// Whether this host has a replica of another machine than `main`.
+    pub fn has_others_than_main(&self) -> bool {
+        let (directory, own) = (self.shared.host.directory.current(), self.shared.host.id());
+        let is_other = |record: &MachineRecord| record.group != DIRECTORY_GROUP && record.name != MAIN_NAME;
+        directory.machines.values().any(|record| is_other(record) && has_replica(record, own))
+    }
+
+    /// Describes the machines that could not be started on this host. `None` if there are none.
+    pub fn not_started(&self) -> Option<String> {
+        let failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        let why = failed.values().next()?;
+        Some(format!("{} of this host's machines cannot be started, among them {why}", failed.len()))
+    }
+
+    /// The machines that could not be started on this host: their groups, and why.
+    pub fn all_failed(&self) -> BTreeMap<u64, String> {
+        self.failed.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Why a machine could not be started on this host.
+    fn failed(&self, group: u64) -> Option<String> {
+        self.failed.lock().unwrap_or_else(PoisonError::into_inner).get(&group).cloned()
+    }
+
+    /// Whether a group runs on this host, or is about to.
+    pub fn will_run(&self, group: u64) -> bool {
+        let has_failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&group);
+        let (directory, own) = (self.shared.host.directory.current(), self.shared.host.id());
+        !has_failed && directory.machines.get(&group).is_some_and(|record| has_replica(record, own))
+    }
+
+    /// The place where all machines run their trials.
+    pub fn trial_room(&self) -> &TrialRoom {
+        &self.trial_room
+    }
+
+    /// The parts that all groups of this host share.
+    pub fn shared(&self) -> &Shared {
+        &self.shared
+    }
+
+    /// The files of the directory's modules.
+    pub fn module_files(&self) -> &ModuleFiles {
+        &self.modules.files
+    }
+}
+
+/// Removes a machine's folder, if it exists.
+fn remove_folder(folder: &Path) -> anyhow::Result<()> {
+    match fs::remove_dir_all(folder) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(error).with_context(|| format!("cannot remove {}", folder.display()))
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,366 @@
+//! Hosts that join, drain, leave or are replaced. Owns the checks that come before the directory's own: those that need
+//! to know which hosts are up.
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+use prost::Message as _;
+use telegraft_directory::{GroupMembers, State, command, command_by};
+use telegraft_ports::chain;
+use telegraft_proto::internal::{
+    Actor, AdmitHost, BalanceReplicas, BalancedReplicas, HostRecord, HostState as Standing, JoinReply, JoinRequest,
+    SetHostState, directory_command::Body,
+};
+use telegraft_raft::NodeId;
+
+use super::join_request::Candidate;
+use crate::{
+    host::state::HostState,
+    refusal::{Cause, Refusal},
+    routing::writes::Writes,
+    transport::peers::{certificate_names, identity::timing},
+};
+
+/// Maximum number of hosts in a cluster. Each of them has connections to all others.
+const HOSTS_MAX: usize = 64;
+
+/// Time limit for the directory to record this host's addresses, and pause before the next attempt.
+const KNOWN_TIMEOUT: Duration = Duration::from_secs(5);
+const KNOWN_PAUSE: Duration = Duration::from_secs(1);
+/// How long the progress of a change is reported from this host's own knowledge, before all groups are asked again.
+const CONFIRMATION_LASTS: Duration = Duration::from_secs(3);
+
+/// A change to a host's part in the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// Moves the host's votes and leadership to others. It stays a member.
+    Drain,
+    /// Lets a drained host vote and lead again.
+    Resume,
+    /// Removes the host permanently, after other hosts have replaced it in all groups.
+    Remove,
+    /// Removes a host whose data is lost, at once, so that a new host can take its place.
+    Replace,
+}
+
+/// What is left to do of a change.
+#[derive(Clone, Debug, Default)]
+pub struct Left {
+    /// Number of groups in which the host still votes.
+    pub votes: usize,
+    /// The other hosts of these groups that are down.
+    pub down: BTreeSet<NodeId>,
+}
+
+/// Adds, drains and removes hosts. Cheap to clone.
+#[derive(Clone)]
+pub struct Hosts {
+    host: Arc<HostState>,
+    directory: Writes,
+    /// Who requests the changes, for the audit log.
+    actor: Option<Actor>,
+    /// When all groups have last confirmed their members for a change of a host.
+    confirmed: Arc<Mutex<Option<Instant>>>,
+}
+
+impl Hosts {
+    /// Creates the operations of `host`. `directory` submits writes to the directory.
+    pub fn new(host: Arc<HostState>, directory: Writes) -> Self {
+        Self { host, directory, actor: None, confirmed: Arc::default() }
+    }
+
+    /// The same operations, recorded in the audit log as those of `actor`.
+    pub fn by(&self, actor: Option<Actor>) -> Self {
+        Self { actor, ..self.clone() }
+    }
+
+    /// Admits a host to the cluster. The directory's leader may be any host. `certificate_name` is the one that the caller's
+    /// connection has proven: what the request says about it does not count.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the joining host.
+    pub async fn join(
+        &self,
+        request: JoinRequest,
+        certificate_name: Option<&str>,
+        deadline: Instant,
+    ) -> Result<JoinReply, Refusal> {
+        let JoinRequest { host, timing: theirs } = request;
+        let ours = timing(&self.host.settings);
+        if theirs != ours {
+            let message = format!(
+                "the hosts of this cluster run with {ours}, and this one runs with {theirs}: use the same settings"
+            );
+            return Err(Refusal::new(Cause::NoMember, message));
+        }
+        let state = self.host.directory.current();
+        if certificate_name.is_some() && state.cluster_id.is_empty() {
+            return Err(Refusal::new(Cause::Stopping, "it is a member and is still starting"));
+        }
+        let certificate_name = certificate_name.unwrap_or_default().to_owned();
+        let host = HostRecord { certificate_name, ..host.unwrap_or_default() };
+        let is_known = state.present().any(|known| known.folder_id == host.folder_id);
+        if !is_known && state.present().count() >= HOSTS_MAX {
+            return Err(Refusal::new(Cause::NotChanged, format!("a cluster has at most {HOSTS_MAX} hosts")));
+        }
+        let host = self.announce(host, deadline).await?;
+        let state = self.host.directory.current();
+        let hosts = state.present().map(|host| HostRecord::clone(host)).collect();
+        Ok(JoinReply {
+            cluster_id: self.host.member.cluster_id.to_string(),
+            cluster: self.host.member.cluster.clone(),
+            host: Some(host),
+            founder: self.host.member.founder,
+            hosts,
+            as_of: state.index,
+        })
+    }
+
+    /// Keeps the directory's record of this host up to date, forever. `creation` is the directory's first command; only
+    /// the host that creates the cluster has it.
+    pub async fn keep_known(self, own: HostRecord, creation: Option<Body>) {
+        let mut directory = self.host.directory.subscribe();
+        loop {
+            let (state, deadline) = (directory.borrow_and_update().clone(), Instant::now() + KNOWN_TIMEOUT);
+            let own = HostRecord { certificate_name: certificate_names::to_record(&self.host, &state), ..own.clone() };
+            let done = match (&creation, state.hosts.get(&own.id)) {
+                (Some(creation), None) if state.cluster_id.is_empty() => {
+                    self.directory.submit(command(creation.clone()), deadline).await.map(drop)
+                }
+                // Only this command raises the feature level, also after the last older host was removed.
+                (_, Some(known))
+                    if HostRecord { state: known.state, ..own.clone() } != **known
+                        || (state.lowest_level() > state.level && state.host(own.id).is_some()) =>
+                {
+                    self.announce(own.clone(), deadline).await.map(drop)
+                }
+                _ => Ok(()),
+            };
+            let changed = directory.changed();
+            if let Err(refusal) = done {
+                tracing::warn!(
+                    refusal = %chain(&refusal),
+                    "the cluster's directory does not have this host's current record yet"
+                );
+                self.announce_through_others(&own).await;
+                let _ = tokio::time::timeout(KNOWN_PAUSE, changed).await;
+            } else if changed.await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Sends this host's record to the other hosts, for the case that the directory's leader cannot reach this host at
+    /// its new address.
+    async fn announce_through_others(&self, own: &HostRecord) {
+        let settings = &self.host.settings;
+        let request = JoinRequest { host: Some(own.clone()), timing: timing(settings) };
+        let peers = self.host.peers();
+        let connected = peers.values().filter(|(peer, _)| peer.connected()).map(|(peer, _)| &peer.address.peer);
+        for address in connected.chain(&settings.join).chain(settings.hosts.iter().map(|host| &host.peer)) {
+            if *address != own.peer_address
+                && let Ok(candidate) = Candidate::new(address, &self.host.ports.peer)
+                && candidate.ask(&request).await.is_ok()
+            {
+                return;
+            }
+        }
+    }
+
+    /// Writes a host's record to the directory. Returns the record as the directory has it now.
+    ///
+    /// # Errors
+    ///
+    /// Returns the directory's refusal.
+    async fn announce(&self, host: HostRecord, deadline: Instant) -> Result<HostRecord, Refusal> {
+        let admit = Body::AdmitHost(AdmitHost { host: Some(host) });
+        let (_, reply) = self.directory.submit(command(admit), deadline).await?;
+        HostRecord::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e))
+    }
+
+    /// Changes a host's part in the cluster. A host is not removed while it has votes: it drains, and the request must be
+    /// repeated, with `continues` set. `known` are the groups' members as this host knows them; `current` fetches the current ones.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the operator.
+    pub async fn change<F: Future<Output = Result<Vec<GroupMembers>, Refusal>>>(
+        &self,
+        (id, change, continues): (NodeId, Change, bool),
+        known: &[GroupMembers],
+        current: impl Fn() -> F,
+        deadline: Instant,
+    ) -> Result<Left, Refusal> {
+        let (to, checked) = match change {
+            Change::Resume => (Standing::Active, None),
+            Change::Replace => return self.replace((id, continues), known, current, deadline).await,
+            Change::Drain | Change::Remove => {
+                let (left, checked) = self.drain((id, continues), known, current, deadline).await?;
+                let is_draining = checked.host(id).is_some_and(|host| host.state() == Standing::Draining);
+                if is_draining && (left.votes > 0 || change == Change::Drain) {
+                    return Ok(left);
+                }
+                // The directory refuses to drain a host that is no member, and says why.
+                (if change == Change::Drain { Standing::Draining } else { Standing::Removed }, Some(checked))
+            }
+        };
+        self.set(id, to, checked.as_deref(), deadline).await.map(|()| Left::default())
+    }
+
+    /// Removes a host whose data is lost, unless it is removed already. Returns the groups in which it is still a voter.
+    async fn replace<F: Future<Output = Result<Vec<GroupMembers>, Refusal>>>(
+        &self,
+        (id, continues): (NodeId, bool),
+        known: &[GroupMembers],
+        current: impl Fn() -> F,
+        deadline: Instant,
+    ) -> Result<Left, Refusal> {
+        if continues {
+            let left = self.left_lately(id, known);
+            return Ok(if let Some(left) = left { left } else { self.left(id, &self.confirm(current()).await?) });
+        }
+        // If there is no majority, only this host's own knowledge can explain the refusal.
+        self.check_lost(id, known)?;
+        let groups = self.confirm(current()).await?;
+        let checked = self.host.directory.current();
+        self.check_lost(id, &groups)?;
+        self.set(id, Standing::Removed, Some(&checked), deadline).await?;
+        // Only then does this host know where the replicas are to be.
+        let mut directory = self.host.directory.subscribe();
+        let _ = tokio::time::timeout_at(deadline.into(), directory.wait_for(|state| state.host(id).is_none())).await;
+        Ok(self.left(id, &groups))
+    }
+
+    /// Starts draining a host, unless it is draining already. Returns what is left, and the directory's state in which it was draining.
+    async fn drain<F: Future<Output = Result<Vec<GroupMembers>, Refusal>>>(
+        &self,
+        (id, continues): (NodeId, bool),
+        known: &[GroupMembers],
+        current: impl Fn() -> F,
+        deadline: Instant,
+    ) -> Result<(Left, Arc<State>), Refusal> {
+        let is_active = |state: &State| state.active().any(|host| host.id == id);
+        let state = self.host.directory.current();
+        if !continues {
+            // If there is no majority, only this host's own knowledge can explain the refusal.
+            state.check_drain(id, |id| self.is_up(id)).map_err(|why| not_changed(why.to_string()))?;
+        } else if let Some(left) = self.left_lately(id, known).filter(|_| !is_active(&state)) {
+            return Ok((left, state));
+        }
+        let mut groups = self.confirm(current()).await?;
+        let mut state = self.host.directory.current();
+        if is_active(&state) && !continues {
+            state.check_drain(id, |id| self.is_up(id)).map_err(|why| not_changed(why.to_string()))?;
+            self.set(id, Standing::Draining, Some(&state), deadline).await?;
+            // From here on the host gets no new votes.
+            groups = current().await?;
+            state = self.host.directory.current();
+        }
+        if is_active(&state) {
+            return Err(not_changed(state.changed_by_another(id)));
+        }
+        Ok((self.left(id, &groups), state))
+    }
+
+    /// Waits for the current members of all groups, and records when they were confirmed.
+    async fn confirm(
+        &self,
+        current: impl Future<Output = Result<Vec<GroupMembers>, Refusal>>,
+    ) -> Result<Vec<GroupMembers>, Refusal> {
+        current.await.inspect(|_| *self.confirmed() = Some(Instant::now()))
+    }
+
+    /// What is left as far as this host knows, if something is, and all groups were asked a moment ago. Asking them again and again
+    /// would keep them awake.
+    fn left_lately(&self, id: NodeId, known: &[GroupMembers]) -> Option<Left> {
+        let is_recent = self.confirmed().is_some_and(|at| at.elapsed() < CONFIRMATION_LASTS);
+        Some(self.left(id, known)).filter(|left| is_recent && left.votes > 0)
+    }
+
+    fn confirmed(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.confirmed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn left(&self, id: NodeId, groups: &[GroupMembers]) -> Left {
+        let (state, mut left) = (self.host.directory.current(), Left::default());
+        for group in groups.iter().filter(|group| group.has_vote(id)) {
+            left.votes += 1;
+            left.down.extend(state.machines.get(&group.group).into_iter().flat_map(|record| &record.voters));
+        }
+        left.down.retain(|other| !self.is_up(*other));
+        left
+    }
+
+    /// Spreads the replicas of the machines evenly over the hosts. Returns the number of machines that do not have the members
+    /// yet that they should have. If there are any, no others are moved before the request is repeated. `groups` are the
+    /// current members.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the operator.
+    pub async fn balance(&self, groups: &[GroupMembers], deadline: Instant) -> Result<u32, Refusal> {
+        let state = self.host.directory.current();
+        if let Some(down) = state.active().find(|host| !self.is_up(host.id)) {
+            let message = format!(
+                "host {0} is down, and could get no replicas: start it first, or remove it (telegraft cluster remove {0}, or \
+                 replace if its data is lost)",
+                down.id
+            );
+            return Err(Refusal::new(Cause::NotChanged, message));
+        }
+        let is_moving = |group: &&GroupMembers| {
+            let wanted = state.machines.get(&group.group).map(|record| &record.voters);
+            wanted.is_some_and(|wanted| *wanted != group.members.voters || !group.members.voters_outgoing.is_empty())
+        };
+        let moving = groups.iter().filter(is_moving).count();
+        if moving > 0 {
+            return Ok(u32::try_from(moving).unwrap_or(u32::MAX));
+        }
+        let balance = command_by(self.actor.clone(), Body::BalanceReplicas(BalanceReplicas {}));
+        let (_, reply) = self.directory.submit(balance, deadline).await?;
+        let reply = BalancedReplicas::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e))?;
+        Ok(reply.moved)
+    }
+
+    /// Removes hosts that were given up, after this host has become the only member of its cluster.
+    pub async fn remove_lost(&self, lost: &[NodeId]) {
+        // This host may have been draining. Then the others could not be removed.
+        let changes =
+            std::iter::once((self.host.id(), Standing::Active)).chain(lost.iter().map(|id| (*id, Standing::Removed)));
+        for (id, to) in changes {
+            while let Err(refusal) = self.set(id, to, None, Instant::now() + KNOWN_TIMEOUT).await {
+                tracing::warn!(refusal = %chain(&refusal), host = id, "the recovery is not complete yet");
+                tokio::time::sleep(KNOWN_PAUSE).await;
+            }
+        }
+        tracing::info!(hosts = ?lost, "the cluster was recovered from this host: the others were removed");
+    }
+
+    /// Sets a host's state, also if this host's copy of the directory has it already: that copy may be outdated. Fails if another
+    /// operator has changed hosts since the state in which the request was `checked`.
+    async fn set(&self, id: NodeId, to: Standing, checked: Option<&State>, deadline: Instant) -> Result<(), Refusal> {
+        let active = checked.map(State::active_ids).unwrap_or_default();
+        let set = Body::SetHostState(SetHostState { host_id: id, state: to.into(), active });
+        self.directory.submit(command_by(self.actor.clone(), set), deadline).await.map(drop)
+    }
+
+    fn is_up(&self, id: NodeId) -> bool {
+        id == self.host.id() || self.host.peer(id).is_some_and(|peer| peer.connected())
+    }
+
+    fn check_lost(&self, id: NodeId, groups: &[GroupMembers]) -> Result<(), Refusal> {
+        self.host
+            .directory
+            .current()
+            .check_replace(id, groups, |id| self.is_up(id))
+            .map_err(|why| not_changed(why.to_string()))
+    }
+}
+
+fn not_changed(message: String) -> Refusal {
+    Refusal::new(Cause::NotChanged, message)
+}

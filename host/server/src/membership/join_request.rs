@@ -1,0 +1,77 @@
+//! Asks another host to admit this one to its cluster.
+
+use std::{error::Error as _, sync::Arc, time::Duration};
+
+use telegraft_config::tls::dial::HandshakeError;
+use telegraft_proto::internal::{JoinReply, JoinRequest, peer_client::PeerClient};
+use tonic::{Code, Status, transport::Channel};
+
+use crate::{
+    refusal::Cause,
+    transport::{
+        connections::Port,
+        peers::{dial::Callee, identity::channel, refusals},
+    },
+};
+
+/// Time limit for one host's answer to a request to join.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Why a host did not admit this one.
+pub struct NotAdmitted {
+    /// The reason, as text.
+    pub why: String,
+    /// Whether the other host may be a member of a cluster: it answered as one, or did not answer. `None` if it cannot be
+    /// reached.
+    pub is_member: Option<bool>,
+}
+
+/// A host that may admit this one.
+pub struct Candidate {
+    /// The host's peer address.
+    pub address: String,
+    client: PeerClient<Channel>,
+}
+
+impl Candidate {
+    /// Creates the candidate without connecting to it. `port` is this host's peer port.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the address is malformed.
+    pub fn new(address: &str, port: &Arc<Port>) -> anyhow::Result<Self> {
+        Ok(Self { address: address.to_owned(), client: PeerClient::new(channel(address, Callee::any_host(port))?) })
+    }
+
+    /// Asks the host once to admit this one.
+    ///
+    /// # Errors
+    ///
+    /// Returns why the host did not.
+    pub async fn ask(&self, request: &JoinRequest) -> Result<JoinReply, NotAdmitted> {
+        let asked = tokio::time::timeout(TIMEOUT, self.client.clone().join(request.clone())).await;
+        match asked {
+            Ok(Ok(reply)) => Ok(reply.into_inner()),
+            Ok(Err(status)) => Err(refused(&status)),
+            Err(_) => Err(NotAdmitted { why: "it does not answer".to_owned(), is_member: Some(true) }),
+        }
+    }
+}
+
+fn refused(status: &Status) -> NotAdmitted {
+    if let Some(error) = status.source().and_then(HandshakeError::within) {
+        return NotAdmitted { why: error.to_string(), is_member: Some(true) };
+    }
+    match refusals::said_by_host(status) {
+        Some(refusal) => NotAdmitted { is_member: Some(refusal.cause != Cause::NoCluster), why: refusal.message },
+        None if status.code() == Code::Unimplemented => {
+            let why = "this is not the port for other hosts: give the peer address (`peer_listen`)";
+            NotAdmitted { why: why.to_owned(), is_member: Some(true) }
+        }
+        // A status without a source comes from the other side: its port accepts only TLS.
+        None if status.code() == Code::Unavailable && status.source().is_none() => {
+            NotAdmitted { why: status.message().to_owned(), is_member: Some(true) }
+        }
+        None => NotAdmitted { why: format!("it cannot be reached ({})", status.message()), is_member: None },
+    }
+}

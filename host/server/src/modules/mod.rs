@@ -1,0 +1,15 @@
+//! The modules of the cluster, as this host has them. Owns what happens to a module before and after it is active.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `signature` | the format of signed modules |
+//! | `stored`, `unneeded` | the modules in the directory, and their removal |
+//! | `trials`, `readiness` | dry runs and rehearsals; the wait for all compilers before an activation |
+//! | `services` | the gRPC services of the active modules |
+
+pub mod readiness;
+pub mod services;
+pub mod signature;
+pub mod stored;
+pub mod trials;
+pub mod unneeded;

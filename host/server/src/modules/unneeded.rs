@@ -1,0 +1,165 @@
+//! Removes modules from the directory when no machine needs them any more.
+//!
+//! The directory does not know which machines have a module. So its leader asks all hosts, and removes a module in two
+//! steps. First it retires the module: who needs it from then on stores it again. Machines may still get it by writes that
+//! began before. Therefore the leader waits until all hosts know of the retirement and such writes have ended. If all hosts
+//! then still say that no machine needs the module, it is removed.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use anyhow::Context as _;
+use telegraft_directory::{DIRECTORY_GROUP, Stored, command, has_replica};
+use telegraft_ports::{Digest, chain};
+use telegraft_proto::internal::{
+    HostState as Standing, NeededModulesRequest, RemoveModule, directory_command::Body, peer_client::PeerClient,
+};
+use telegraft_raft::{Index, NodeId};
+use tonic::Request;
+
+use crate::{
+    backup::restores::RESTORES_FOLDER,
+    machines::{Machine, Machines},
+    refusal::Refusal,
+    routing::writes::Writes,
+    transport::peers::identity::introduce,
+};
+
+/// How long to wait until a machine has applied the entries of its log.
+const APPLY_PATIENCE: Duration = Duration::from_secs(5);
+/// Time limit for another host's answer. It may have thousands of machines.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Since when all hosts have known that a module was retired by an entry.
+type Known = BTreeMap<(Digest, Index), Instant>;
+
+/// The modules that machines need.
+#[derive(Debug, Default)]
+pub struct Needed {
+    /// The entry of the directory that was applied before this was found out.
+    pub directory_index: Index,
+    /// The modules.
+    pub digests: BTreeSet<Digest>,
+}
+
+/// Removes unneeded modules while this host leads the directory, as long as the host runs.
+pub async fn remove_from_directory(machines: Arc<Machines>, directory: Writes) {
+    let host = machines.shared().host.clone();
+    // No write takes longer, and each of a host's calls may begin with another one.
+    let in_flight = host.settings.requests.timeout_max * 2;
+    let (mut known, mut told) = (Known::new(), None);
+    loop {
+        tokio::time::sleep(host.settings.requests.timeout_max).await;
+        let leads = machines.replica(DIRECTORY_GROUP).is_some_and(|directory| directory.group.leads());
+        if !leads {
+            known.clear();
+            continue;
+        }
+        let why = remove(&machines, &directory, &mut known, in_flight).await.err().map(|error| chain(&*error));
+        if let Some(why) = why.as_ref().filter(|why| Some(*why) != told.as_ref()) {
+            tracing::info!(why, "removed modules stay on the hosts' disks for now");
+        }
+        told = why;
+    }
+}
+
+async fn remove(
+    machines: &Arc<Machines>,
+    directory: &Writes,
+    known: &mut Known,
+    in_flight: Duration,
+) -> anyhow::Result<()> {
+    let state = machines.shared().host.directory.current();
+    let mut unneeded: BTreeSet<Digest> = state.modules.keys().copied().collect();
+    for machine in machines.all() {
+        unneeded.retain(|digest| !machine.reader.module_digests().contains(digest));
+    }
+    if unneeded.is_empty() {
+        return Ok(());
+    }
+    let hosts = state.present().filter(|host| host.state() != Standing::Invited);
+    let answers = futures::future::try_join_all(hosts.map(|host| needed_on(machines, host.id, &unneeded))).await?;
+    let all_know = answers.iter().map(|answer| answer.directory_index).min().unwrap_or(0);
+    unneeded.retain(|digest| !answers.iter().any(|answer| answer.digests.contains(digest)));
+    known.retain(|(digest, _), _| unneeded.contains(digest));
+    for digest in unneeded {
+        let Some(module) = state.modules.get(&digest) else { continue };
+        let retired = module.retired;
+        let mut is_over = || known.entry((digest, retired)).or_insert_with(Instant::now).elapsed() >= in_flight;
+        if retired == 0 || (all_know >= retired && is_over()) {
+            let remove = RemoveModule { digest: digest.0.to_vec().into(), retired };
+            directory.submit(command(Body::RemoveModule(remove)), directory.deadline(None)).await?;
+            if retired > 0 {
+                tracing::info!(%digest, bytes = module.size, "a module that no machine needs was removed");
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn needed_on(machines: &Arc<Machines>, id: NodeId, asked: &BTreeSet<Digest>) -> anyhow::Result<Needed> {
+    let host = &machines.shared().host;
+    if id == host.id() {
+        return Ok(needed_here(machines, asked).await);
+    }
+    let peer = host.peer(id).with_context(|| format!("host {id} is not known yet"))?;
+    let digests = asked.iter().map(|digest| digest.0.to_vec().into()).collect();
+    let mut request = Request::new(NeededModulesRequest { digests });
+    introduce(&mut request, host);
+    let mut client = PeerClient::new(peer.channel.clone());
+    let reply = tokio::time::timeout(ANSWER_TIMEOUT, client.needed_modules(request)).await;
+    let reply = reply.with_context(|| format!("host {id} does not answer"))??.into_inner();
+    let digests = reply.digests.iter().map(|digest| Ok(Digest::try_from(&**digest)?)).collect::<anyhow::Result<_>>()?;
+    Ok(Needed { directory_index: reply.directory_index, digests })
+}
+
+/// Which of these modules the machines on this host need, or may need: if a machine does not run, or may apply entries again
+/// from a time when it had other modules, it may need any.
+pub async fn needed_here(machines: &Arc<Machines>, asked: &BTreeSet<Digest>) -> Needed {
+    let host = &machines.shared().host;
+    let state = host.directory.current();
+    let size = |digest| state.modules.get(digest).map_or(0, |module| module.size);
+    let bytes: u64 = asked.iter().map(size).sum();
+    let restores = fs::read_dir(host.settings.data_dir.join(RESTORES_FOLDER));
+    let mut may_need_any = restores.is_ok_and(|mut backups| backups.next().is_some());
+    let mut digests = BTreeSet::new();
+    for record in state.machines.values().filter(|record| record.group != DIRECTORY_GROUP) {
+        let Some(machine) = machines.of_group(record.group) else {
+            may_need_any |= has_replica(record, host.id()) || machines.stored(record.group) == Stored::Data;
+            continue;
+        };
+        // If any may be needed, nothing is removed, and there is no reason to wait.
+        may_need_any = may_need_any || !has_applied_all(&machine).await;
+        digests.extend(machine.reader.module_digests().iter().filter(|digest| asked.contains(*digest)));
+        if machine.group.positions.first.load(Relaxed) <= machine.reader.modules_removed() {
+            may_need_any = true;
+            if bytes >= host.settings.snapshots.log_bytes.min(machines.database_bytes(record.group)) {
+                machine.group.snapshots.forget();
+            }
+        }
+    }
+    Needed { directory_index: state.index, digests: if may_need_any { asked.clone() } else { digests } }
+}
+
+/// Waits until a machine has applied the entries that its log has now. Returns whether it has.
+async fn has_applied_all(machine: &Machine) -> bool {
+    let group = &machine.group;
+    let last = group.positions.last.load(Relaxed);
+    let mut applied = group.applied.subscribe();
+    let ended = tokio::time::timeout(APPLY_PATIENCE, applied.wait_for(|index| *index >= last));
+    group.halted().is_none() && ended.await.is_ok_and(|reached| reached.is_ok())
+}
+
+/// Reads the digests in another host's question.
+///
+/// # Errors
+///
+/// If one is malformed.
+pub fn asked(request: &NeededModulesRequest) -> Result<BTreeSet<Digest>, Refusal> {
+    let digests = request.digests.iter().map(|digest| Digest::try_from(&**digest));
+    digests.collect::<Result<_, _>>().map_err(|e| Refusal::bad_call("`digests` cannot be read").caused_by(e))
+}

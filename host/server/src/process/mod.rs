@@ -1,0 +1,19 @@
+//! The host as a process of the operating system. Owns how its threads run, and how it ends.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `faults` | what stops the host, and how threads and tasks are started |
+//! | `signals`, `systemd` | the order to stop; what the service manager is told |
+//! | `blame`, `crashes` | which machine has crashed this process, or earlier ones |
+//! | `priority`, `work_queue`, `beat` | the precedence of threads, the queue of a pool, and the times of periodic tasks |
+//! | `simulated` | conditions that tests simulate |
+
+pub mod beat;
+pub mod blame;
+pub mod crashes;
+pub mod faults;
+pub mod priority;
+pub mod signals;
+pub mod simulated;
+pub mod systemd;
+pub mod work_queue;

@@ -1,0 +1,227 @@
+//! This host's replica of one Raft group, which belongs to the directory or to a module's machine. Owns the group's state,
+//! its tasks, and the threads that all groups share. This file starts and stops a replica.
+//!
+//! | module | owns |
+//! |---|---|
+//! | `state` | what the rest of the host sees of a group |
+//! | `files`, `gate`, `visible`, `engines` | parts of that: open files, the gate for writes, what reads see, the voters' engines |
+//! | `start`, `tasks`, `groups` | how a node is prepared; its tasks; all groups by number |
+//! | `turn`, `ticks`, `inbox`, `queue` | a node's turns, their clock, and the queues into them |
+//! | `log`, `reader` | the log thread; the log as a node reads it |
+//! | `apply`, `pool`, `open` | a machine's task, its threads, and the limit on open machines |
+//! | `integrity` | whether the replica is intact, and agrees with the others |
+
+mod apply;
+pub mod engines;
+mod files;
+mod gate;
+pub mod groups;
+pub mod inbox;
+pub mod integrity;
+pub mod log;
+mod open;
+mod pool;
+mod queue;
+mod reader;
+pub mod start;
+pub mod state;
+pub mod tasks;
+mod ticks;
+mod turn;
+mod visible;
+
+use std::{
+    sync::{Arc, Mutex, PoisonError, atomic::Ordering::Relaxed},
+    time::Instant,
+};
+
+use telegraft_directory::{DIRECTORY_GROUP, first_leader};
+use telegraft_node::{Beginning, Node};
+use telegraft_ports::{LogReader, Machine};
+use telegraft_proto::internal::Resumption;
+use telegraft_raft::{Config, Index, NodeId, Raft};
+use tokio::{sync::mpsc, task::AbortHandle};
+
+use self::{
+    groups::Groups,
+    inbox::NodeHandle,
+    integrity::{
+        checkpoints, damaged_log,
+        forks::{self, Forks},
+    },
+    log::LogThread,
+    open::OpenMachines,
+    reader::GroupReader,
+    state::GroupState,
+    tasks::{Parts, Pools, Tasks},
+};
+use crate::{
+    events::alarms::next::NextAlarm,
+    host::state::HostState,
+    leadership::transfer::Transfers,
+    membership::{given_up::GivenUp, members},
+    process::{
+        crashes::Crashes,
+        faults::{Faults, spawn_task},
+    },
+    refusal::Refusal,
+    routing::{forward::Forward, reads::until_linearizable, writes::Writes},
+};
+
+/// The parts that all groups of this host share. Cheap to clone.
+#[derive(Clone)]
+pub struct Shared {
+    /// This host.
+    pub host: Arc<HostState>,
+    /// Routes peers' messages to the groups.
+    pub groups: Groups,
+    /// Writes the logs of all groups.
+    pub log: LogThread,
+    /// The threads that run the nodes and the machines.
+    pub pools: Pools,
+    /// Forwards writes to their leaders.
+    pub forward: Forward,
+    /// Receives faults that stop the host.
+    pub faults: Faults,
+    /// The crashes of this host's earlier processes.
+    pub crashes: Arc<Crashes>,
+}
+
+/// The replica of a group on this host.
+pub struct Replica {
+    /// The group's state.
+    pub group: Arc<GroupState>,
+    /// Sends inputs to the group's node.
+    pub node: NodeHandle,
+    /// Submits writes to the group.
+    pub writes: Writes,
+    /// Transfers the group's leadership.
+    pub transfers: Transfers,
+    /// Compares the group's log with those of the other hosts.
+    pub forks: Forks,
+    /// Where the log of an earlier replica on this host ended. This one is not up to date before that.
+    behind_until: Index,
+    log_reader: Arc<dyn telegraft_raft::Storage + Send + Sync>,
+    running: Mutex<Option<Tasks>>,
+    tasks: Mutex<Vec<AbortHandle>>,
+}
+
+impl Replica {
+    /// Starts the group `id`, whose first members are `first_voters`. `given_up` has the promises of an earlier replica on
+    /// this host. Must be called within the runtime.
+    ///
+    /// # Errors
+    ///
+    /// Fails if log and machine do not belong together, or if the system lacks a resource.
+    pub fn start<S: LogReader>(
+        shared: &Shared,
+        id: u64,
+        (first_voters, given_up, resumption): (&[NodeId], Option<GivenUp>, Option<Resumption>),
+        reader: S,
+        mut machine: Box<dyn Machine>,
+        next_alarm: Option<NextAlarm>,
+    ) -> anyhow::Result<Self> {
+        let Shared { host, groups, log, pools, forward, faults, .. } = shared;
+        let applied = machine.applied_index();
+        let group = GroupState::resumed(id, applied, resumption.unwrap_or_default());
+        let promised = given_up.map(GivenUp::promised);
+        let beginning = Beginning { first_voters, applied, restored_from: machine.restored_from(), promised };
+        start::prepare_log(&reader, beginning, &mut |write| log.write_now(&group, write))?;
+        if let Some(why) = forks::recorded(&host.settings.data_dir, id)? {
+            group.halt_forked(why);
+        }
+        damaged_log::check_if_recorded(host, &group, &reader);
+        group.observe(machine.as_ref());
+        group.positions.first.store(reader.first_index(), Relaxed);
+
+        // Reading the log does not disturb the turns or the log thread: a reader sees only what has been written.
+        let log_reader = Arc::new(reader.clone());
+        let conf_index = reader.conf_index();
+        let config = Config {
+            given_up: promised.unwrap_or_default().last_entry,
+            // A machine without data gets the entries before the log's beginning with another host's state.
+            ..start::raft_config(&host.settings, host.id(), applied.max(reader.first_index().saturating_sub(1)))
+        };
+        let is_new = reader.last_index() == 0 && reader.initial_state()?.0.term == 0;
+        let mut raft = Raft::new(config, GroupReader::new(reader, group.clone()))?;
+        // One host begins the first election at once, each time another one.
+        if is_new && first_leader(first_voters, id) == Some(host.id()) {
+            raft.campaign();
+        }
+        let node = Node::new(raft, conf_index, start::node_config(&host.settings));
+        let (proposals, proposed) = mpsc::channel(checkpoints::PROPOSALS_MAX);
+        let place = match id {
+            DIRECTORY_GROUP => Some(OpenMachines::outside(&group)),
+            _ => pools.open.try_enter(&group),
+        };
+        if place.is_none() {
+            machine.close()?;
+        }
+        let parts = Parts { node, log: log.clone(), machine, place, proposals, next_alarm };
+        let (running, node) = Tasks::start(parts, pools, host.clone(), group.clone());
+        groups.add(id, node.clone());
+
+        let writes = Writes::new(host.clone(), group.clone(), node.clone(), forward.clone());
+        let transfers = Transfers::new(host.clone(), group.clone(), node.clone());
+        let check = (id != DIRECTORY_GROUP && !is_new)
+            .then(|| Box::pin(damaged_log::check_later(host.clone(), group.clone(), log_reader.clone())));
+        let forks = Forks::new(host.clone(), group.clone(), log_reader.clone());
+        let proposals = checkpoints::carry_proposals(host.clone(), writes.clone(), proposed);
+        let follow = members::follow_directory(host.clone(), group.clone(), node.clone(), groups.clone());
+        // Each group has these tasks, which wait almost always: they box what they rarely do, so that they are small.
+        let mut tasks = vec![
+            spawn_task("proposals", faults.clone(), proposals),
+            spawn_task("members", faults.clone(), follow),
+            spawn_task("unfit", faults.clone(), transfers.clone().pass_on_while_unfit()),
+            spawn_task("forks", faults.clone(), forks.clone().examine_in_doubt()),
+        ];
+        tasks.extend(check.map(|check| spawn_task("log's check", faults.clone(), check)));
+        let behind_until = given_up.map_or(0, |old| old.log_index);
+        let (running, tasks) = (Mutex::new(Some(running)), Mutex::new(tasks));
+        Ok(Self { group, node, writes, transfers, forks, behind_until, log_reader, running, tasks })
+    }
+
+    /// Whether host `own`, which is this one, votes in the group, so that it has nearly all entries.
+    pub fn votes(&self, own: NodeId) -> bool {
+        self.group.applied_index() >= self.behind_until && self.group.members().voters.contains(&own)
+    }
+
+    /// Waits until this host knows everything that was committed in the group before this call, including changes of
+    /// members.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no majority confirms this before the deadline.
+    pub async fn until_current(&self, host: &HostState, deadline: Instant) -> Result<(), Refusal> {
+        // A change of members is published in the turn that hands its entry to the machine. The read is answered in a
+        // later turn, when the machine has applied that entry.
+        until_linearizable(host, &self.group, &self.node, deadline).await
+    }
+
+    /// Has all entries of the log read in the background, and the replica quarantined if one is damaged.
+    pub fn check_log(&self, shared: &Shared) {
+        let check = damaged_log::check_later(shared.host.clone(), self.group.clone(), self.log_reader.clone());
+        self.add_task(spawn_task("log's check", shared.faults.clone(), check));
+    }
+
+    /// Registers a task that is aborted when the group stops.
+    pub fn add_task(&self, task: AbortHandle) {
+        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).push(task);
+    }
+
+    /// Ends the node's turns; see [`Tasks::end_turns`].
+    pub fn end_turns(&self) {
+        if let Some(running) = &*self.running.lock().unwrap_or_else(PoisonError::into_inner) {
+            running.end_turns();
+        }
+    }
+
+    /// Ends the group's tasks, and waits for the node's.
+    pub fn stop(&self) {
+        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).iter().for_each(AbortHandle::abort);
+        let running = self.running.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(running) = running {
+            running.stop();
+        }
+    }
+}

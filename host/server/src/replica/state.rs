@@ -1,0 +1,458 @@
+//! The state of one Raft group on this host: who leads, the positions of the log and the machine, and whether the
+//! machine has halted. The group's tasks write it, and the rest of the host reads it.
+//!
+//! `host::state` has the state of the host as a whole.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use telegraft_ports::{Digest, Machine, MachineFault, WaitsFor};
+use telegraft_proto::internal::Resumption;
+use telegraft_raft::{ConfState, Entry, Index, NodeId, Role, Term};
+use tokio::sync::{Notify, watch};
+
+use super::{engines, files::Files, gate::Gate, integrity::doubts::Doubts, visible::Ahead};
+use crate::{
+    admission::queue_time::QueueTime,
+    backup::archive::needs::Archive,
+    host::state::HostState,
+    process::{blame::Blame, crashes::Work},
+    refusal::{Cause, Refusal},
+    snapshots::newest::{Replacement, Snapshots},
+    telemetry::guests::Logger,
+};
+
+/// Time after which a machine that waits for a module is reported. Usually the module arrives at the same moment.
+const MODULE_PATIENCE: Duration = Duration::from_secs(5);
+
+/// How long a read that may be stale waits for the machine's open transaction.
+const REFRESH_PATIENCE: Duration = Duration::from_millis(250);
+
+/// The group's leadership, as this host sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Leadership {
+    /// This host's role.
+    pub role: Role,
+    /// The leader's id, or 0 while none is known.
+    pub leader: NodeId,
+    /// The current term.
+    pub term: Term,
+}
+
+/// Counters and log positions, for status and metrics.
+#[derive(Debug, Default)]
+pub struct Positions {
+    /// Index of the oldest entry in the log.
+    pub first: AtomicU64,
+    /// Index of the newest entry in the log.
+    pub last: AtomicU64,
+    /// Index of the newest committed entry.
+    pub commit: AtomicU64,
+    /// Number of snapshots that leaders have announced to this replica since the start.
+    pub snapshots_announced: AtomicU64,
+    /// Number of writes that wait for their answers.
+    pub pending: AtomicU64,
+    /// Number of linearizable reads that wait for confirmation.
+    pub pending_reads: AtomicU64,
+    /// Number of reads that are running on threads.
+    pub reads_running: AtomicU64,
+    /// Number of reads that were canceled since the start.
+    pub reads_canceled: AtomicU64,
+    /// Number of reads that failed on this host since the start.
+    pub reads_failed: AtomicU64,
+    /// Number of writes that other hosts forwarded here and that are not answered yet.
+    pub forwarded: AtomicU64,
+    /// Number of entries applied since the start.
+    pub entries_applied: AtomicU64,
+    /// Size of the entries applied since the start, in bytes.
+    pub applied_bytes: AtomicU64,
+    /// Index up to which the machine's state is known to survive a power loss.
+    pub durable: AtomicU64,
+    /// Number of batches in which the machine applied them.
+    pub apply_batches: AtomicU64,
+    /// Time that applying them took, in microseconds.
+    pub apply_us: AtomicU64,
+    /// Number of reads that have run since the start.
+    pub reads: AtomicU64,
+    /// Number of lines that guests have logged since the start.
+    pub guest_lines: AtomicU64,
+    /// Number of synced writes of the log since the start.
+    pub log_writes: AtomicU64,
+    /// Number of changes of the term that this host has seen.
+    pub term_changes: AtomicU64,
+    /// Index of the newest applied entry other than checkpoints and the answers to them; 0 if there was none since the
+    /// start.
+    pub work: AtomicU64,
+    /// Index of the newest applied checkpoint; 0 if there was none since the start.
+    pub checkpoint: AtomicU64,
+}
+
+/// The state of one Raft group on this host.
+pub struct GroupState {
+    /// The group's number in messages between hosts.
+    pub id: u64,
+    /// The orders to resume with which this replica has started.
+    pub resumption: Resumption,
+    /// The group's leadership.
+    pub leadership: watch::Sender<Leadership>,
+    /// Index of the newest applied entry that reads can see.
+    pub applied: watch::Sender<Index>,
+    /// The newer entries, which the machine has applied but not committed.
+    pub ahead: Ahead,
+    /// Why the machine has halted, and what to do about it; `None` while it runs.
+    pub halted: watch::Sender<Option<Arc<str>>>,
+    /// What the machine waits for. Then it is halted too.
+    waits_for: Mutex<Option<WaitsFor>>,
+    /// The module that this host must have before the machine can continue, and since when the machine has waited.
+    missing: Mutex<Option<(Digest, Instant)>>,
+    /// Another host's state with which the machine is to continue.
+    pub replacement: Replacement,
+    /// Lets writes be proposed on this host.
+    pub gate: Gate,
+    /// Admits the writes of this host's clients.
+    pub write_queue: QueueTime,
+    /// Admits the reads of this host's clients.
+    pub read_queue: QueueTime,
+    /// Index of the checkpoint at which replicas differ while no digest has a majority; 0 if there is none.
+    pub unsettled: watch::Sender<Index>,
+    /// Whether this host's log has forked. If so, the host takes no part in the group's consensus, and the machine
+    /// stays halted until the process ends.
+    forked: AtomicBool,
+    /// Whether the machine's data must not be used any more. If so, the machine stays halted until it is started again.
+    unusable_data: AtomicBool,
+    /// Whether the node is quiescent.
+    quiescent: AtomicBool,
+    /// The group's voters and learners, as this host knows them.
+    members: Mutex<ConfState>,
+    /// Contradictions between peers' messages and this host's log.
+    pub doubts: Doubts,
+    /// Counters and log positions.
+    pub positions: Positions,
+    /// Whether the machine's files are open.
+    pub files: Files,
+    /// The machine's newest snapshot.
+    pub snapshots: Snapshots,
+    /// The archive of the machine's log.
+    pub archive: Archive,
+    /// Notified when the group's record in the directory changes.
+    pub record_changed: Notify,
+    /// On the leader: whether the data for a new voter is sent at the host's limited rate.
+    pub is_paced: AtomicBool,
+    /// Whether it then begins with a snapshot, even if the log has all entries.
+    pub moves_by_snapshot: AtomicBool,
+    /// Whether it then gets nothing for now, because a voter is down and the group could lose no other.
+    pub move_is_paused: AtomicBool,
+    /// Whether the node's ticks are not stretched, because it must replace a leader whose host is gone.
+    pub is_electing: AtomicBool,
+    /// On the leader: the newest index known to be in each peer's log.
+    match_indexes: Mutex<BTreeMap<NodeId, Index>>,
+    /// When this value was created.
+    created: Instant,
+    /// Since when this host leads, in milliseconds after `created`. Valid only while it leads.
+    leading_since_ms: AtomicU64,
+}
+
+impl GroupState {
+    /// Creates the state of a group whose machine has applied `applied`.
+    #[cfg(test)]
+    pub fn new(id: u64, applied: Index) -> Arc<Self> {
+        Self::resumed(id, applied, Resumption::default())
+    }
+
+    /// The same for a machine with orders to resume.
+    pub fn resumed(id: u64, applied: Index, resumption: Resumption) -> Arc<Self> {
+        Arc::new(Self {
+            id,
+            resumption,
+            leadership: watch::Sender::new(Leadership { role: Role::Follower, leader: 0, term: 0 }),
+            applied: watch::Sender::new(applied),
+            ahead: Ahead::default(),
+            halted: watch::Sender::new(None),
+            waits_for: Mutex::default(),
+            missing: Mutex::default(),
+            replacement: Replacement::default(),
+            gate: Gate::default(),
+            write_queue: QueueTime::of_writes(),
+            read_queue: QueueTime::of_reads(),
+            unsettled: watch::Sender::new(0),
+            forked: AtomicBool::new(false),
+            unusable_data: AtomicBool::new(false),
+            quiescent: AtomicBool::new(false),
+            members: Mutex::default(),
+            doubts: Doubts::default(),
+            positions: Positions::default(),
+            files: Files::default(),
+            snapshots: Snapshots::default(),
+            archive: Archive::default(),
+            record_changed: Notify::new(),
+            is_paced: AtomicBool::new(false),
+            moves_by_snapshot: AtomicBool::new(false),
+            move_is_paused: AtomicBool::new(false),
+            is_electing: AtomicBool::new(false),
+            match_indexes: Mutex::default(),
+            created: Instant::now(),
+            leading_since_ms: AtomicU64::new(0),
+        })
+    }
+
+    /// The leader's id, or 0 while none is known.
+    pub fn leader(&self) -> NodeId {
+        self.leadership.borrow().leader
+    }
+
+    /// Whether this host leads.
+    pub fn leads(&self) -> bool {
+        self.leadership.borrow().role == Role::Leader
+    }
+
+    /// Records that this host leads from now on.
+    pub fn begins_to_lead(&self) {
+        let now = u64::try_from(self.created.elapsed().as_millis()).unwrap_or(u64::MAX);
+        self.leading_since_ms.store(now, Relaxed);
+    }
+
+    /// How long this host has been leading. Valid only while it leads.
+    pub fn leading_for(&self) -> Duration {
+        self.created.elapsed().saturating_sub(Duration::from_millis(self.leading_since_ms.load(Relaxed)))
+    }
+
+    /// Whether the group is idle and its nodes exchange no heartbeats.
+    pub fn is_quiescent(&self) -> bool {
+        self.quiescent.load(Relaxed)
+    }
+
+    /// Records whether the node is quiescent. Returns whether that has changed.
+    pub fn set_quiescent(&self, quiescent: bool) -> bool {
+        self.quiescent.swap(quiescent, Relaxed) != quiescent
+    }
+
+    /// The group's voters and learners.
+    pub fn members(&self) -> ConfState {
+        self.members.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Publishes the group's members.
+    pub fn set_members(&self, members: ConfState) {
+        *self.members.lock().unwrap_or_else(PoisonError::into_inner) = members;
+    }
+
+    /// Records how far the peers' logs match, as the leader knows.
+    pub fn set_match_indexes(&self, indexes: BTreeMap<NodeId, Index>) {
+        *self.match_indexes.lock().unwrap_or_else(PoisonError::into_inner) = indexes;
+    }
+
+    /// The newest index that the leader, if that is this host, knows to be in a peer's log.
+    pub fn match_index(&self, peer: NodeId) -> Index {
+        self.progress(peer).unwrap_or(0)
+    }
+
+    /// Like [`Self::match_index`]; `None` if the host is no member.
+    pub fn progress(&self, peer: NodeId) -> Option<Index> {
+        self.match_indexes.lock().unwrap_or_else(PoisonError::into_inner).get(&peer).copied()
+    }
+
+    /// Index of the newest applied entry that reads can see.
+    pub fn applied_index(&self) -> Index {
+        *self.applied.borrow()
+    }
+
+    /// Index of the newest applied entry, even if reads cannot see it yet. A busy machine commits thousands of entries at once, each
+    /// replica at another time, so only this index says how far it is.
+    pub fn applied_ahead(&self) -> Index {
+        self.ahead.index().max(self.applied_index())
+    }
+
+    /// Waits until reads see the entry at `index`. Returns whether they do at the deadline.
+    pub async fn until_visible(&self, index: Index, deadline: Instant) -> bool {
+        self.ahead.until_visible(index, &self.applied, deadline).await
+    }
+
+    /// Waits until reads see all entries that are applied now, unless the machine is busy with a long write.
+    pub async fn refresh(&self) {
+        self.refresh_within(REFRESH_PATIENCE).await;
+    }
+
+    /// Like [`Self::refresh`], for a caller that may have less time.
+    pub async fn refresh_within(&self, time: Duration) {
+        self.until_visible(self.ahead.index(), Instant::now() + time.min(REFRESH_PATIENCE)).await;
+    }
+
+    /// Number of committed entries that are not applied yet.
+    pub fn apply_lag(&self) -> u64 {
+        self.positions.commit.load(Relaxed).saturating_sub(self.applied_ahead())
+    }
+
+    /// Why the machine has halted; `None` while it runs.
+    pub fn halted(&self) -> Option<Arc<str>> {
+        self.halted.borrow().clone()
+    }
+
+    /// Whether this host's log has forked or is damaged, so that it takes no part in consensus.
+    pub fn has_forked(&self) -> bool {
+        self.forked.load(Relaxed)
+    }
+
+    /// Halts the machine because the log has forked or is damaged. `why` says how that was found, and what to do.
+    pub fn halt_forked(&self, why: String) {
+        tracing::error!(
+            group = self.id,
+            why,
+            "this host's log has forked, has lost entries or cannot be read: the host no longer takes part in the group, and serves nothing of it"
+        );
+        self.halted.send_modify(|now| {
+            self.forked.store(true, Relaxed);
+            *now = Some(why.into());
+        });
+    }
+
+    /// Whether the machine's data is damaged on this host.
+    pub fn has_unusable_data(&self) -> bool {
+        self.unusable_data.load(Relaxed)
+    }
+
+    /// Halts the machine because its data is damaged, and has it rebuilt.
+    pub fn report_damage(&self, host: &HostState, fault: &MachineFault) {
+        // Several reads may find the same damage.
+        if !self.unusable_data.swap(true, Relaxed) {
+            self.halt_for_data(host.damage.report(self.id, fault));
+        }
+    }
+
+    /// Halts the machine because its data is damaged or to be replaced. `why` says what was found.
+    pub fn halt_for_data(&self, why: String) {
+        tracing::error!(group = self.id, why, "the machine has halted: its data on this host is not used any more");
+        self.halted.send_modify(|now| {
+            self.unusable_data.store(true, Relaxed);
+            *now = Some(why.into());
+        });
+    }
+
+    /// What the machine waits for; `None` if it waits for nothing, or has halted for another reason.
+    pub fn waits_for(&self) -> Option<WaitsFor> {
+        self.waits_for.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Why no other host should be stopped now: the machine waits here, and is about to move to this host's engine.
+    pub fn moves_here(&self, host: &HostState) -> Option<String> {
+        self.waits_for().filter(WaitsFor::is_engine).and_then(|_| engines::moves_here(host, &self.members().voters))
+    }
+
+    /// Records the machine's condition: whether it runs, and whether replicas differ.
+    pub fn observe(&self, machine: &dyn Machine) {
+        let wait = machine.waits_for();
+        let halted = wait.as_ref().map(WaitsFor::to_string).or_else(|| machine.halted());
+        *self.waits_for.lock().unwrap_or_else(PoisonError::into_inner) = wait;
+        self.set_halted(halted);
+        self.set_unsettled(machine.unsettled());
+        let mut missing = self.missing.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = missing.take_if(|(known, _)| Some(*known) == machine.missing());
+        *missing = known.or_else(|| machine.missing().map(|digest| (digest, Instant::now())));
+    }
+
+    /// Which module the machine has been waiting for, and what to do; `None` if it does not wait, or not for long.
+    pub fn lacks_module(&self) -> Option<String> {
+        let missing = self.missing.lock().unwrap_or_else(PoisonError::into_inner);
+        missing.filter(|(_, since)| since.elapsed() >= MODULE_PATIENCE).map(|(digest, _)| {
+            format!(
+                "the machine waits for module {digest}, which this host fetches from another one: start all hosts, or upload the \
+                 module again"
+            )
+        })
+    }
+
+    /// Records why the machine has halted, or that it runs (`None`).
+    fn set_halted(&self, why: Option<String>) {
+        self.halted.send_if_modified(|now| {
+            let changed = !self.has_forked() && !self.has_unusable_data() && now.as_deref() != why.as_deref();
+            if changed {
+                match &why {
+                    Some(why) if self.waits_for().is_some() => {
+                        tracing::info!(group = self.id, why, "the machine waits");
+                    }
+                    Some(why) => tracing::error!(
+                        group = self.id,
+                        why,
+                        "the machine has halted: this host votes and keeps the log, and serves nothing"
+                    ),
+                    None => tracing::info!(group = self.id, "the machine resumes"),
+                }
+                *now = why.map(Arc::from);
+            }
+            changed
+        });
+    }
+
+    /// Records the checkpoint at which replicas differ while no digest has a majority, or that there is none.
+    fn set_unsettled(&self, at: Option<Index>) {
+        let at = at.unwrap_or(0);
+        self.unsettled.send_if_modified(|now| std::mem::replace(now, at) != at);
+    }
+
+    /// Why writes and linearizable reads are refused because replicas differ, and what to do; `None` if they are not.
+    pub fn unsettled(&self) -> Option<String> {
+        let at = *self.unsettled.borrow();
+        (at > 0).then(|| {
+            format!(
+                "the replicas differ since the checkpoint at {at}, and no digest has a majority: no host answers writes \
+                 and linearizable reads until that is resolved. Start the hosts that are down"
+            )
+        })
+    }
+
+    /// Waits until no difference between replicas is unsettled. Returns a refusal after `patience`. The report that
+    /// settles a difference is usually on its way.
+    pub async fn until_settled(&self, patience: Instant) -> Result<(), Refusal> {
+        let mut unsettled = self.unsettled.subscribe();
+        let _ = tokio::time::timeout_at(patience.into(), unsettled.wait_for(|at| *at == 0)).await;
+        self.unsettled().map_or(Ok(()), |why| Err(Refusal::new(Cause::Unsettled, why)))
+    }
+
+    /// Waits until the machine halts, and returns the reason.
+    pub async fn until_halted(&self) -> Arc<str> {
+        let mut halted = self.halted.subscribe();
+        let found = halted.wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
+        match found {
+            Some(why) => why,
+            // Unreachable: this value owns the sender.
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Marks those of these entries that an operator had recorded as failed.
+    pub fn mark_skipped(&self, entries: &mut [Entry]) {
+        for skipped in &self.resumption.skipped {
+            let found = entries.binary_search_by_key(skipped, |entry| entry.index).ok();
+            found.and_then(|at| entries.get_mut(at)).into_iter().for_each(telegraft_machine::mark_skipped);
+        }
+    }
+
+    /// Has a crash of this thread count against the machine, until the result is dropped.
+    pub fn blame(&self, work: Work) -> Blame {
+        Blame::begin(self.id, self.resumption.count, work)
+    }
+
+    /// The machine as the source of its guests' lines.
+    pub fn logger(&self) -> Logger<'_> {
+        Logger { group: self.id, lines: &self.positions.guest_lines }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_in_the_open_transaction_are_no_lag() {
+        let group = GroupState::new(1, 100);
+        group.positions.commit.store(6_000, Relaxed);
+        assert_eq!(group.apply_lag(), 5_900);
+        group.ahead.applied(5_990);
+        assert_eq!((group.apply_lag(), group.applied_index()), (10, 100));
+    }
+}

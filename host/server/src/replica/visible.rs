@@ -1,0 +1,61 @@
+//! Which applied entries reads can see. The machine applies ahead: it answers writes before it commits their transaction,
+//! and commits many writes at once. A read that would miss an applied entry has the machine commit first.
+
+use std::{
+    sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst},
+    time::Instant,
+};
+
+use telegraft_raft::Index;
+use tokio::sync::{Notify, watch};
+
+/// The entries that the machine has applied, and the reads that wait to see them.
+#[derive(Default)]
+pub struct Ahead {
+    applied: AtomicU64,
+    /// Whether there was a read since the last batch. Then the next read is likely to need the next batch.
+    was_read: AtomicBool,
+    waiting: AtomicUsize,
+    wanted: Notify,
+}
+
+/// A read that waits, until it is dropped.
+struct Waiting<'a>(&'a Ahead);
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.waiting.fetch_sub(1, SeqCst);
+    }
+}
+
+impl Ahead {
+    /// Records the newest applied entry. Returns whether reads need to see it.
+    pub fn applied(&self, index: Index) -> bool {
+        self.applied.store(index, SeqCst);
+        self.was_read.swap(false, SeqCst) || self.waiting.load(SeqCst) > 0
+    }
+
+    /// Index of the newest applied entry; 0 if there was none since the start.
+    pub fn index(&self) -> Index {
+        self.applied.load(SeqCst)
+    }
+
+    /// Waits until a read asks for the entries that are not visible.
+    pub async fn wanted(&self) {
+        self.wanted.notified().await;
+    }
+
+    /// Waits until reads see the entry at `index`. Returns whether they do at the deadline.
+    /// `visible` is the newest visible entry.
+    pub async fn until_visible(&self, index: Index, visible: &watch::Sender<Index>, deadline: Instant) -> bool {
+        self.was_read.store(true, SeqCst);
+        if *visible.borrow() >= index {
+            return true;
+        }
+        self.waiting.fetch_add(1, SeqCst);
+        let _waiting = Waiting(self);
+        self.wanted.notify_one();
+        let mut visible = visible.subscribe();
+        tokio::time::timeout_at(deadline.into(), visible.wait_for(|seen| *seen >= index)).await.is_ok()
+    }
+}

@@ -1,0 +1,241 @@
+//! Forwards writes from a follower to the leader, over one long-lived stream to each peer. Many writes share a stream,
+//! and replies are matched by id. Owns the follower's end; the leader's end is in `api::peer::forwarded_writes`.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use prost::Message as _;
+use telegraft_proto::internal::{
+    Command, ForwardReply, ForwardRequest, forward_reply::Outcome, peer_client::PeerClient,
+};
+use telegraft_raft::{Index, NodeId};
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Streaming};
+
+use crate::{
+    host::state::{HostState, PeerState},
+    process::faults::{Faults, spawn_task},
+    refusal::Refusal,
+    telemetry::{context::Parent, traces::Span},
+    transport::peers::{identity::introduce, refusals},
+};
+
+/// Maximum number of writes that wait to be forwarded to one peer.
+const QUEUE_MAX: usize = 4_096;
+/// Maximum number of writes that are buffered in a stream.
+const REQUESTS_UNDER_WAY_MAX: usize = 64;
+/// Number of waiting callers of one peer above which callers that are gone are removed.
+const CALLERS_MAX: usize = 16_384;
+/// How long the leader may take to accept a stream. Then the write is returned to its caller for another attempt.
+const OPEN_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The result of forwarding a write.
+pub enum Forwarded {
+    /// The leader answered.
+    Answered(Result<(Index, Bytes), Refusal>),
+    /// The other host does not lead, and proposed nothing.
+    NotLeader,
+    /// The write did not leave this host.
+    NotSent,
+    /// The write was sent, and the stream broke before the answer came.
+    Lost,
+    /// The deadline passed.
+    TimedOut {
+        /// Whether the write may have left this host, and may have been applied.
+        sent: bool,
+    },
+}
+
+struct Job {
+    group: u64,
+    command: Bytes,
+    deadline: Instant,
+    /// The span of a traced write.
+    parent: Option<Parent>,
+    answer: oneshot::Sender<Forwarded>,
+}
+
+/// The queue to each host to which writes were forwarded.
+type Lines = BTreeMap<NodeId, (Arc<PeerState>, mpsc::Sender<Job>)>;
+
+/// Forwards writes of all groups to other hosts. Cheap to clone.
+#[derive(Clone)]
+pub struct Forward {
+    host: Arc<HostState>,
+    faults: Faults,
+    lines: Arc<Mutex<Lines>>,
+}
+
+impl Forward {
+    /// Creates the forwarder. It connects to a peer when there is something to send.
+    pub fn new(host: Arc<HostState>, faults: Faults) -> Self {
+        Self { host, faults, lines: Arc::default() }
+    }
+
+    /// Sends a write of a group to `leader`, and waits for the answer until the deadline.
+    pub async fn call(&self, group: u64, leader: NodeId, command: &Command, deadline: Instant) -> Forwarded {
+        let Some(queue) = self.queue_to(leader) else { return Forwarded::NotSent };
+        let (answer, receiver) = oneshot::channel();
+        let mut span = Span::here("forward");
+        span.set_number("telegraft.leader", leader);
+        let job = Job { group, command: command.encode_to_vec().into(), deadline, parent: span.as_parent(), answer };
+        if queue.try_send(job).is_err() {
+            return Forwarded::NotSent;
+        }
+        match tokio::time::timeout_at(deadline.into(), receiver).await {
+            Ok(Ok(forwarded)) => forwarded,
+            Ok(Err(_)) => Forwarded::Lost,
+            Err(_) => Forwarded::TimedOut { sent: true },
+        }
+    }
+
+    /// The queue to a host. Creates a new one if the host's address has changed.
+    fn queue_to(&self, id: NodeId) -> Option<mpsc::Sender<Job>> {
+        let peer = self.host.peer(id)?;
+        let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((known, queue)) = lines.get(&id)
+            && Arc::ptr_eq(known, &peer)
+        {
+            return Some(queue.clone());
+        }
+        let (queue, jobs) = mpsc::channel(QUEUE_MAX);
+        let line = Line { host: self.host.clone(), peer: peer.clone() };
+        spawn_task("forward", self.faults.clone(), line.run(jobs));
+        lines.insert(id, (peer, queue.clone()));
+        Some(queue)
+    }
+}
+
+/// The task that forwards writes to one peer.
+struct Line {
+    host: Arc<HostState>,
+    peer: Arc<PeerState>,
+}
+
+impl Line {
+    /// Opens a stream whenever there is a write to send, until `jobs` is closed.
+    async fn run(self, mut jobs: mpsc::Receiver<Job>) {
+        while let Some(first) = jobs.recv().await {
+            match self.open().await {
+                Some((requests, replies)) => {
+                    Exchange::new(requests).carry(first, replies, &mut jobs).await;
+                }
+                None => {
+                    let _ = first.answer.send(Forwarded::NotSent);
+                    // The writes that arrived meanwhile fail too. The next write tries to open a stream again.
+                    while let Ok(job) = jobs.try_recv() {
+                        let _ = job.answer.send(Forwarded::NotSent);
+                    }
+                }
+            }
+        }
+    }
+
+    async fn open(&self) -> Option<(mpsc::Sender<ForwardRequest>, Streaming<ForwardReply>)> {
+        let (requests, stream) = mpsc::channel(REQUESTS_UNDER_WAY_MAX);
+        let mut request = Request::new(ReceiverStream::new(stream));
+        introduce(&mut request, &self.host);
+        // No limit here: the machine limits its replies.
+        let mut client = PeerClient::new(self.peer.channel.clone()).max_decoding_message_size(usize::MAX);
+        let replies = tokio::time::timeout(OPEN_TIMEOUT, client.forward(request)).await.ok()?.ok()?;
+        Some((requests, replies.into_inner()))
+    }
+}
+
+/// One open stream: its requests, and the callers that wait for replies.
+struct Exchange {
+    requests: mpsc::Sender<ForwardRequest>,
+    callers: BTreeMap<u64, oneshot::Sender<Forwarded>>,
+    next_id: u64,
+    /// Number of callers at which those that are gone are removed next.
+    drop_gone_at: usize,
+}
+
+/// The stream has broken.
+struct Broken;
+
+impl Exchange {
+    fn new(requests: mpsc::Sender<ForwardRequest>) -> Self {
+        Self { requests, callers: BTreeMap::new(), next_id: 0, drop_gone_at: CALLERS_MAX }
+    }
+
+    /// Forwards jobs until the stream breaks or `jobs` is closed. Then tells all waiting callers that their answers are
+    /// lost.
+    async fn carry(mut self, first: Job, mut replies: Streaming<ForwardReply>, jobs: &mut mpsc::Receiver<Job>) {
+        let mut next = Some(first);
+        loop {
+            if let Some(job) = next.take()
+                && self.send(job, &mut replies).await.is_err()
+            {
+                break;
+            }
+            tokio::select! {
+                job = jobs.recv() => match job {
+                    Some(job) => next = Some(job),
+                    None => break,
+                },
+                reply = replies.message() => match reply {
+                    Ok(Some(reply)) => self.settle(reply),
+                    _ => break,
+                },
+            }
+            // A caller whose deadline has passed is removed when the leader answers. If the leader does not, remove it
+            // here.
+            if self.callers.len() > self.drop_gone_at {
+                self.callers.retain(|_, answer| !answer.is_closed());
+                self.drop_gone_at = CALLERS_MAX.max(self.callers.len() * 2);
+            }
+        }
+        for (_, answer) in self.callers {
+            let _ = answer.send(Forwarded::Lost);
+        }
+    }
+
+    async fn send(&mut self, job: Job, replies: &mut Streaming<ForwardReply>) -> Result<(), Broken> {
+        let timeout = job.deadline.saturating_duration_since(Instant::now());
+        if timeout.is_zero() {
+            let _ = job.answer.send(Forwarded::TimedOut { sent: false });
+            return Ok(());
+        }
+        self.next_id += 1;
+        let request = ForwardRequest {
+            id: self.next_id,
+            group: job.group,
+            timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
+            command: job.command,
+            parent: job.parent.map(Parent::to_bytes).unwrap_or_default(),
+        };
+        self.callers.insert(self.next_id, job.answer);
+        tokio::select! {
+            biased;
+            sent = self.requests.send(request) => sent.map_err(|_| Broken),
+            reply = replies.message() => match reply {
+                Ok(Some(reply)) => {
+                    self.settle(reply);
+                    // The stream did not take the request, so it has not left this host.
+                    if let Some(answer) = self.callers.remove(&self.next_id) {
+                        let _ = answer.send(Forwarded::NotSent);
+                    }
+                    Ok(())
+                }
+                _ => Err(Broken),
+            },
+        }
+    }
+
+    fn settle(&mut self, reply: ForwardReply) {
+        let Some(answer) = self.callers.remove(&reply.id) else { return };
+        let forwarded = match reply.outcome {
+            Some(Outcome::Payload(payload)) => Forwarded::Answered(Ok((reply.index, payload))),
+            Some(Outcome::Failure(failure)) if failure.not_leader => Forwarded::NotLeader,
+            Some(Outcome::Failure(failure)) => Forwarded::Answered(Err(refusals::of_failure(failure))),
+            None => Forwarded::Lost,
+        };
+        let _ = answer.send(forwarded);
+    }
+}

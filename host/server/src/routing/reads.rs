@@ -1,0 +1,452 @@
+//! Reads: a small pool of threads that query the machine, and the steps before that: waiting until this host has
+//! applied an index, or until the node has confirmed that a read is linearizable.
+//!
+//! A read whose caller is gone is canceled, whether it waits for a thread or runs: its deadline has
+//! passed, it has run for `machine.query_time_max`, or its future was dropped, which happens when
+//! the client cancels the call, when its connection ends, and when the machine halts.
+
+use std::{
+    sync::{
+        Arc, Mutex, OnceLock, PoisonError,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use telegraft_config::settings::{Settings, format_duration};
+use telegraft_node::ReadOutcome;
+use telegraft_ports::{Cancellation, FaultKind, MachineFault, Queries, chain};
+use telegraft_proto::{
+    internal::{Call, Caller, ReadRequest},
+    v1::{Consistency, log_line::Source},
+};
+use telegraft_raft::Index;
+use tokio::sync::oneshot;
+
+use super::remote_reads;
+use crate::{
+    admission::bounds::Bound,
+    host::state::HostState,
+    process::{
+        crashes::Work,
+        faults::{self, Faults},
+        priority,
+        work_queue::Queue,
+    },
+    refusal::{Cause, Refusal},
+    replica::{
+        inbox::{Answer, NodeHandle, Refused},
+        state::{GroupState, Leadership},
+    },
+    telemetry::guests,
+};
+
+/// Maximum number of reads that wait for a thread. Further reads are refused as overload.
+const QUEUE_MAX: usize = 4_096;
+/// Pause before the node is asked again after it knew no leader. A change of leadership ends it early.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// How long a linearizable read waits for replicas that differ to be settled.
+const SETTLE_PATIENCE: Duration = Duration::from_secs(1);
+
+/// What a thread does for a read: returns the index of the state that it has read, and the answer, or `None` if the read was
+/// canceled. A fault is a failure of this host.
+pub type Query<T> = Box<dyn FnOnce(&Cancellation) -> Result<Option<(Index, T)>, MachineFault> + Send>;
+
+/// A job, as the threads see it: runs the read, and returns the machine's group and the fault if the data is damaged.
+type Run = Box<dyn FnOnce() -> Option<(Arc<GroupState>, MachineFault)> + Send>;
+
+struct Job<T> {
+    group: Arc<GroupState>,
+    request: Arc<Request<T>>,
+    deadline: Instant,
+    cancellation: Cancellation,
+    /// When a thread began with the read.
+    begun: Arc<OnceLock<Instant>>,
+    /// Receives the machine's answer, or the fault that prevented the read.
+    answer: oneshot::Sender<Result<(Index, T), MachineFault>>,
+}
+
+/// The content of a read. It is dropped when a thread takes it or its caller is gone, which frees its memory and its
+/// place in the queue.
+struct Request<T> {
+    /// The read's name in this host's log, and what to do for it.
+    asked: Mutex<Option<(String, Query<T>)>>,
+    /// Number of requests that wait for a thread, including this one.
+    waiting: Arc<AtomicUsize>,
+}
+
+impl<T> Request<T> {
+    fn take(&self) -> Option<(String, Query<T>)> {
+        let asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if asked.is_some() {
+            self.waiting.fetch_sub(1, Relaxed);
+        }
+        asked
+    }
+}
+
+/// Cancels a read when its caller is dropped.
+struct CancelOnDrop<T>(Cancellation, Arc<Request<T>>);
+
+impl<T> Drop for CancelOnDrop<T> {
+    fn drop(&mut self) {
+        self.0.cancel();
+        self.1.take();
+    }
+}
+
+/// The threads that answer the reads of all machines. They live as long as the process.
+#[derive(Clone)]
+pub struct ReadThreads {
+    // Bounded by the reads whose callers wait, which are counted.
+    jobs: Arc<Queue<Run>>,
+    /// Number of requests that wait for a thread.
+    waiting: Arc<AtomicUsize>,
+}
+
+impl ReadThreads {
+    /// Starts the threads.
+    ///
+    /// # Errors
+    ///
+    /// Returns the operating system's error if a thread cannot be started.
+    pub fn start(host: &Arc<HostState>, faults: &Faults) -> std::io::Result<Self> {
+        let jobs = Arc::<Queue<Run>>::default();
+        for number in 0..host.settings.machine.query_threads.max(1) {
+            let (inbox, host) = (jobs.clone(), host.clone());
+            faults::spawn(format!("read-{number}"), faults.clone(), move || run(&inbox, &host))?;
+        }
+        Ok(Self { jobs, waiting: Arc::default() })
+    }
+}
+
+/// Answers reads. A machine whose data is damaged is rebuilt.
+fn run(jobs: &Queue<Run>, host: &HostState) -> ! {
+    priority::become_patient();
+    loop {
+        let run = jobs.pop();
+        if let Some((group, fault)) = run() {
+            group.report_damage(host, &fault);
+        }
+    }
+}
+
+impl<T> Job<T> {
+    /// Answers one read. If this host lacks resources such as memory or files, only this read fails. Returns the machine's
+    /// group and the fault if the data is damaged.
+    fn answer(self) -> Option<(Arc<GroupState>, MachineFault)> {
+        let (name, query) = self.request.take()?;
+        if self.cancellation.is_canceled() || self.deadline <= Instant::now() {
+            return None;
+        }
+        let _ = self.begun.set(Instant::now());
+        self.group.files.used();
+        let positions = &self.group.positions;
+        positions.reads_running.fetch_add(1, Relaxed);
+        positions.reads.fetch_add(1, Relaxed);
+        let blame = self.group.blame(Work::Read);
+        let answer = guests::watched(self.group.logger(), Source::Read, || query(&self.cancellation));
+        drop(blame);
+        if matches!(answer, Ok(None)) {
+            positions.reads_canceled.fetch_add(1, Relaxed);
+        }
+        positions.reads_running.fetch_sub(1, Relaxed);
+        match answer {
+            Ok(Some(answer)) => {
+                let _ = self.answer.send(Ok(answer));
+                None
+            }
+            Ok(None) => None,
+            Err(fault) => {
+                positions.reads_failed.fetch_add(1, Relaxed);
+                tracing::error!(name, fault = %chain(&fault), "a read failed on this host");
+                let damaged = (fault.kind == FaultKind::Damaged).then(|| fault.clone());
+                let _ = self.answer.send(Err(fault));
+                damaged.map(|fault| (self.group, fault))
+            }
+        }
+    }
+}
+
+/// Answers the reads of one machine. Cheap to clone.
+#[derive(Clone)]
+pub struct Reads {
+    host: Arc<HostState>,
+    group: Arc<GroupState>,
+    node: NodeHandle,
+    machine: Arc<dyn Queries>,
+    threads: ReadThreads,
+}
+
+impl Reads {
+    /// Creates the reads of `machine`.
+    pub fn new(
+        host: Arc<HostState>,
+        group: Arc<GroupState>,
+        node: NodeHandle,
+        machine: Arc<dyn Queries>,
+        threads: ReadThreads,
+    ) -> Self {
+        Self { host, group, node, machine, threads }
+    }
+
+    /// Runs one read with the given consistency. Returns the log index at which it was read, and the answer. A host
+    /// whose machine has halted refuses all reads, and so does a host that most others refuse. While the machine waits for a
+    /// change of the engine, another host answers.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the client.
+    pub async fn read(
+        &self,
+        Call { method, payload }: Call,
+        caller: Option<Caller>,
+        consistency: Consistency,
+        min_index: Index,
+        deadline: Instant,
+    ) -> Result<(Index, Bytes), Refusal> {
+        if self.group.waits_for().is_some() {
+            let consistency = consistency.into();
+            let asked =
+                ReadRequest { group: self.group.id, method, payload, consistency, min_index, timeout_ms: 0, caller };
+            return Box::pin(remote_reads::read(&self.host, &self.group, asked, deadline)).await;
+        }
+        let (machine, name) = (self.machine.clone(), method.clone());
+        let query =
+            Box::new(move |cancellation: &_| machine.query_until(&method, &payload, caller.as_ref(), cancellation));
+        let (index, outcome) = self.run(name, query, consistency, min_index, deadline).await?;
+        outcome.map(|reply| (index, reply)).map_err(Refusal::rejected)
+    }
+
+    /// Like [`Self::read`], for a read that is not a call of the module. `name` is for this host's log.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the client.
+    pub async fn run<T: Send + 'static>(
+        &self,
+        name: String,
+        query: Query<T>,
+        consistency: Consistency,
+        min_index: Index,
+        deadline: Instant,
+    ) -> Result<(Index, T), Refusal> {
+        self.check_member()?;
+        let answer = async {
+            match consistency {
+                Consistency::Unspecified | Consistency::Local => {
+                    self.group.until_first_state(deadline).await?;
+                    self.group.refresh_within(deadline.saturating_duration_since(Instant::now()) / 2).await;
+                }
+                Consistency::AtLeast => self.wait_for(min_index, deadline).await?,
+                Consistency::Linearizable => {
+                    until_linearizable(&self.host, &self.group, &self.node, deadline).await?;
+                    self.group.until_settled(deadline.min(Instant::now() + SETTLE_PATIENCE)).await?;
+                }
+            }
+            self.run_here(name, query, deadline).await
+        };
+        tokio::select! {
+            biased;
+            why = self.group.until_halted() => {
+                Err(Refusal::halted(&why).with_leader(&self.host.client_address(self.group.leader())))
+            }
+            answer = answer => answer,
+        }
+    }
+
+    /// Refuses reads on a host that most others refuse.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the client.
+    pub fn check_member(&self) -> Result<(), Refusal> {
+        let Some(why) = self.host.shut_out() else { return Ok(()) };
+        let message = format!("this host does not take part in its cluster; ask another host. {why}");
+        Err(Refusal::new(Cause::ShutOut, message))
+    }
+
+    /// Runs a read on a thread of the pool, and waits for its answer.
+    async fn run_here<T: Send + 'static>(
+        &self,
+        name: String,
+        query: Query<T>,
+        deadline: Instant,
+    ) -> Result<(Index, T), Refusal> {
+        let (answer, mut receiver) = oneshot::channel();
+        let (cancellation, begun) = (Cancellation::default(), Arc::<OnceLock<Instant>>::default());
+        let waiting = self.threads.waiting.clone();
+        let before = waiting.fetch_add(1, Relaxed);
+        let request = Arc::new(Request { asked: Mutex::new(Some((name, query))), waiting });
+        let _waiting = CancelOnDrop(cancellation.clone(), request.clone());
+        if before >= QUEUE_MAX {
+            return Err(overloaded(&self.host));
+        }
+        let (group, begun_at) = (self.group.clone(), begun.clone());
+        let job = Job { group, request, deadline, cancellation, begun: begun_at, answer };
+        self.threads.jobs.push(Box::new(|| job.answer()));
+        let settings = &self.host.settings;
+        loop {
+            let now = Instant::now();
+            let begun = begun.get().copied();
+            let end = end_of(begun.unwrap_or(now), deadline, settings);
+            if end <= now {
+                return Err(out_of_time(begun.is_some(), end < deadline, settings));
+            }
+            match tokio::time::timeout_at(end.into(), &mut receiver).await {
+                Ok(Ok(Ok(answer))) => return Ok(answer),
+                Ok(Ok(Err(fault))) => return Err(Refusal::unread(fault)),
+                // A thread skips a read whose deadline has passed.
+                Ok(Err(_)) if deadline <= Instant::now() => return Err(out_of_time(false, false, settings)),
+                Ok(Err(_)) => return Err(stopping()),
+                // The read may have begun since the check above.
+                Err(_) => {}
+            }
+        }
+    }
+
+    async fn wait_for(&self, index: Index, deadline: Instant) -> Result<(), Refusal> {
+        if index == 0 {
+            return Err(Refusal::bad_call(
+                "AT_LEAST needs `min_index`, the index of a reply that the client has received",
+            ));
+        }
+        until_visible(&self.group, index, deadline).await
+    }
+}
+
+/// Waits until reads see the entry at `index`.
+async fn until_visible(group: &GroupState, index: Index, deadline: Instant) -> Result<(), Refusal> {
+    if group.until_visible(index, deadline).await {
+        return Ok(());
+    }
+    let applied = group.applied_index();
+    let message = format!(
+        "this host has applied up to index {applied}, and did not reach {index} before the deadline: ask another host"
+    );
+    Err(Refusal::new(Cause::NotCaughtUp, message))
+}
+
+/// Waits until a read of this host's replica reflects every write that any host had acknowledged before this call.
+///
+/// # Errors
+///
+/// Fails if no majority confirms this before the deadline.
+pub async fn until_linearizable(
+    host: &HostState,
+    group: &GroupState,
+    node: &NodeHandle,
+    deadline: Instant,
+) -> Result<(), Refusal> {
+    let mut leadership = group.leadership.subscribe();
+    loop {
+        let now = *leadership.borrow_and_update();
+        if deadline <= Instant::now() {
+            return Err(not_confirmed(host, now));
+        }
+        let answer = match node.read(deadline) {
+            Ok(receiver) => tokio::time::timeout_at(deadline.into(), receiver).await,
+            Err(Refused::Full) => return Err(overloaded(host)),
+            Err(Refused::Stopped) => return Err(stopping()),
+        };
+        match answer {
+            Ok(Ok(Answer::Outcome(ReadOutcome::At { index }))) => return until_visible(group, index, deadline).await,
+            Ok(Ok(Answer::Outcome(ReadOutcome::Overloaded))) => return Err(overloaded(host)),
+            Ok(Ok(Answer::Outcome(ReadOutcome::NoLeader))) => {
+                let pause = deadline.min(Instant::now() + PAUSE);
+                let _ = tokio::time::timeout_at(pause.into(), leadership.changed()).await;
+            }
+            Ok(Err(_)) => return Err(stopping()),
+            Ok(Ok(Answer::Expired)) | Err(_) => return Err(not_confirmed(host, *leadership.borrow())),
+        }
+    }
+}
+
+fn not_confirmed(host: &HostState, leadership: Leadership) -> Refusal {
+    let (cause, message) = match leadership.leader {
+        0 => (Cause::NoLeader, "no leader was known until the deadline: is a majority of the hosts up and connected?"),
+        _ => (
+            Cause::NotCaughtUp,
+            "no majority confirmed the linearizable read before the deadline: ask another host, \
+             or read LOCAL",
+        ),
+    };
+    Refusal::new(cause, message).with_leader(&host.client_address(leadership.leader))
+}
+
+/// The time at which a read that a thread began at `begun` must end.
+fn end_of(begun: Instant, deadline: Instant, settings: &Settings) -> Instant {
+    let time_max = settings.machine.query_time_max;
+    let own = if time_max.is_zero() { None } else { begun.checked_add(time_max) };
+    own.map_or(deadline, |own| own.min(deadline))
+}
+
+/// The refusal of a read that ran out of time: before it had begun, at its deadline, or at this host's time limit
+/// (`overran`).
+fn out_of_time(begun: bool, overran: bool, settings: &Settings) -> Refusal {
+    let (requests, machine) = (&settings.requests, &settings.machine);
+    let message = match (begun, overran) {
+        (true, true) => format!(
+            "the read was canceled after {}, the time limit of this host (machine.query_time_max): have the method \
+             read less at once (an index, a page), or raise machine.query_time_max here",
+            format_duration(machine.query_time_max)
+        ),
+        (true, false) => format!(
+            "the deadline passed during the read, which was canceled: have the method read less at once (an index, a page), or \
+             give the call a longer deadline (at most requests.timeout_max, {})",
+            format_duration(requests.timeout_max)
+        ),
+        (false, _) => format!(
+            "the deadline passed before a thread was free for the read: this host runs {} at a time \
+             (machine.query_threads); ask another host, or give the call a longer deadline",
+            machine.query_threads
+        ),
+    };
+    Refusal::new(Cause::Deadline, message)
+}
+
+fn overloaded(host: &HostState) -> Refusal {
+    let message = "too many reads are waiting on this host: try again later".to_owned();
+    host.ports.bounds.refuse(Bound::QueueLength, Cause::Overloaded, message)
+}
+
+fn stopping() -> Refusal {
+    Refusal::new(Cause::Stopping, "this host is stopping: ask another host")
+}
+
+#[cfg(test)]
+mod tests {
+    use tonic::Code;
+
+    use super::*;
+
+    #[test]
+    fn a_read_that_the_host_cannot_carry_out_fails_alone_unless_the_data_is_damaged() {
+        for (kind, code, rebuilds) in [
+            (FaultKind::Other, Code::Unavailable, false),
+            (FaultKind::Exhausted, Code::ResourceExhausted, false),
+            (FaultKind::Damaged, Code::Unavailable, true),
+        ] {
+            let group = GroupState::new(1, 0);
+            let waiting = Arc::new(AtomicUsize::new(1));
+            let query: Query<()> = Box::new(move |_| Err(MachineFault::new("no").of_kind(kind)));
+            let request = Request { asked: Mutex::new(Some(("m".to_owned(), query))), waiting };
+            let (answer, mut receiver) = oneshot::channel();
+            let job = Job {
+                group: group.clone(),
+                request: Arc::new(request),
+                deadline: Instant::now() + Duration::from_secs(60),
+                cancellation: Cancellation::default(),
+                begun: Arc::default(),
+                answer,
+            };
+            let fault = job.answer();
+            assert_eq!(fault.is_some(), rebuilds, "{kind:?}");
+            let told = receiver.try_recv().unwrap().unwrap_err();
+            assert_eq!(Refusal::unread(told).cause.code(), code);
+            assert_eq!(group.positions.reads_failed.load(Relaxed), 1);
+        }
+    }
+}

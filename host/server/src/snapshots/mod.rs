@@ -1,0 +1,7 @@
+//! Snapshots of machines. Owns when they are taken and logs are compacted (`take`), which one is offered to followers
+//! (`newest`), and how a follower gets one (`fetch`) and the directory's modules (`fetch_modules`).
+
+pub mod fetch;
+mod fetch_modules;
+pub mod newest;
+pub mod take;

@@ -1,0 +1,313 @@
+//! Metrics in Prometheus' text format 0.0.4. Owns those of the host's condition and of single machines; `meters` and
+//! `process` have the others.
+
+use std::{
+    fmt::Write as _,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
+
+use telegraft_directory::DIRECTORY_GROUP;
+use telegraft_machine::MachineReader;
+use telegraft_raft::Role;
+
+use super::{meters, page::Page, process};
+use crate::{
+    host::{clock, state::HostState},
+    machines::{Machine, Machines},
+    replica::state::GroupState,
+    transport::connections::Port,
+};
+
+const GAUGE: &str = "gauge";
+const COUNTER: &str = "counter";
+
+/// A metric of one machine: name, type, help text and value.
+type Row = (&'static str, &'static str, &'static str, u64);
+
+/// Renders the metrics of the host, and those of a bounded number of its machines. There may be thousands of others.
+pub fn render(all: &Machines) -> String {
+    let (host, directory) = (&*all.shared().host, all.replica(DIRECTORY_GROUP));
+    let directory = directory.as_ref().map(|replica| &*replica.group);
+    let overview = all.overview(host.settings.telemetry.metrics_machines_max);
+    let rows = |machine: &Arc<Machine>| {
+        let (group, reader) = (&machine.group, &machine.reader);
+        let rows = consensus(group).into_iter().chain(work(group)).chain(verification(group, reader));
+        (host.machine_name(group.id), rows.chain(sizes(all, machine)).chain(alarms(machine)).collect::<Vec<Row>>())
+    };
+    let counts = [
+        ("machines_open_max", "Machines whose databases may be open.", host.ports.open_machines_max as u64),
+        ("tick_stretch", "Factor by which ticks are longer, because many groups are awake.", host.stretch().into()),
+    ];
+    let counts = counts.into_iter().chain(condition(host)).chain(in_directory(host, directory));
+    // A machine that has just been dropped has no name, and two of them would have the same labels.
+    let machines: Vec<(String, Vec<Row>)> =
+        overview.shown.iter().map(rows).filter(|(name, _)| !name.is_empty()).collect();
+    let mut text = String::new();
+    process::render(host, &mut Page(&mut text));
+    meters::render(all, &overview, &mut Page(&mut text));
+    for (name, help, value) in counts {
+        let _ =
+            writeln!(text, "# HELP telegraft_{name} {help}\n# TYPE telegraft_{name} gauge\ntelegraft_{name} {value}");
+    }
+    // The format requires all values of a metric to follow its HELP and TYPE lines.
+    for position in 0..machines.first().map_or(0, |(_, rows)| rows.len()) {
+        for (number, (machine, rows)) in machines.iter().enumerate() {
+            let Some((name, kind, help, value)) = rows.get(position) else { continue };
+            if number == 0 {
+                let _ = writeln!(text, "# HELP telegraft_{name} {help}\n# TYPE telegraft_{name} {kind}");
+            }
+            let _ = writeln!(text, "telegraft_{name}{{machine=\"{machine}\"}} {value}");
+        }
+    }
+    text.push_str("# HELP telegraft_peer_connected 1 while a stream from the peer is open.\n");
+    text.push_str("# TYPE telegraft_peer_connected gauge\n");
+    for (id, (peer, _)) in host.peers().iter() {
+        let _ = writeln!(text, "telegraft_peer_connected{{peer=\"{id}\"}} {}", u8::from(peer.connected()));
+    }
+    render_ports(host, &mut text);
+    super::webhooks::render(host, &mut Page(&mut text));
+    super::tls::render(&host.ports, &mut text);
+    super::bounds::render(&host.ports.bounds, &mut text);
+    super::bounds::render_subscribers(&host.subscribers, &mut text);
+    text
+}
+
+/// Metrics of the directory.
+fn in_directory(host: &HostState, group: Option<&GroupState>) -> [(&'static str, &'static str, u64); 2] {
+    let first = group.map_or(0, |group| group.positions.first.load(Relaxed));
+    let bytes = host.directory.current().modules.values().map(|module| module.stored).sum();
+    [
+        ("directory_first_index", "Oldest entry in the log of the cluster's directory.", first),
+        ("modules_bytes", "Size of the modules that the directory keeps for all machines.", bytes),
+    ]
+}
+
+/// Metrics of the free disk space, the clock, the backups and damaged data.
+fn condition(host: &HostState) -> [(&'static str, &'static str, u64); 9] {
+    let help = "How little disk space is free. 1: less than disk.free_alarm; 2: less than disk.free_min; 3: less than a \
+                quarter of that.";
+    [
+        ("disk_free_bytes", "Free disk space of the data folder.", host.space.free_bytes()),
+        ("disk_shortage", help, host.space.level() as u64),
+        (
+            "clock_offset_seconds",
+            "Difference between this host's clock and the median of the hosts' clocks.",
+            host.clock.offset_us(host.clock.origin(host.clock.now_us())).unsigned_abs() / 1_000_000,
+        ),
+        (
+            "backup_age_seconds",
+            "Age of the most outdated backup that this host writes at intervals; 0 if it writes none.",
+            host.backups.age().map_or(0, |age| age.as_secs()),
+        ),
+        ("backups_failed", "Machines whose backup is due and could not be written.", host.backups.failed() as u64),
+        (
+            "archive_age_seconds",
+            "Time since the most outdated log archive had all entries of this host; 0 if it archives none.",
+            host.archives.age().map_or(0, |age| age.as_secs()),
+        ),
+        ("archives_failed", "Machines whose log could not be archived.", host.archives.failed() as u64),
+        (
+            "machines_damaged",
+            "Machines whose data was damaged on this host since its start. The host rebuilds it.",
+            host.damage.count() as u64,
+        ),
+        (
+            "log_damaged",
+            "1 if a table of the log is damaged, so that the log no longer frees its disk space. Replace the host.",
+            u64::from(host.damaged_table.borrow().is_some()),
+        ),
+    ]
+}
+
+fn render_ports(host: &HostState, text: &mut String) {
+    type Value = fn(&Port) -> u64;
+    let rows: [(&str, &str, &str, Value); 3] = [
+        ("connections", GAUGE, "Open connections to a port of this host.", Port::open),
+        ("connections_max", GAUGE, "Connections that a port may have.", |port| port.max),
+        ("connections_refused_total", COUNTER, "Connections that were closed at once.", Port::refused),
+    ];
+    for (name, kind, help, value) in rows {
+        let _ = writeln!(text, "# HELP telegraft_{name} {help}\n# TYPE telegraft_{name} {kind}");
+        for port in host.ports.all() {
+            let _ = writeln!(text, "telegraft_{name}{{port=\"{}\"}} {}", port.name, value(port));
+        }
+    }
+}
+
+/// Metrics of the consensus core and its log.
+fn consensus(group: &GroupState) -> [Row; 11] {
+    let leadership = *group.leadership.borrow();
+    let positions = &group.positions;
+    [
+        ("raft_is_leader", GAUGE, "1 on the leader.", u64::from(leadership.role == Role::Leader)),
+        ("raft_leader_id", GAUGE, "Id of the leader, 0 while none is known.", leadership.leader),
+        ("raft_term", GAUGE, "Current term.", leadership.term),
+        ("raft_term_changes_total", COUNTER, "Changes of the term.", positions.term_changes.load(Relaxed)),
+        (
+            "raft_first_index",
+            GAUGE,
+            "Oldest entry in the log; the entries before it were compacted.",
+            positions.first.load(Relaxed),
+        ),
+        ("snapshot_index", GAUGE, "Entry up to which the newest snapshot has the state.", group.snapshots.index()),
+        ("raft_last_index", GAUGE, "Newest entry in the log.", positions.last.load(Relaxed)),
+        ("raft_commit_index", GAUGE, "Newest committed entry.", positions.commit.load(Relaxed)),
+        (
+            "raft_contradictions_total",
+            COUNTER,
+            "Messages of peers that contradict this host's log; `telegraft status` explains them.",
+            group.doubts.count(),
+        ),
+        ("applied_index", GAUGE, "Newest applied entry that reads can see.", group.applied_index()),
+        ("apply_lag", GAUGE, "Committed entries that are not applied yet.", group.apply_lag()),
+    ]
+}
+
+/// Metrics of clients' calls: completed work and queues.
+fn work(group: &GroupState) -> [Row; 9] {
+    let positions = &group.positions;
+    [
+        ("entries_applied_total", COUNTER, "Entries applied.", positions.entries_applied.load(Relaxed)),
+        (
+            "apply_batches_total",
+            COUNTER,
+            "Batches in which entries were applied.",
+            positions.apply_batches.load(Relaxed),
+        ),
+        (
+            "log_writes_total",
+            COUNTER,
+            "Writes to the log; each carries all waiting entries.",
+            positions.log_writes.load(Relaxed),
+        ),
+        ("pending_writes", GAUGE, "Writes that have not been answered yet.", positions.pending.load(Relaxed)),
+        (
+            "pending_reads",
+            GAUGE,
+            "Linearizable reads that have not been answered yet.",
+            positions.pending_reads.load(Relaxed),
+        ),
+        (
+            "reads_running",
+            GAUGE,
+            "Reads that are running; at most machine.query_threads.",
+            positions.reads_running.load(Relaxed),
+        ),
+        (
+            "reads_canceled_total",
+            COUNTER,
+            "Reads that were ended early: canceled, or past their deadline or time limit.",
+            positions.reads_canceled.load(Relaxed),
+        ),
+        (
+            "reads_cancelled_total",
+            COUNTER,
+            "The first name of telegraft_reads_canceled_total.",
+            positions.reads_canceled.load(Relaxed),
+        ),
+        (
+            "reads_failed_total",
+            COUNTER,
+            "Reads that failed on this host, for example because memory or file descriptors ran out.",
+            positions.reads_failed.load(Relaxed),
+        ),
+    ]
+}
+
+/// Metrics of the machine's data, and of its log since the newest snapshot.
+fn sizes(all: &Machines, machine: &Machine) -> [Row; 6] {
+    let (group, (bytes, bytes_max)) = (&machine.group, machine.database_usage());
+    let snapshot = machine.snapshots.file(group.snapshots.index(), "machine.db");
+    let age = snapshot.and_then(|file| file.metadata().ok()?.modified().ok()?.elapsed().ok()).unwrap_or_default();
+    [
+        ("database_bytes", GAUGE, "Logical size of the machine's data.", bytes),
+        ("database_max_bytes", GAUGE, "The machine's limit database_bytes; 0 while no module is active.", bytes_max),
+        ("database_file_bytes", GAUGE, "Size of the machine's database file.", all.database_bytes(group.id)),
+        (
+            "log_since_snapshot_bytes",
+            GAUGE,
+            "Size of the entries applied since the newest snapshot, or since the host's start if that was later.",
+            group.snapshots.bytes_since(group.positions.applied_bytes.load(Relaxed)),
+        ),
+        ("snapshot_age_seconds", GAUGE, "Age of the newest snapshot; 0 if there is none.", age.as_secs()),
+        ("reads_total", COUNTER, "Reads that have run on this host.", group.positions.reads.load(Relaxed)),
+    ]
+}
+
+/// Metrics of the alarms that the machine's module has set.
+fn alarms(machine: &Machine) -> [Row; 3] {
+    let alarms = machine.reader.alarm_summary();
+    let late_us = alarms.next_us.map_or(0, |due_us| machine.host.clock.now_us().saturating_sub(due_us));
+    [
+        ("module_alarms", GAUGE, "Alarms that have not fired, including the parked ones.", alarms.count),
+        ("module_alarms_parked", GAUGE, "Alarms that have failed too often, and wait for an operator.", alarms.parked),
+        (
+            "module_alarms_late_seconds",
+            GAUGE,
+            "Time since the earliest alarm became due; 0 if none is due.",
+            late_us / 1_000_000,
+        ),
+    ]
+}
+
+/// Metrics of the machine's health: halts, comparisons of replicas, clock, warnings.
+fn verification(group: &GroupState, machine: &MachineReader) -> [Row; 5] {
+    let warnings = machine.alarms().len() as u64 + u64::from(group.doubts.count() > 0);
+    [
+        (
+            "machine_halted",
+            GAUGE,
+            "1 while the machine is halted, except while it waits for an upgrade of the other hosts.",
+            u64::from(group.halted().is_some() && !group.waits_for().is_some_and(|wait| wait.is_engine())),
+        ),
+        (
+            "machine_waits_for_engine",
+            GAUGE,
+            "1 while this host does not serve the machine because most hosts do not have its version yet.",
+            u64::from(group.waits_for().is_some_and(|wait| wait.is_engine())),
+        ),
+        (
+            "effect_digest_verified_index",
+            GAUGE,
+            "Newest checkpoint at which this host's effects matched those of a majority.",
+            machine.verified_index(),
+        ),
+        (
+            "machine_time_ahead_seconds",
+            GAUGE,
+            "Seconds by which the machine's time is ahead of this host's clock.",
+            clock::ahead(machine).as_secs(),
+        ),
+        ("alarms", GAUGE, "Warnings about the machine; `telegraft status` lists them.", warnings),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+    use prost::Message as _;
+    use telegraft_ports::Machine as _;
+    use telegraft_proto::internal::Command;
+    use telegraft_raft::{Entry, EntryKind};
+    use telegraft_wasm::{Compiler, CompilerOptions};
+
+    use super::*;
+
+    #[test]
+    fn a_metric_says_how_far_the_machine_s_time_is_ahead() {
+        let folder = tempfile::tempdir().unwrap();
+        let compiler = Compiler::new(CompilerOptions::new(folder.path().join("modules"))).unwrap();
+        let (mut machine, reader) = telegraft_machine::open(compiler, folder.path()).unwrap();
+        let ahead = || {
+            let rows = verification(&GroupState::new(1, 0), &reader);
+            rows.iter().find(|(name, ..)| *name == "machine_time_ahead_seconds").map(|(.., value)| *value)
+        };
+        assert_eq!(ahead(), Some(0));
+        let tomorrow = SystemTime::now().duration_since(UNIX_EPOCH).unwrap() + Duration::from_secs(86_400);
+        let command = Command { time_us: u64::try_from(tomorrow.as_micros()).unwrap(), ..Command::default() };
+        let data = command.encode_to_vec().into();
+        machine.apply(&[Entry { term: 1, index: 1, kind: EntryKind::Normal, data }]).unwrap();
+        assert!(ahead().is_some_and(|seconds| (86_000..=86_400).contains(&seconds)), "{:?}", ahead());
+    }
+}

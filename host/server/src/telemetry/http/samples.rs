@@ -1,0 +1,121 @@
+//! This host's figures of the last hour, for the console's plots. They are only in memory.
+
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Mutex, PoisonError, atomic::Ordering::Relaxed},
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+};
+
+use telegraft_proto::v1::{Durations, HostSample};
+
+use super::process;
+use crate::{
+    host::state::HostState,
+    telemetry::{
+        histogram::{BOUNDS_US, micros},
+        meters::{Ending, METERS},
+    },
+};
+
+/// Time between two samples.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum number of samples: those of an hour.
+const SAMPLES_MAX: usize = 720;
+
+static SAMPLES: Mutex<VecDeque<HostSample>> = Mutex::new(VecDeque::new());
+
+/// The counters at one moment.
+struct Counters {
+    at: Instant,
+    /// The cumulative buckets of writes, reads, syncs of the log, and applied batches.
+    histograms: [Vec<u64>; 4],
+    failed: u64,
+    elections: u64,
+    cpu_us: u64,
+}
+
+impl Counters {
+    fn now() -> Self {
+        let histograms = [&METERS.writes.time, &METERS.reads.time, &METERS.log_sync, &METERS.apply];
+        Self {
+            at: Instant::now(),
+            histograms: histograms.map(|histogram| histogram.cumulative().collect()),
+            failed: [&METERS.writes, &METERS.reads].iter().map(|calls| calls.ended(Ending::Failed).load(Relaxed)).sum(),
+            elections: METERS.elections.load(Relaxed),
+            cpu_us: process::cpu_us(),
+        }
+    }
+}
+
+/// Takes samples until the host stops.
+pub async fn take(host: Arc<HostState>) {
+    let mut before = Counters::now();
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let resident_bytes = tokio::task::spawn_blocking(process::resident_bytes).await.ok().flatten();
+        let now = Counters::now();
+        let between = |which: usize| Some(durations(&before.histograms[which], &now.histograms[which]));
+        let sample = HostSample {
+            time_us: micros(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()),
+            interval_us: micros(now.at.duration_since(before.at)),
+            writes: between(0),
+            reads: between(1),
+            log_syncs: between(2),
+            applies: between(3),
+            failed: now.failed.saturating_sub(before.failed),
+            elections: now.elections.saturating_sub(before.elections),
+            cpu_us: now.cpu_us.saturating_sub(before.cpu_us),
+            resident_bytes: resident_bytes.unwrap_or_default(),
+            disk_free_bytes: host.space.free_bytes(),
+        };
+        before = now;
+        let mut samples = SAMPLES.lock().unwrap_or_else(PoisonError::into_inner);
+        if samples.len() == SAMPLES_MAX {
+            samples.pop_front();
+        }
+        samples.push_back(sample);
+    }
+}
+
+/// The samples after a time, the oldest first.
+pub fn after(time_us: u64) -> Vec<HostSample> {
+    let samples = SAMPLES.lock().unwrap_or_else(PoisonError::into_inner);
+    samples.iter().filter(|sample| sample.time_us > time_us).copied().collect()
+}
+
+/// The durations between two readings of a histogram. Those of one bucket are taken to be spread evenly over it.
+fn durations(before: &[u64], now: &[u64]) -> Durations {
+    let cumulative: Vec<u64> = now.iter().zip(before).map(|(now, before)| now.saturating_sub(*before)).collect();
+    let count = cumulative.last().copied().unwrap_or_default();
+    let percentile = |percent: u64| {
+        let (rank, mut lower_us, mut below) = (count * percent, 0, 0);
+        for (upper_us, within) in BOUNDS_US.into_iter().zip(cumulative.iter().map(|count| count * 100)) {
+            if within >= rank {
+                return lower_us + (upper_us - lower_us) * (rank - below) / (within - below).max(1);
+            }
+            (lower_us, below) = (upper_us, within);
+        }
+        lower_us
+    };
+    Durations { count, p50_us: percentile(50), p90_us: percentile(90), p99_us: percentile(99) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::telemetry::histogram::Histogram;
+
+    #[test]
+    fn percentiles_are_those_of_the_interval() {
+        let histogram = Histogram::default();
+        let record = |count: u64, time_us| {
+            (0..count).for_each(|_| histogram.record(Duration::from_micros(time_us)));
+            histogram.cumulative().collect::<Vec<_>>()
+        };
+        let before = record(1_000, 50);
+        assert_eq!(durations(&before, &before), Durations::default());
+        record(90, 700);
+        let found = durations(&before, &record(10, 60_000_000));
+        assert_eq!(found, Durations { count: 100, p50_us: 777, p90_us: 1_000, p99_us: 10_000_000 });
+    }
+}

@@ -1,0 +1,188 @@
+//! OpenTelemetry spans, and their export to a collector (OTLP over gRPC). Owns which calls are traced. Without a collector, a
+//! span is an empty value, and beginning one is a look at a static.
+
+use std::{
+    borrow::Cow,
+    sync::{OnceLock, atomic::Ordering::Relaxed},
+    time::{Duration, SystemTime},
+};
+
+use anyhow::Context as _;
+use futures::future::Either;
+use opentelemetry::{
+    InstrumentationScope, KeyValue, Value,
+    trace::{SpanContext, SpanId, SpanKind, Status, TraceFlags, TraceId, TraceState},
+};
+use opentelemetry_otlp::{SpanExporter, WithExportConfig as _};
+use opentelemetry_sdk::{
+    Resource,
+    trace::{SpanData, SpanEvents, SpanExporter as _, SpanLinks},
+};
+use tokio::sync::mpsc;
+
+use super::{
+    context::{Context, Parent, Trace},
+    meters::METERS,
+};
+use crate::host::state::HostState;
+
+/// Maximum number of spans that wait for their export. Further ones are dropped.
+const QUEUE_MAX: usize = 8_192;
+/// Maximum number of spans in one request to the collector.
+const BATCH_MAX: usize = 1_024;
+/// Pause after a request that was not full, in which the next one's spans gather.
+const EXPORT_PAUSE: Duration = Duration::from_millis(250);
+/// Time limit of a request to the collector.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
+
+static TRACER: OnceLock<Tracer> = OnceLock::new();
+
+struct Tracer {
+    spans: mpsc::Sender<Box<SpanData>>,
+    one_in: u64,
+    scope: InstrumentationScope,
+}
+
+/// Whether this host exports traces.
+pub fn are_on() -> bool {
+    TRACER.get().is_some()
+}
+
+/// Turns traces on, if the settings name a collector. Returns the task that exports them.
+///
+/// # Errors
+///
+/// Fails if the exporter does not accept its settings.
+pub fn start(host: &HostState) -> anyhow::Result<Option<impl Future<Output = ()> + use<>>> {
+    let settings = &host.settings.telemetry;
+    if settings.trace_endpoint.is_empty() {
+        return Ok(None);
+    }
+    let exporter = SpanExporter::builder().with_tonic().with_endpoint(&settings.trace_endpoint);
+    let mut exporter = exporter.with_timeout(EXPORT_TIMEOUT).build().context("traces cannot be exported")?;
+    let attributes = [
+        KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
+        KeyValue::new("service.namespace", host.member.cluster.clone()),
+        KeyValue::new("service.instance.id", host.id().to_string()),
+    ];
+    exporter.set_resource(&Resource::builder().with_service_name("telegraft").with_attributes(attributes).build());
+    let (spans, queue) = mpsc::channel(QUEUE_MAX);
+    let scope = InstrumentationScope::builder("telegraft").build();
+    let _ = TRACER.set(Tracer { spans, one_in: settings.trace_one_in, scope });
+    Ok(Some(export(exporter, queue)))
+}
+
+async fn export(exporter: SpanExporter, mut queue: mpsc::Receiver<Box<SpanData>>) {
+    let (mut batch, mut failed_before) = (Vec::new(), false);
+    while queue.recv_many(&mut batch, BATCH_MAX).await > 0 {
+        let count = batch.len();
+        let exported = exporter.export(batch.drain(..).map(|span| *span).collect()).await;
+        match &exported {
+            Err(error) if !failed_before => tracing::warn!(%error, "spans are dropped: check telemetry.trace_endpoint"),
+            Ok(()) if failed_before => tracing::info!("spans are exported again"),
+            _ => {}
+        }
+        failed_before = exported.is_err();
+        let meter = if failed_before { &METERS.spans_dropped } else { &METERS.spans_exported };
+        meter.fetch_add(count as u64, Relaxed);
+        if count < BATCH_MAX || failed_before {
+            tokio::time::sleep(EXPORT_PAUSE).await;
+        }
+    }
+}
+
+/// A span, which ends when it is dropped. Empty if its call is not traced.
+#[derive(Default)]
+pub struct Span(Option<Box<SpanData>>);
+
+impl Span {
+    /// Begins a span. If nobody has decided yet whether its call is traced, decides that.
+    pub fn begin(trace: Trace, span_kind: SpanKind, name: impl FnOnce() -> Cow<'static, str>) -> Self {
+        let Some(tracer) = TRACER.get() else { return Self(None) };
+        let parent = match trace {
+            Trace::Below(parent) => parent,
+            Trace::Undecided if tracer.one_in > 0 && rand::random_range(0..tracer.one_in) == 0 => {
+                Parent { trace: rand::random(), span: SpanId::INVALID.to_bytes() }
+            }
+            Trace::Undecided | Trace::Off => return Self(None),
+        };
+        let (trace, own) = (TraceId::from_bytes(parent.trace), SpanId::from_bytes(rand::random()));
+        let now = SystemTime::now();
+        Self(Some(Box::new(SpanData {
+            span_context: SpanContext::new(trace, own, TraceFlags::SAMPLED, false, TraceState::default()),
+            parent_span_id: SpanId::from_bytes(parent.span),
+            parent_span_is_remote: span_kind == SpanKind::Server && parent.span != SpanId::INVALID.to_bytes(),
+            span_kind,
+            name: name(),
+            start_time: now,
+            end_time: now,
+            attributes: Vec::new(),
+            dropped_attributes_count: 0,
+            events: SpanEvents::default(),
+            links: SpanLinks::default(),
+            status: Status::Unset,
+            instrumentation_scope: tracer.scope.clone(),
+        })))
+    }
+
+    /// Begins a span below that of the running task.
+    pub fn here(name: &'static str) -> Self {
+        if are_on() { Self::begin(Context::current().trace, SpanKind::Internal, || name.into()) } else { Self(None) }
+    }
+
+    /// Moves the span's beginning back.
+    pub fn began_ago(&mut self, time: Duration) {
+        if let Some(data) = &mut self.0 {
+            data.start_time = data.start_time.checked_sub(time).unwrap_or(data.start_time);
+        }
+    }
+
+    /// Adds an attribute.
+    pub fn set<V: Into<Value>>(&mut self, key: &'static str, value: impl FnOnce() -> V) {
+        if let Some(data) = &mut self.0 {
+            data.attributes.push(KeyValue::new(key, value()));
+        }
+    }
+
+    /// Adds an attribute that is a number.
+    pub fn set_number(&mut self, key: &'static str, value: u64) {
+        self.set(key, || i64::try_from(value).unwrap_or(i64::MAX));
+    }
+
+    /// Marks the span as failed.
+    pub fn fail(&mut self, why: &str) {
+        if let Some(data) = &mut self.0 {
+            data.status = Status::error(why.to_owned());
+        }
+    }
+
+    /// The span as the parent of others; `None` if it is empty.
+    pub fn as_parent(&self) -> Option<Parent> {
+        let own = &self.0.as_ref()?.span_context;
+        Some(Parent { trace: own.trace_id().to_bytes(), span: own.span_id().to_bytes() })
+    }
+
+    /// The trace of what happens within this span.
+    pub fn trace(&self) -> Trace {
+        self.as_parent().map_or(Trace::Off, Trace::Below)
+    }
+
+    /// Makes this span the parent of those that a future begins.
+    pub fn around<F: Future>(&self, future: F) -> impl Future<Output = F::Output> + use<F> {
+        // With an empty span the future must not decide again.
+        match are_on() {
+            true => Either::Left(Context { trace: self.trace(), ..Context::current() }.around(future)),
+            false => Either::Right(future),
+        }
+    }
+}
+
+impl Drop for Span {
+    fn drop(&mut self) {
+        let (Some(mut data), Some(tracer)) = (self.0.take(), TRACER.get()) else { return };
+        data.end_time = SystemTime::now();
+        if tracer.spans.try_send(data).is_err() {
+            METERS.spans_dropped.fetch_add(1, Relaxed);
+        }
+    }
+}

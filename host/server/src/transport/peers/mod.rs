@@ -1,0 +1,16 @@
+//! The other hosts. Owns the connections to them, who they are, the streams of Raft messages, and the detection of their
+//! silence. Decodes the refusals that they send.
+
+pub mod certificate_names;
+pub mod dial;
+mod frame;
+mod heartbeats;
+pub mod identity;
+pub mod outboxes;
+mod plausible;
+pub mod refusals;
+pub mod roster;
+pub mod round_trips;
+mod silence;
+pub mod streams;
+pub mod wire;

@@ -1,0 +1,40 @@
+//! Decodes the refusals that other hosts send, which have the codes, messages and details that clients get too. The
+//! other modules only see [`Refusal`]s.
+
+use std::collections::BTreeMap;
+
+use prost::Message as _;
+use telegraft_proto::internal::ForwardFailure;
+use tonic::{Code, Status};
+use tonic_types::{RpcStatusExt as _, pb};
+
+use crate::refusal::{APPLIED_KEY, Applied, Cause, DOMAIN, LEADER_KEY, Refusal};
+
+/// Decodes the leader's refusal of a forwarded write.
+pub fn of_failure(failure: ForwardFailure) -> Refusal {
+    read(Code::from_i32(failure.code), failure.message, &failure.details)
+}
+
+/// Decodes the status that ended a call or a stream between hosts. The status is not the refusal's source, because
+/// both say the same.
+pub fn of_status(status: &Status) -> Refusal {
+    read(status.code(), status.message().to_owned(), status.details())
+}
+
+/// Decodes a status if the other host itself sent it. Returns `None` if the connection failed instead.
+pub fn said_by_host(status: &Status) -> Option<Refusal> {
+    let refusal = of_status(status);
+    refusal.cause.reason().is_some().then_some(refusal)
+}
+
+fn read(code: Code, message: String, details: &[u8]) -> Refusal {
+    let info = pb::Status::decode(details).ok().and_then(|status| status.get_details_error_info());
+    let Some(info) = info.filter(|info| info.domain == DOMAIN) else {
+        let cause = Cause::Foreign { code, reason: None };
+        return Refusal::new(cause, message).with_applied(Applied::Unknown);
+    };
+    let mut metadata: BTreeMap<_, _> = info.metadata.into_iter().collect();
+    let applied = Applied::of_name(metadata.remove(APPLIED_KEY).as_deref());
+    let leader = metadata.remove(LEADER_KEY).unwrap_or_default();
+    Refusal { applied, leader, metadata, ..Refusal::new(Cause::of_wire(code, &info.reason), message) }
+}

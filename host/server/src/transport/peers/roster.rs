@@ -1,0 +1,221 @@
+//! The list of other hosts that this host has connections to. It follows the directory, and the addresses that hosts
+//! report when they open a stream.
+
+use std::{
+    sync::{Arc, PoisonError},
+    time::Duration,
+};
+
+use telegraft_config::settings::HostAddress;
+use telegraft_directory::{DIRECTORY_GROUP, State};
+use telegraft_ports::chain;
+use telegraft_proto::internal::{ConditionRequest, HostState as Standing, peer_client::PeerClient};
+use telegraft_raft::Index;
+use tonic::Request;
+
+use super::{
+    dial::Callee,
+    identity::{Caller, channel, introduce},
+    outboxes::Outboxes,
+    silence,
+    streams::Sender,
+};
+use crate::{
+    host::state::{HostState, PeerState},
+    process::{
+        beat,
+        faults::{Faults, spawn_task},
+    },
+    refusal::{Cause, Refusal},
+    replica::groups::Groups,
+};
+
+/// Maximum number of hosts on the list, which is more than a cluster may have.
+const PEERS_MAX: usize = 128;
+/// Interval at which a host that misses other hosts looks for them.
+const SEEK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The list of other hosts. Cheap to clone.
+#[derive(Clone)]
+pub struct Roster {
+    host: Arc<HostState>,
+    groups: Groups,
+    faults: Faults,
+}
+
+impl Roster {
+    /// Starts with the hosts that this one learned of when it joined. Must be called within the runtime.
+    pub fn start(host: Arc<HostState>, groups: Groups, faults: Faults) -> Self {
+        let roster = Self { host, groups, faults };
+        let member = &roster.host.member;
+        member.hosts.iter().for_each(|address| roster.know(address, member.as_of));
+        let mut directory = roster.host.directory.subscribe();
+        let mut known = directory.borrow_and_update().clone();
+        roster.follow(&State::default(), &known);
+        let following = roster.clone();
+        spawn_task("roster", roster.faults.clone(), async move {
+            while directory.changed().await.is_ok() {
+                let state = directory.borrow_and_update().clone();
+                following.follow(&known, &state);
+                known = state;
+            }
+        });
+        spawn_task("seek", roster.faults.clone(), roster.clone().seek());
+        spawn_task("silence", roster.faults.clone(), silence::watch(roster.host.clone(), roster.groups.clone()));
+        roster
+    }
+
+    /// Records the address of a host that has opened a stream. It is newer than the directory's.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the same host has an open stream from another address.
+    pub fn heard_of(&self, caller: &Caller) -> Result<(), Refusal> {
+        let Caller { address, as_of } = caller;
+        if let Some(known) = self.host.peer(address.id)
+            && known.connected()
+            && known.address != *address
+        {
+            let message = format!(
+                "host {} is connected from {}, and now also from {}: if it has not just moved, two processes run as this host; \
+                 stop one of them",
+                address.id, known.address.peer, address.peer
+            );
+            return Err(Refusal::new(Cause::NoMember, message));
+        }
+        self.know(address, (*as_of).max(self.host.directory.current().index));
+        Ok(())
+    }
+
+    /// Sends this host's addresses to the hosts in the settings while any other host has no stream to this one. This is
+    /// necessary after several hosts have moved at once, because the addresses in the directory are then outdated.
+    async fn seek(self) {
+        let settings = &self.host.settings;
+        let listed = settings.hosts.iter().map(|host| &host.peer);
+        let addresses: Vec<&String> =
+            settings.join.iter().chain(listed).filter(|address| **address != self.host.address.peer).collect();
+        loop {
+            beat::wait(SEEK_INTERVAL).await;
+            let peers = self.host.peers();
+            if peers.values().all(|(peer, _)| peer.connected()) {
+                continue;
+            }
+            for address in &addresses {
+                let Ok(channel) = channel(address, Callee::any_host(&self.host.ports.peer)) else { continue };
+                let mut request =
+                    Request::new(ConditionRequest { group: DIRECTORY_GROUP, ..ConditionRequest::default() });
+                introduce(&mut request, &self.host);
+                // If that host belongs to the cluster, it opens a stream to this one.
+                let _ = tokio::time::timeout(SEEK_INTERVAL, PeerClient::new(channel).condition(request)).await;
+            }
+        }
+    }
+
+    /// Applies the changes between two states of the directory. Unchanged records are skipped, because a host itself
+    /// may have reported a newer address.
+    fn follow(&self, before: &State, state: &State) {
+        let changed = state.hosts.values().filter(|host| before.hosts.get(&host.id) != Some(host));
+        for host in changed.filter(|host| host.id != self.host.id()) {
+            if host.state() == Standing::Removed {
+                self.forget(host.id, state.index);
+            } else {
+                let address =
+                    HostAddress { id: host.id, client: host.client_address.clone(), peer: host.peer_address.clone() };
+                self.know(&address, state.index);
+            }
+        }
+    }
+
+    /// Connects to a host, or to its new address, unless a newer address is known.
+    fn know(&self, address: &HostAddress, as_of: Index) {
+        // The directory of a migrated cluster has no address of a host until that host has reported it.
+        if address.id == self.host.id() || address.peer.is_empty() {
+            return;
+        }
+        let mut list = self.host.peers.write().unwrap_or_else(PoisonError::into_inner);
+        if !list.contains_key(&address.id) && list.len() >= PEERS_MAX {
+            tracing::warn!(peer = address.id, "a host is ignored: too many hosts claim to belong to this cluster");
+            return;
+        }
+        if list.get(&address.id).is_some_and(|(known, _)| known.address == *address || known.as_of > as_of) {
+            return;
+        }
+        let connect = || channel(&address.peer, Callee::member(&self.host, address.id));
+        let (of_calls, of_messages) = match (connect(), connect()) {
+            (Ok(of_calls), Ok(of_messages)) => (of_calls, of_messages),
+            (Err(error), _) | (_, Err(error)) => {
+                tracing::error!(peer = address.id, "a host's address cannot be used: {}", chain(&*error));
+                return;
+            }
+        };
+        tracing::info!(peer = address.id, address = address.peer, "another host of the cluster");
+        let peer = Arc::new(match list.get(&address.id) {
+            Some((known, _)) => known.moved(address.clone(), as_of, of_calls),
+            None => PeerState::new(address.clone(), as_of, of_calls),
+        });
+        let (outbox, messages) = Outboxes::new();
+        let sender = Sender::new(self.host.clone(), self.groups.clone(), peer.clone(), of_messages);
+        Arc::make_mut(&mut list).insert(address.id, (peer, outbox));
+        spawn_task("peer", self.faults.clone(), sender.run(messages));
+    }
+
+    fn forget(&self, id: u64, as_of: Index) {
+        let mut list = self.host.peers.write().unwrap_or_else(PoisonError::into_inner);
+        if list.get(&id).is_some_and(|(known, _)| known.as_of <= as_of) {
+            tracing::info!(peer = id, "a host was removed from the cluster");
+            // Dropping the entry closes the queue, which ends the task that sends from it.
+            Arc::make_mut(&mut list).remove(&id);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::Ordering::Relaxed;
+
+    use telegraft_config::settings::Settings;
+    use telegraft_proto::internal::{DirectoryState, HostRecord};
+    use tokio::sync::mpsc;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_newest_word_of_an_address_counts() {
+        let host = HostState::alone(Settings::default());
+        let (faults, _) = mpsc::unbounded_channel();
+        let roster = Roster::start(host.clone(), Groups::default(), faults);
+        let heard = |port, as_of| {
+            let address = HostAddress { id: 2, client: format!("127.0.0.1:{port}"), peer: "127.0.0.1:1".into() };
+            roster.heard_of(&Caller { address, as_of }).unwrap();
+            host.client_address(2)
+        };
+        assert_eq!(heard(5, 6), "127.0.0.1:5");
+        assert_eq!(heard(7, 7), "127.0.0.1:7");
+        let directory = |port, index| {
+            let record = HostRecord {
+                id: 2,
+                client_address: format!("127.0.0.1:{port}"),
+                peer_address: "127.0.0.1:1".into(),
+                ..HostRecord::default()
+            };
+            let mut state = State::from(DirectoryState { hosts: vec![record], ..DirectoryState::default() });
+            state.index = index;
+            state
+        };
+        roster.follow(&State::default(), &directory(5, 6));
+        assert_eq!(host.client_address(2), "127.0.0.1:7", "this host replays what has long changed");
+        roster.follow(&directory(5, 6), &directory(5, 8));
+        assert_eq!(host.client_address(2), "127.0.0.1:7", "the directory has not heard of it yet");
+        host.peer(2).unwrap().streams.fetch_add(1, Relaxed);
+        roster.follow(&directory(6, 8), &directory(5, 9));
+        assert_eq!(host.client_address(2), "127.0.0.1:5");
+        assert!(host.peer(2).unwrap().connected(), "its stream is open, whatever its address");
+        let elsewhere = HostAddress { id: 2, client: "127.0.0.1:9".into(), peer: "127.0.0.1:2".into() };
+        let two = roster.heard_of(&Caller { address: elsewhere, as_of: 9 }).unwrap_err();
+        assert_eq!((two.cause, host.client_address(2)), (Cause::NoMember, "127.0.0.1:5".to_owned()));
+        roster.forget(2, 8);
+        assert_eq!(host.client_address(2), "127.0.0.1:5");
+        roster.forget(2, 9);
+        assert_eq!((host.client_address(2), host.peers().len()), (String::new(), 0));
+    }
+}
