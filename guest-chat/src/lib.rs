@@ -9,7 +9,9 @@ mod events;
 mod lookup;
 mod members;
 mod messages;
+mod missing;
 mod mode;
+mod proto;
 mod queries;
 mod reminders;
 mod rules;
@@ -17,11 +19,6 @@ mod schema;
 #[cfg(test)]
 mod tests;
 mod words;
-
-/// Messages and methods of the service, generated from its .proto file.
-mod proto {
-    telegraft_guest::include_proto!("chat.v1");
-}
 
 use proto::*;
 use telegraft_guest::{Alarm, Command, Failure, Query, Selection, Uuid, params, parse_id};
@@ -151,16 +148,4 @@ fn fire(cx: &Command<'_>, alarm: Alarm) -> Result<(), Failure> {
         (_, Some(reminder), Ok(user)) => reminders::remind(cx, &user, &reminder),
         _ => Ok(()),
     }
-}
-
-/// Returns NOT_FOUND if the chat does not exist.
-fn require_chat(cx: &Query<'_>, chat: &Uuid) -> Result<(), Failure> {
-    match cx.query_value::<i64>("SELECT 1 FROM chats WHERE id = ?1", params![chat])? {
-        Some(_) => Ok(()),
-        None => Err(Failure::not_found(format!("there is no chat {chat}"))),
-    }
-}
-
-fn unknown_user(user: &Uuid) -> Failure {
-    Failure::not_found(format!("there is no user {user}"))
 }

@@ -5,9 +5,9 @@ use telegraft_guest::{Command, Failure, Query, Uuid, params, parse_id};
 use crate::{
     checks::{self, TITLE_CHARACTERS_MAX},
     events,
+    missing::{require_chat, unknown_user},
     mode::require_self,
     proto::{chat_event::What, *},
-    require_chat, unknown_user,
 };
 
 /// A user in a chat.

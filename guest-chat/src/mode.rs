@@ -3,7 +3,7 @@
 
 use telegraft_guest::{Command, Failure, Query, Uuid, params};
 
-use crate::unknown_user;
+use crate::missing::unknown_user;
 
 /// Switches the mode on or off. Returns whether that changed it.
 pub fn set(cx: &Command<'_>, self_only: bool) -> Result<bool, Failure> {

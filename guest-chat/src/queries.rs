@@ -4,12 +4,12 @@ use telegraft_guest::{Failure, Page, Query, Uuid, page_limit, params, parse_id};
 
 use crate::{
     members::Member,
+    missing::require_chat,
     mode::{require_member, require_self},
     proto::{
         ChatMessage, ChatUser, GetChatMessagesRequest, GetChatUsersReply, GetChatUsersRequest, GetMessagesReply,
         GetMessagesRequest, SearchMessagesReply, SearchMessagesRequest,
     },
-    require_chat,
     words::Words,
 };
 
