@@ -13,7 +13,7 @@ use protox::{
     prost_reflect::{DynamicMessage, ReflectMessage},
 };
 
-use crate::Error;
+use crate::error::Error;
 
 /// The result of compiling .proto files.
 pub(crate) struct Descriptors {

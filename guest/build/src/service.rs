@@ -9,7 +9,7 @@ use prost_types::{
     method_options::IdempotencyLevel,
 };
 
-use crate::{Error, descriptors::Descriptors};
+use crate::{descriptors::Descriptors, error::Error};
 
 /// Rejects services that a module cannot implement, in whatever language.
 pub(crate) fn check(descriptors: &Descriptors) -> Result<(), Error> {
