@@ -4,6 +4,7 @@
 //! `protoc-gen-es`. Descriptors may come from a stranger's module, so all names are checked before they become code or
 //! paths.
 
+mod files;
 mod python;
 mod rust;
 mod typescript;
@@ -14,11 +15,9 @@ use std::{
 };
 
 use prost::Message as _;
-use prost_types::{
-    DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet, MethodOptions,
-    method_options::IdempotencyLevel,
-};
+use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet};
 
+use self::files::unusable;
 use crate::BuildError;
 
 /// The language of a client.
@@ -31,9 +30,6 @@ pub enum Language {
     /// TypeScript, for the package `@telegraft/client`.
     Typescript,
 }
-
-/// Generated files: their paths within the output folder, and their texts.
-type Files = Vec<(String, String)>;
 
 /// Writes the stubs of a module's services into the folder `out`, and returns the files. `descriptors` is the module's
 /// serialized `google.protobuf.FileDescriptorSet`. Replaces files of the same names.
@@ -61,24 +57,6 @@ pub fn generate(descriptors: &[u8], language: Language, out: &Path) -> Result<Ve
         Ok(file)
     };
     generated.into_iter().map(write).collect()
-}
-
-fn unusable(why: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> BuildError {
-    BuildError::Stubs(why.into())
-}
-
-/// The files that need generated code. Each language's protobuf library has the others.
-fn own(files: &[FileDescriptorProto]) -> impl Iterator<Item = &FileDescriptorProto> {
-    files.iter().filter(|file| !file.name().starts_with("google/protobuf/"))
-}
-
-fn is_read(options: Option<&MethodOptions>) -> bool {
-    options.is_some_and(|options| options.idempotency_level() == IdempotencyLevel::NoSideEffects)
-}
-
-/// The full name of something in a package, which may be empty.
-fn full_name(package: &str, name: &str) -> String {
-    if package.is_empty() { name.to_owned() } else { format!("{package}.{name}") }
 }
 
 fn check_file(file: &FileDescriptorProto) -> Result<(), BuildError> {

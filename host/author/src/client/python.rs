@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt::Write as _, fs, process::Command};
 
 use prost_types::{DescriptorProto, FileDescriptorProto};
 
-use super::{Files, full_name, is_read, own, unusable};
+use super::files::{Files, full_name, is_read, own, unusable};
 use crate::{BuildError, python::interpreter, tool};
 
 const GET_PROTOC: &str = "run `pip install grpcio-tools` in the active environment, or set the variable TELEGRAFT_PYTHON to a \

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt::Write as _};
 use prost_build::{Config, Module, Service, ServiceGenerator};
 use prost_types::FileDescriptorProto;
 
-use super::{Files, full_name, is_read, unusable};
+use super::files::{Files, full_name, is_read, unusable};
 use crate::BuildError;
 
 const HEAD: &str = "\

@@ -10,7 +10,7 @@ use std::{
 use prost::Message;
 use prost_types::{FileDescriptorProto, compiler::CodeGeneratorResponse};
 
-use super::{Files, own, unusable};
+use super::files::{Files, own, unusable};
 use crate::BuildError;
 
 const PLUGIN: &str = "protoc-gen-es";
