@@ -14,6 +14,18 @@ pub enum ReadOnly {
     LeaseBased,
 }
 
+/// How a leader brings learners up to date, if that is not urgent.
+#[derive(Clone, Copy, Debug)]
+pub struct CatchUp {
+    /// Maximum bytes of committed entries to send to them. One entry may exceed it. A learner that had to wait gets more when it
+    /// answers a heartbeat.
+    pub bytes_max: u64,
+    /// Whether a learner without any entry gets a snapshot, even if the log has all entries.
+    pub by_snapshot: bool,
+    /// Whether they get neither entries nor a snapshot for now.
+    pub is_paused: bool,
+}
+
 /// Settings of a core; start from [`Config::new`].
 #[derive(Clone, Debug)]
 pub struct Config {

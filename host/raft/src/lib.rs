@@ -134,14 +134,13 @@ pub use confchange::{
     Changed, Changer, ConfChange, ConfChangeDecodeError, ConfChangeError, ConfChangeKind, ConfChangeSingle,
     ConfChangeTransition, ConfChangeV2,
 };
-pub use config::{Config, ConfigError, ReadOnly};
+pub use config::{CatchUp, Config, ConfigError, ReadOnly};
 pub use error::{Error, ProposeError, StepError};
 pub use inflights::{InflightLimits, Inflights};
 pub use message::{CAMPAIGN_TRANSFER, Message, MessageKind};
 pub use progress::{Progress, ProgressState};
 pub use raft::Raft;
 pub use ready::{AppendTicket, PeerProgress, Ready, StableMark, Status};
-pub use replication::CatchUp;
 pub use storage::{MemStorage, Storage, StorageError};
 pub use tracker::{Configuration, ProgressMap};
 pub use types::{

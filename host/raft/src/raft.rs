@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::confchange::{self, Changer, ConfChangeV2};
-use crate::config::{Config, ReadOnly};
+use crate::config::{CatchUp, Config, ReadOnly};
 use crate::defects::{self, Defect};
 use crate::error::Error;
 use crate::inflights::InflightLimits;
@@ -16,7 +16,6 @@ use crate::message::{Message, MessageKind};
 use crate::progress::Progress;
 use crate::read_only::ReadRounds;
 use crate::ready::{AppendTicket, PeerProgress, Ready, StableMark, Status};
-use crate::replication::CatchUp;
 use crate::storage::{Storage, StorageError};
 use crate::tracker::{Configuration, Tracker};
 use crate::types::{ConfState, HardState, Index, NodeId, ReadState, Role, SoftState, Term};

@@ -1,24 +1,13 @@
 //! The replication of entries from the leader to its followers: appends, snapshots, and the handling of their
 //! responses.
 
+use crate::config::CatchUp;
 use crate::defects::{self, Defect};
 use crate::message::{Message, MessageKind};
 use crate::progress::ProgressState;
 use crate::raft::Raft;
 use crate::storage::Storage;
 use crate::types::{NodeId, Role, payloads_size};
-
-/// How a leader brings learners up to date, if that is not urgent.
-#[derive(Clone, Copy, Debug)]
-pub struct CatchUp {
-    /// Maximum bytes of committed entries to send to them. One entry may exceed it. A learner that had to wait gets more when it
-    /// answers a heartbeat.
-    pub bytes_max: u64,
-    /// Whether a learner without any entry gets a snapshot, even if the log has all entries.
-    pub by_snapshot: bool,
-    /// Whether they get neither entries nor a snapshot for now.
-    pub is_paused: bool,
-}
 
 impl<S: Storage> Raft<S> {
     /// Limits what learners get until the next call; `None` for no limit. Returns the bytes that have counted against the last limit.
