@@ -1,26 +1,16 @@
-//! The clients of a simulated cluster: which host they ask, when they retry, and when they have their reply. Every
-//! write has a session, so that it can be sent as often as necessary.
+//! What a client of a simulated cluster has: its request, the reply, and its streams.
 
 use telegraft_ports::Outcome;
 use telegraft_proto::internal::{Caller, Command, command::Body};
 use telegraft_raft::{Index, NodeId};
-use telegraft_sim::{
-    clients::{Consistency, Reading, Reply, Request, outcome_hash},
-    settings::Micros,
-};
+use telegraft_sim::{clients::Reading, settings::Micros};
 
-use crate::{
-    cluster::Cluster,
-    event::Host,
-    failure::{Failure, code_name},
-};
+use crate::{event::Host, service::Method};
 
 /// How long a client retries a request, in simulated microseconds.
 pub(crate) const ANSWER_WITHIN: Micros = 60_000_000;
 /// The owner number of the clients' timers.
 pub(crate) const CLIENTS: u64 = 0;
-/// Number of bits in a timer's token that hold the attempt.
-const ATTEMPT_BITS: u32 = 40;
 
 /// A client's request.
 #[derive(Clone, Debug)]
@@ -34,7 +24,7 @@ pub(crate) enum Ask {
 }
 
 impl Ask {
-    fn describe(&self) -> &str {
+    pub fn describe(&self) -> &str {
         match self {
             Ask::Write(words, ..) => words,
             Ask::Local(_, call) | Ask::Linearizable(call) => &call.method,
@@ -66,23 +56,23 @@ pub(crate) struct Acknowledged {
 /// A client of the cluster, with its current request.
 #[derive(Debug)]
 pub(crate) struct Client {
-    name: String,
-    requests: u64,
-    attempt: u64,
-    leader: NodeId,
-    current: Option<Current>,
+    pub name: String,
+    pub requests: u64,
+    pub attempt: u64,
+    pub leader: NodeId,
+    pub current: Option<Current>,
 }
 
 #[derive(Debug)]
-struct Current {
-    ask: Ask,
-    command: Option<Box<Command>>,
-    begun: Micros,
-    tries: u32,
+pub(crate) struct Current {
+    pub ask: Ask,
+    pub command: Option<Box<Command>>,
+    pub begun: Micros,
+    pub tries: u32,
     /// Whether the client pauses before its next attempt.
-    pausing: bool,
+    pub pausing: bool,
     /// Whether the story already says that the client must try again later.
-    told_to_wait: bool,
+    pub told_to_wait: bool,
 }
 
 impl Client {
@@ -92,131 +82,12 @@ impl Client {
     }
 }
 
-impl Cluster {
-    /// Starts a request of a client, which must be idle.
-    pub(crate) fn begin(&mut self, number: usize, ask: Ask) -> Result<(), Failure> {
-        while self.clients.len() <= number {
-            self.clients.push(Client::new(self.clients.len()));
-        }
-        let begun = self.world.now();
-        let client = &mut self.clients[number];
-        let command = if let Ask::Write(_, body, caller) = &ask {
-            client.requests += 1;
-            let (client_id, request_id) = (client.name.clone(), client.requests);
-            let (body, caller) = (Some(body.clone()), caller.as_deref().cloned());
-            Some(Box::new(Command { body, client_id, request_id, caller, ..Command::default() }))
-        } else {
-            None
-        };
-        let line = || format!("{}: {}", self.clients[number].name, ask.describe());
-        self.story.tell(begun, line);
-        self.clients[number].current =
-            Some(Current { ask, command, begun, tries: 0, pausing: false, told_to_wait: false });
-        self.tally.calls += u64::from(number > 0);
-        if number > 0 {
-            self.schedule_random_events();
-        }
-        self.send(number)
-    }
-
-    fn send(&mut self, number: usize) -> Result<(), Failure> {
-        let now = self.world.now();
-        let client = &mut self.clients[number];
-        let Some(current) = &mut client.current else { return Ok(()) };
-        if now - current.begun > ANSWER_WITHIN {
-            let what = format!("{} of {}", current.ask.describe(), client.name);
-            let within = std::time::Duration::from_micros(ANSWER_WITHIN);
-            return Err(Failure::NoAnswer { what, within });
-        }
-        client.attempt += 1;
-        current.tries += 1;
-        current.pausing = false;
-        self.tally.retries += u64::from(current.tries > 1);
-        let attempt = client.attempt;
-        let known = client.leader;
-        let (request, at) = match (&current.ask, &current.command) {
-            (Ask::Local(host, call), _) => (Request::Query(Consistency::Local, call.clone()), Some(*host)),
-            (Ask::Linearizable(call), _) => (Request::Query(Consistency::Linearizable, call.clone()), None),
-            (Ask::Write(..), Some(command)) => (Request::Write(command.clone()), None),
-            (Ask::Write(..), None) => return Ok(()),
-        };
-        let to_leader = known != 0 && matches!(request, Request::Write(_)) && self.rng.u8(..4) > 0;
-        let node = match at {
-            Some(host) => self.resolve(host),
-            None if to_leader => known,
-            None => self.rng.u64(1..=self.hosts),
-        };
-        let patience = self.rng.u64(250_000..1_200_000);
-        self.world.ask(number, attempt, node, request);
-        self.wake(number, attempt, patience);
-        Ok(())
-    }
-
-    fn wake(&mut self, number: usize, attempt: u64, delay: Micros) {
-        self.world.timer(delay, CLIENTS, ((number as u64) << ATTEMPT_BITS) | attempt);
-    }
-
-    /// Handles a client's timer: no reply arrived in time, or a pause has ended.
-    pub(crate) fn client_wakes(&mut self, which: u64) -> Result<(), Failure> {
-        let number = usize::try_from(which >> ATTEMPT_BITS).unwrap_or(usize::MAX);
-        let now = self.world.now();
-        let Some(client) = self.clients.get_mut(number) else { return Ok(()) };
-        let Some(current) = client.current.as_ref().filter(|_| client.attempt == which & ((1 << ATTEMPT_BITS) - 1))
-        else {
-            return Ok(());
-        };
-        if !current.pausing {
-            client.leader = 0;
-            self.story.tell(now, || format!("{} received no reply and asks again", client.name));
-        }
-        self.send(number)
-    }
-
-    /// Handles a reply to a client's attempt. Replies to old attempts, and duplicate ones, are ignored.
-    pub(crate) fn client_hears(&mut self, number: usize, attempt: u64, reply: Reply) {
-        let now = self.world.now();
-        let Some(client) = self.clients.get_mut(number).filter(|client| client.attempt == attempt) else { return };
-        let Some(current) = &mut client.current else { return };
-        if current.pausing {
-            return;
-        }
-        let pause = match reply {
-            Reply::Applied { index, outcome, data } => {
-                let (client, request) = (client.name.clone(), client.requests);
-                let hash = outcome_hash(&outcome);
-                self.acknowledged.push(Acknowledged { client, request, index, data, outcome: hash });
-                return self.answered(number, index, outcome);
-            }
-            Reply::Read { index, outcome } => return self.answered(number, index, outcome),
-            Reply::Elsewhere(leader) => {
-                client.leader = leader;
-                // If there is no leader at the moment, wait a little longer.
-                if leader == 0 { 60_000 } else { 3_000 }
-            }
-            // The write has a session, so it can be sent again even if it was applied.
-            Reply::NotApplied | Reply::Unknown => 10_000,
-        };
-        current.pausing = true;
-        let attempt = client.attempt;
-        if pause > 3_000 && !current.told_to_wait {
-            current.told_to_wait = true;
-            self.story.tell(now, || format!("{} must try again later", client.name));
-        }
-        self.wake(number, attempt, pause);
-    }
-
-    fn answered(&mut self, number: usize, index: Index, outcome: Outcome) {
-        let now = self.world.now();
-        let client = &mut self.clients[number];
-        let Some(current) = client.current.take() else { return };
-        let said = match &outcome {
-            Ok(reply) => format!("{} bytes", reply.len()),
-            Err(rejection) => format!("{}: {}", code_name(rejection.code()), rejection.message()),
-        };
-        self.story.tell(now, || {
-            let tries = if current.tries > 1 { format!(", asked {} times", current.tries) } else { String::new() };
-            format!("{}: {} answered at index {index}{tries}: {said}", client.name, current.ask.describe())
-        });
-        self.done.push_back((number, Answer { index, outcome }));
-    }
+/// A subscription to a streaming method; see [`Cluster::subscribe`](crate::Cluster::subscribe).
+#[derive(Clone, Debug)]
+pub struct Stream {
+    /// The number of its subscriber in the world.
+    pub(crate) subscriber: usize,
+    pub(crate) method: Method,
+    /// Number of messages that the test has had.
+    pub(crate) taken: usize,
 }

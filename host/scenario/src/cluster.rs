@@ -20,11 +20,10 @@ use telegraft_sim::{
 };
 
 use crate::{
-    client::{ANSWER_WITHIN, Acknowledged, Answer, Ask, CLIENTS, Client},
+    client::{ANSWER_WITHIN, Acknowledged, Answer, Ask, CLIENTS, Client, Stream},
     event::{Chaos, Event, Host, RESTART},
     failure::Failure,
     service::{Method, Module},
-    streams::Stream,
     tally::{Story, Tally},
 };
 

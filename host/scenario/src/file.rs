@@ -1,30 +1,32 @@
 //! Reads a scenario's file: parses TOML to steps, and reports every mistake that can be found before a run, with its
 //! line. The crate documentation describes the format.
 
-mod live;
+mod raw;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     error::Error,
     ops::Range,
+    path::Path,
     time::Duration,
 };
 
 use anyhow::Context;
 use bytes::Bytes;
-use serde::Deserialize;
 use serde_json::Value;
 use telegraft_ports::Advised;
 use toml::Spanned;
 
+use self::raw::{OneOrMore, RawChaos, RawFile, RawHost, RawStep, json, plain};
 use crate::{
     caller,
     cluster::HOSTS_MAX,
     event::{Chaos, Event, Host, RESTART},
     failure::code_named,
-    scenario::{Action, Asking, Branch, Expect, Mistake, Scenario, Step, What},
+    scenario::{Action, Asking, Branch, Expect, Mistake, Receive, Scenario, Step, What},
     service::Module,
     template::{is_name, uses},
+    time::ADVANCE_MAX,
 };
 
 /// Maximum number of a branch's clients, and of repetitions by each client.
@@ -35,123 +37,8 @@ const BUILT_IN: [&str; 3] = ["client", "round", "seed"];
 /// What is wrong in a step, and what to do: an error or a text. [`Reader::wrong`] adds the line.
 type Why = Box<dyn Error + Send + Sync>;
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RawFile {
-    hosts: Option<Spanned<u64>>,
-    #[serde(default)]
-    reuse: bool,
-    #[serde(default)]
-    modules: BTreeMap<String, Spanned<String>>,
-    chaos: Option<Spanned<RawChaos>>,
-    #[serde(default)]
-    step: Vec<Spanned<RawStep>>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "kebab-case")]
-struct RawChaos {
-    kill: Option<f64>,
-    lose_power: Option<f64>,
-    pause: Option<f64>,
-    partition: Option<f64>,
-    bad_network: Option<f64>,
-    snapshot: Option<f64>,
-    transfer_leader: Option<f64>,
-    lose_replies: Option<f64>,
-    duplicate_replies: Option<f64>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RawStep {
-    call: Option<String>,
-    read: Option<String>,
-    subscribe: Option<String>,
-    r#as: Option<String>,
-    receive: Option<String>,
-    by: Option<String>,
-    request: Option<toml::Value>,
-    caller: Option<toml::Value>,
-    expect: Option<toml::Value>,
-    expect_error: Option<RawRejection>,
-    may_fail: Option<OneOrMore<String>>,
-    save: Option<BTreeMap<String, String>>,
-    consistency: Option<String>,
-    host: Option<OneOrMore<RawHost>>,
-    event: Option<String>,
-    lasting: Option<String>,
-    percent: Option<u8>,
-    to: Option<RawHost>,
-    module: Option<String>,
-    parallel: Option<Vec<Spanned<RawStep>>>,
-    steps: Option<Vec<Spanned<RawStep>>>,
-    clients: Option<u64>,
-    times: Option<u64>,
-    after: Option<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RawRejection {
-    code: Option<String>,
-    message: Option<String>,
-}
-
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum OneOrMore<T> {
-    One(T),
-    More(Vec<T>),
-}
-
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum RawHost {
-    Number(u64),
-    Name(String),
-}
-
-impl RawStep {
-    /// The names of the keys that are set.
-    fn keys(&self) -> Vec<&'static str> {
-        let given = [
-            ("call", self.call.is_some()),
-            ("read", self.read.is_some()),
-            ("subscribe", self.subscribe.is_some()),
-            ("as", self.r#as.is_some()),
-            ("receive", self.receive.is_some()),
-            ("by", self.by.is_some()),
-            ("request", self.request.is_some()),
-            ("caller", self.caller.is_some()),
-            ("expect", self.expect.is_some()),
-            ("expect_error", self.expect_error.is_some()),
-            ("may_fail", self.may_fail.is_some()),
-            ("save", self.save.is_some()),
-            ("consistency", self.consistency.is_some()),
-            ("host", self.host.is_some()),
-            ("event", self.event.is_some()),
-            ("lasting", self.lasting.is_some()),
-            ("percent", self.percent.is_some()),
-            ("to", self.to.is_some()),
-            ("module", self.module.is_some()),
-            ("parallel", self.parallel.is_some()),
-            ("steps", self.steps.is_some()),
-            ("clients", self.clients.is_some()),
-            ("times", self.times.is_some()),
-            ("after", self.after.is_some()),
-        ];
-        given.into_iter().filter(|(_, given)| *given).map(|(key, _)| key).collect()
-    }
-
-    /// Refuses keys that have no meaning for `what`.
-    fn only(&self, what: &str, allowed: &[&str]) -> Result<(), String> {
-        match self.keys().into_iter().find(|key| !allowed.contains(key)) {
-            Some(key) => Err(format!("{key} has no meaning for {what}, which takes {}", allowed.join(", "))),
-            None => Ok(()),
-        }
-    }
-}
+/// The name of the event that lets time pass.
+const ADVANCE_TIME: &str = "advance-time";
 
 /// All events, with the keys that each of them takes in addition to `event`.
 const EVENTS: [(&str, &[&str]); 13] = [
@@ -183,8 +70,39 @@ struct Reader<'a> {
     streams: BTreeSet<String>,
 }
 
+impl Scenario {
+    /// Reads a scenario for a module. Modules for upgrades are files in the same folder.
+    ///
+    /// # Errors
+    /// Returns the first mistake in the file, with its line. Files that are not modules are mistakes too.
+    pub fn from_file(path: impl AsRef<Path>, module: &Module) -> Result<Self, Mistake> {
+        let path = path.as_ref();
+        let name = path.display().to_string();
+        let text = telegraft_ports::input::text(path).context("it cannot be read");
+        let text = text.map_err(|error| Mistake::new(&name, None, error))?;
+        let folder = path.parent().unwrap_or(Path::new("."));
+        read(&name, &text, module.clone(), &|file| {
+            let path = folder.join(file);
+            std::fs::read(&path).map(Bytes::from).with_context(|| format!("{} cannot be read", path.display()))
+        })
+    }
+
+    /// Reads a scenario from a text, with modules in memory. `modules` returns the bytes of a file that the text names.
+    ///
+    /// # Errors
+    /// Those of [`Scenario::from_file`].
+    pub fn from_text(
+        name: &str,
+        text: &str,
+        module: &Module,
+        modules: &dyn Fn(&str) -> Result<Bytes, String>,
+    ) -> Result<Self, Mistake> {
+        read(name, text, module.clone(), &|file| modules(file).map_err(anyhow::Error::msg))
+    }
+}
+
 /// Reads and checks a scenario's file.
-pub(crate) fn read(
+fn read(
     name: &str,
     text: &str,
     module: Module,
@@ -322,7 +240,7 @@ impl Reader<'_> {
             [None, Some(method), None, None, None] => self.asking(step, method, true, more),
             [None, None, Some(method), None, None] => self.subscribe(step, method, more),
             [None, None, None, Some(stream), None] => self.receive(step, stream, more),
-            [None, None, None, None, Some(event)] if event == live::ADVANCE_TIME => live::advance_time(step, more),
+            [None, None, None, None, Some(event)] if event == ADVANCE_TIME => advance_time(step, more),
             [None, None, None, None, Some(event)] => self.event(step, event, more),
             _ => Err(format!(
                 "a step is one of call, read, subscribe, receive, event or parallel; this one has {}",
@@ -342,6 +260,37 @@ impl Reader<'_> {
         allowed.extend(more);
         step.only(if reads { "a read" } else { "a call" }, &allowed)?;
         Ok(What::Call(Box::new(self.request(step, name)?)))
+    }
+
+    fn subscribe(&mut self, step: &RawStep, method: &str, more: &[&str]) -> Result<What, Why> {
+        step.only("subscribe", &[&["subscribe", "as", "request", "caller", "expect_error"], more].concat())?;
+        let mut asking = self.request(step, method)?;
+        let name = step.r#as.clone().unwrap_or_else(|| method.to_owned());
+        self.check_known(uses(&Value::from(&*name)))?;
+        if step.expect_error.is_none() {
+            self.streams.insert(name.clone());
+        }
+        asking.stream = Some(name);
+        Ok(What::Call(Box::new(asking)))
+    }
+
+    fn receive(&mut self, step: &RawStep, stream: &str, more: &[&str]) -> Result<What, Why> {
+        step.only("receive", &[&["receive", "expect", "expect_error", "save"], more].concat())?;
+        let has_variables = |name: &str| !uses(&Value::from(name)).is_empty();
+        if !has_variables(stream) && !self.streams.iter().any(|known| known == stream || has_variables(known)) {
+            let known: Vec<&str> = self.streams.iter().map(String::as_str).collect();
+            let there =
+                if known.is_empty() { "subscribe first".to_owned() } else { format!("there are {}", known.join(", ")) };
+            return Err(format!("there is no stream {stream:?} at that point; {there}").into());
+        }
+        let messages = json(step.expect.as_ref())?;
+        if messages.as_ref().is_some_and(|messages| !messages.is_array()) {
+            return Err("receive expects a list of messages: write expect = [{ ... }], or [] for none".into());
+        }
+        self.check_known(messages.iter().chain([&Value::from(stream)]).flat_map(uses))?;
+        let expect = self.expect(step, messages)?;
+        let save = self.save(step, &expect)?;
+        Ok(What::Receive(Box::new(Receive { stream: stream.to_owned(), expect, save })))
     }
 
     /// Reads what a call, a read or a subscription asks of the method `name`, and what it expects.
@@ -451,7 +400,7 @@ impl Reader<'_> {
             return Ok(What::Wait(duration(lasting)?));
         }
         let Some((_, keys)) = EVENTS.iter().find(|(known, _)| *known == name) else {
-            let names: Vec<&str> = EVENTS.iter().map(|(name, _)| *name).chain(["wait", live::ADVANCE_TIME]).collect();
+            let names: Vec<&str> = EVENTS.iter().map(|(name, _)| *name).chain(["wait", ADVANCE_TIME]).collect();
             return Err(format!("there is no event {name:?}; there are {}", names.join(", ")).into());
         };
         let allowed: Vec<&str> = ["event"].iter().chain(*keys).chain(more).copied().collect();
@@ -538,6 +487,19 @@ fn branch_upgrades(branch: &Branch) -> bool {
     branch.actions.iter().any(|action| matches!(action.what, What::Upgrade { .. }))
 }
 
+fn advance_time(step: &RawStep, more: &[&str]) -> Result<What, Why> {
+    step.only(ADVANCE_TIME, &[&["event", "by"], more].concat())?;
+    let text = step.by.as_deref().ok_or("advance-time needs by, for example by = \"2h\"")?;
+    match humantime::parse_duration(text) {
+        Ok(by) if by <= ADVANCE_MAX => Ok(What::AdvanceTime(by)),
+        Ok(_) => Err(format!("the time advances by at most 100 years, not by {text}").into()),
+        Err(error) => {
+            let error = anyhow::Error::new(Advised::new(error, "Write \"90s\", \"2h\" or \"30d\""));
+            Err(error.context(format!("{text:?} is not a time")).into())
+        }
+    }
+}
+
 fn duration(text: &str) -> Result<Duration, Why> {
     match humantime::parse_duration(text) {
         Ok(time) if !time.is_zero() && time <= Duration::from_secs(600) => Ok(time),
@@ -545,35 +507,6 @@ fn duration(text: &str) -> Result<Duration, Why> {
         Err(error) => {
             let error = anyhow::Error::new(Advised::new(error, "Write \"200ms\" or \"2s\""));
             Err(error.context(format!("{text:?} is not a time")).into())
-        }
-    }
-}
-
-/// Converts a request or an expectation to JSON. It is a table, or text with JSON.
-fn json(value: Option<&toml::Value>) -> anyhow::Result<Option<Value>> {
-    match value {
-        None => Ok(None),
-        Some(toml::Value::String(text)) => {
-            telegraft_json::to_value(text).map(Some).with_context(|| format!("{text:?} is not JSON"))
-        }
-        Some(value) => Ok(Some(plain(value))),
-    }
-}
-
-fn plain(value: &toml::Value) -> Value {
-    match value {
-        toml::Value::String(text) => Value::String(text.clone()),
-        toml::Value::Integer(number) => Value::from(*number),
-        // JSON has no such numbers, so protobuf has them as texts.
-        toml::Value::Float(number) if number.is_nan() => "NaN".into(),
-        toml::Value::Float(f64::INFINITY) => "Infinity".into(),
-        toml::Value::Float(f64::NEG_INFINITY) => "-Infinity".into(),
-        toml::Value::Float(number) => Value::from(*number),
-        toml::Value::Boolean(truth) => Value::Bool(*truth),
-        toml::Value::Datetime(time) => Value::String(time.to_string()),
-        toml::Value::Array(elements) => Value::Array(elements.iter().map(plain).collect()),
-        toml::Value::Table(fields) => {
-            Value::Object(fields.iter().map(|(name, value)| (name.clone(), plain(value))).collect())
         }
     }
 }

@@ -122,9 +122,9 @@
 //!
 //! | file | owns |
 //! |---|---|
-//! | `file.rs`, `caller.rs`, `scenario.rs` | a scenario's file, and the scenario read from it |
+//! | `file.rs`, `file/raw.rs`, `caller.rs`, `scenario.rs` | a scenario's file, and the scenario read from it |
 //! | `play.rs`, `seeds.rs` | one seed; many |
-//! | `cluster.rs`, `client.rs`, `event.rs`, `inject.rs` | the cluster, its clients, and what happens to it |
+//! | `cluster.rs`, `client.rs`, `requests.rs`, `event.rs`, `inject.rs` | the cluster, its clients and their requests, and what happens to it |
 //! | `streams.rs`, `time.rs` | subscriptions; letting time pass for alarms |
 //! | `check.rs` | what must hold for every module |
 //! | `service.rs`, `matching.rs`, `template.rs` | JSON and protobuf; expectations; variables |
@@ -142,6 +142,7 @@ mod file;
 mod inject;
 mod matching;
 mod play;
+mod requests;
 mod scenario;
 mod seeds;
 mod service;
@@ -150,6 +151,7 @@ mod tally;
 mod template;
 mod time;
 
+pub use client::Stream;
 pub use cluster::{Call, Cluster, Setup};
 pub use event::{Chaos, Event, Host, RESTART};
 pub use failure::{Failure, code_name};
@@ -157,6 +159,5 @@ pub use play::Played;
 pub use scenario::{Mistake, Scenario, Wrong};
 pub use seeds::{Failed, NotPassed, Report, Seeds, quiet_panics};
 pub use service::{Module, keep_compiled_in};
-pub use streams::Stream;
 pub use tally::Tally;
 pub use telegraft_ports::{Code, Rejection};

@@ -1,16 +1,13 @@
 //! A scenario that was read from a file and checked: steps with calls, expectations and events.
 
-use std::{collections::BTreeMap, error::Error, path::Path, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, error::Error, sync::Arc, time::Duration};
 
-use anyhow::Context;
-use bytes::Bytes;
 use serde_json::Value;
 use telegraft_ports::{Code, Rejection, chain};
 
 use crate::{
     event::{Chaos, Event, Host},
     failure::{Failure, code_name},
-    file,
     matching::difference,
     service::Module,
 };
@@ -171,35 +168,6 @@ impl Mistake {
 }
 
 impl Scenario {
-    /// Reads a scenario for a module. Modules for upgrades are files in the same folder.
-    ///
-    /// # Errors
-    /// Returns the first mistake in the file, with its line. Files that are not modules are mistakes too.
-    pub fn from_file(path: impl AsRef<Path>, module: &Module) -> Result<Self, Mistake> {
-        let path = path.as_ref();
-        let name = path.display().to_string();
-        let text = telegraft_ports::input::text(path).context("it cannot be read");
-        let text = text.map_err(|error| Mistake::new(&name, None, error))?;
-        let folder = path.parent().unwrap_or(Path::new("."));
-        file::read(&name, &text, module.clone(), &|file| {
-            let path = folder.join(file);
-            std::fs::read(&path).map(Bytes::from).with_context(|| format!("{} cannot be read", path.display()))
-        })
-    }
-
-    /// Reads a scenario from a text, with modules in memory. `modules` returns the bytes of a file that the text names.
-    ///
-    /// # Errors
-    /// Those of [`Scenario::from_file`].
-    pub fn from_text(
-        name: &str,
-        text: &str,
-        module: &Module,
-        modules: &dyn Fn(&str) -> Result<Bytes, String>,
-    ) -> Result<Self, Mistake> {
-        file::read(name, text, module.clone(), &|file| modules(file).map_err(anyhow::Error::msg))
-    }
-
     /// The name of the scenario's file.
     pub fn name(&self) -> &str {
         &self.name

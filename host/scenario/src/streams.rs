@@ -11,7 +11,7 @@ use telegraft_sim::{
 };
 
 use crate::{
-    client::{ANSWER_WITHIN, Answer, Ask},
+    client::{ANSWER_WITHIN, Answer, Ask, Stream},
     cluster::Cluster,
     failure::Failure,
     service::Method,
@@ -21,16 +21,6 @@ use crate::{
 pub(crate) const LOOK_EVERY: Duration = Duration::from_millis(10);
 /// How long messages are waited for that nothing committed has caused, in simulated microseconds.
 const EXPECTED_WITHIN: Micros = 20_000_000;
-
-/// A subscription to a streaming method; see [`Cluster::subscribe`].
-#[derive(Clone, Debug)]
-pub struct Stream {
-    /// The number of its subscriber in the world.
-    subscriber: usize,
-    method: Method,
-    /// Number of messages that the test has had.
-    taken: usize,
-}
 
 /// A wait for the messages of a stream.
 pub(crate) struct Receiving {
