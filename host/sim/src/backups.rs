@@ -12,12 +12,11 @@ use crate::{
     clients::{Consistency, PlainRead, get_call, seen_in},
     counts::Counted,
     fetches::file_fault,
-    judge::{Violation, violation},
+    judge::{Violation, own_fault, violation},
     machine::{
         MachineDisk, RunningMachine,
         wasm::{self, WasmDisk},
     },
-    stages::own_fault,
     world::World,
 };
 

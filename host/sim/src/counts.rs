@@ -2,10 +2,6 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use telegraft_raft::NodeId;
-
-use crate::world::World;
-
 /// Something that is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(missing_docs, reason = "`Counted::ALL` describes them")]
@@ -112,14 +108,5 @@ impl fmt::Display for Counts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut happened = Counted::ALL.iter().filter(|(what, _)| self.of(*what) > 0);
         happened.try_for_each(|(what, name)| writeln!(f, "{:>9} {name}", self.of(*what)))
-    }
-}
-
-impl World {
-    /// Counts something that has happened on a node, and traces it.
-    pub(crate) fn note(&mut self, node: NodeId, what: Counted) {
-        self.counts.raise(what);
-        self.trace.event(&[18, self.now, node, what as u64]);
-        self.trace.line(self.now, || format!("n{node} {what:?}"));
     }
 }

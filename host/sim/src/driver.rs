@@ -11,49 +11,20 @@ use telegraft_ports::chain;
 use telegraft_raft::{Index, NodeId, Role, Term};
 
 use crate::{
-    clients::{Reading, Reply, Request},
+    clients::{Reply, Request},
     judge::{Judge, Violation, violation},
     machine::MachineDisk,
     plan::{Fault, Planned},
-    process::Ticket,
     requests::describe_request,
     settings::{Micros, Settings},
     trace::Digest,
     world::{Event, Modules, World},
 };
 
+pub use crate::external::{Delivery, ExternalClients, Notice};
+
 /// Initial time of the clocks in a driven world: 2026-01-01T00:00:00Z, in microseconds since the Unix epoch.
 pub const EPOCH: Micros = 1_767_225_600_000_000;
-
-/// A notification to the driver.
-#[derive(Clone, Debug)]
-pub enum Notice {
-    /// A reply to a client's attempt. It may belong to an old attempt, and may arrive twice.
-    Reply {
-        /// The client.
-        client: usize,
-        /// The attempt that the reply belongs to.
-        attempt: u64,
-        /// The node's reply.
-        reply: Reply,
-    },
-    /// A timer that the driver set is due.
-    Timer {
-        /// The owner that was given when the timer was set.
-        whose: u64,
-        /// The number that was given when the timer was set.
-        which: u64,
-    },
-}
-
-/// Loss and duplication of requests and replies between clients and nodes, in addition to the network conditions.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Delivery {
-    /// Percentage of replies that are lost.
-    pub lose_percent: u8,
-    /// Percentage of requests and replies that arrive twice.
-    pub repeat_percent: u8,
-}
 
 /// The state of a node, for the driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,32 +37,6 @@ pub struct NodeState {
     pub runs: bool,
     /// The term in which the node leads, if it does.
     pub leads: Option<Term>,
-}
-
-/// The external clients, as the world knows them.
-#[derive(Debug)]
-pub struct ExternalClients {
-    delivery: Delivery,
-    rng: Rng,
-    notices: Vec<Notice>,
-    /// For each client, its newest attempt, and the read that this attempt makes.
-    reads: Vec<(u64, Option<Box<Reading>>)>,
-}
-
-impl ExternalClients {
-    /// The read of a ticket's attempt, if that is its client's newest attempt.
-    pub(crate) fn asked(&self, ticket: Ticket) -> Option<Reading> {
-        let (attempt, call) = self.reads.get(ticket.client)?;
-        (*attempt == ticket.attempt).then(|| call.as_deref().cloned()).flatten()
-    }
-
-    pub(crate) fn copies_of_a_reply(&mut self) -> usize {
-        if self.rng.u8(..100) < self.delivery.lose_percent { 0 } else { self.copies() }
-    }
-
-    fn copies(&mut self) -> usize {
-        1 + usize::from(self.rng.u8(..100) < self.delivery.repeat_percent)
-    }
 }
 
 impl World {

@@ -12,10 +12,8 @@ use crate::{
     network::Conditions,
     plan::{Change, Cut, Fault, Leave, Point, Target},
     process::{DISK_DELAY, MACHINE_DELAY, MachineJob, Process},
-    second::Isolation,
     settings::{MachineKind, Micros},
-    upgrade::Upgrade,
-    world::{Event, World},
+    world::{Event, Isolation, Upgrade, World},
 };
 
 /// How long a node has been lost when the operator removes it.

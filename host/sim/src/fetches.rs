@@ -16,10 +16,9 @@ use telegraft_raft::{Index, Message, NodeId, Snapshot, SnapshotMeta};
 
 use crate::{
     counts::Counted,
-    judge::Violation,
-    process::{MachineJob, Process, Running},
+    judge::{Violation, own_fault},
+    process::{Fetch, MachineJob, Process, Running},
     settings::Micros,
-    stages::own_fault,
     world::{Event, World},
 };
 
@@ -37,23 +36,6 @@ const ATTEMPT_PAUSE: Micros = 50_000;
 /// How long a fetch waits until the node has taken note of its snapshot, and the interval at which it looks.
 const PASS_TIMEOUT: Micros = 500_000;
 const PASS_INTERVAL: Micros = 10_000;
-
-/// A snapshot that a process fetches. It fetches one at a time.
-pub struct Fetch {
-    from: NodeId,
-    info: SnapshotInfo,
-    /// The leader's message that has announced it; `None` if the machine has asked for this state.
-    message: Option<Message>,
-    /// Where its files are collected.
-    partials: Vec<PathBuf>,
-    /// Number of files that are complete and checked.
-    checked: usize,
-    attempts: u32,
-    /// Whether the current stream has brought a chunk.
-    is_connected: bool,
-    /// When the complete snapshot was passed on.
-    passed_at: Option<Micros>,
-}
 
 pub(crate) fn file_fault(error: std::io::Error) -> MachineFault {
     MachineFault::new("a file of the simulated disk cannot be used").caused_by(error)

@@ -23,8 +23,8 @@
 //!
 //! | file | owns |
 //! |---|---|
-//! | `run.rs`, `shrink.rs` | one seed from beginning to end; fewer faults with the same outcome |
-//! | `world.rs`, `phases.rs` | the event queue and time; healing and convergence |
+//! | `run.rs`, `guests.rs`, `shrink.rs` | one seed from beginning to end; its machine and modules; fewer faults with the same outcome |
+//! | `world.rs`, `events.rs`, `phases.rs` | the state, with the event queue and time; the processing of events; healing and convergence |
 //! | `faults.rs` | the effects of faults and of operators' actions |
 //! | `second.rs`, `counts.rs` | the second period of faults, with one subject; how often the rarer things happen |
 //! | `fetches.rs`, `backups.rs` | snapshots as files, and their streams; backups, and the machines restored from them |
@@ -34,7 +34,7 @@
 //! | `network.rs` | links, delays and losses |
 //! | `clients.rs`, `requests.rs` | what clients request and record; how requests and replies travel |
 //! | `subscribers.rs`, `live.rs`, `alarms.rs`, `scripts.rs` | subscribers and their turns; leaders that fire alarms; the writes that cause both |
-//! | `driver.rs` | the world for external drivers: their clients, their modules, faults on request |
+//! | `driver.rs`, `external.rs` | the world for external drivers: their modules, faults on request; their clients |
 //! | `cluster/` | whole clusters: a world for the directory and for each machine, on hosts that come and go |
 //! | `judge/`, `linearizability/` | the checkers |
 //! | `defects.rs` | known bugs that can be reintroduced, to verify that the checkers find them |
@@ -52,8 +52,12 @@ pub mod counts;
 pub mod defects;
 pub mod disk;
 pub mod driver;
+mod events;
+mod external;
 mod faults;
 mod fetches;
+#[cfg(feature = "campaigns")]
+mod guests;
 pub mod judge;
 pub mod linearizability;
 mod live;

@@ -3,17 +3,26 @@
 use prost::Message as _;
 use telegraft_machine::Position;
 use telegraft_ports::{Code, Digest, chain};
-use telegraft_proto::beacon::{FiredReply, FiredRequest};
+use telegraft_proto::beacon::{FiredReply, FiredRequest, ListenRequest};
 use telegraft_raft::{Index, NodeId};
 
 use crate::{
-    clients::Reply,
+    clients::{Reading, Reply},
     judge::{Violation, live::Observed, violation},
     process::Process,
-    scripts,
+    scripts::{self, LISTEN, USERS},
     subscribers::{Refused, Subscribed, Subscriber, Wanted},
     world::{Event, World},
 };
+
+/// The subscriptions of a world.
+fn subscriptions() -> Vec<Wanted> {
+    let listen = |key: &str| {
+        let payload = ListenRequest { key: key.to_owned(), ..ListenRequest::default() }.encode_to_vec().into();
+        Wanted::Method(Box::new(Reading { method: LISTEN.to_owned(), payload, caller: None }))
+    };
+    USERS.map(listen).into_iter().chain(["", "fired"].map(|prefix| Wanted::Prefix(prefix.to_owned()))).collect()
+}
 
 impl World {
     /// Adds a subscriber that begins after the entry `after`. Returns its number.
@@ -33,7 +42,7 @@ impl World {
     /// Adds the subscribers of a world with the module `beacon`, once that is active.
     pub(crate) fn start_subscribers(&mut self) {
         if self.settings.live && self.subscribers.is_empty() && !self.bootstrapping() {
-            for wanted in scripts::subscriptions() {
+            for wanted in subscriptions() {
                 self.subscribe(wanted, self.judge.commit_index());
             }
         }

@@ -4,6 +4,7 @@
 use std::{
     cell::RefCell,
     collections::{BTreeMap, VecDeque},
+    path::PathBuf,
     rc::Rc,
     time::Duration,
 };
@@ -15,11 +16,11 @@ use telegraft_node::{
     WriteOutcome, prepare_log,
 };
 use telegraft_ports::{LogFault, LogWrite, MachineFault, Ports, WaitsFor, chain};
+use telegraft_proto::internal::SnapshotInfo;
 use telegraft_raft::{Config, Entry, Index, Message, NodeId, Raft, ReadOnly, Snapshot, Storage, invariants};
 
 use crate::{
     disk::{LogDisk, OpenError},
-    fetches::Fetch,
     machine::{MachineDisk, RunningMachine},
     settings::{ELECTION_TICKS, LEASE_DRIFT_PPM, Micros, Settings, TICK},
 };
@@ -111,6 +112,23 @@ impl Ports for Asked {
     fn restore(&mut self, snapshot: Snapshot) {
         self.jobs.push(MachineJob::Restore(snapshot));
     }
+}
+
+/// A snapshot that a process fetches. It fetches one at a time.
+pub(crate) struct Fetch {
+    pub from: NodeId,
+    pub info: SnapshotInfo,
+    /// The leader's message that has announced it; `None` if the machine has asked for this state.
+    pub message: Option<Message>,
+    /// Where its files are collected.
+    pub partials: Vec<PathBuf>,
+    /// Number of files that are complete and checked.
+    pub checked: usize,
+    pub attempts: u32,
+    /// Whether the current stream has brought a chunk.
+    pub is_connected: bool,
+    /// When the complete snapshot was passed on.
+    pub passed_at: Option<Micros>,
 }
 
 /// The running process of a node.

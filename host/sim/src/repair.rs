@@ -10,9 +10,8 @@ use telegraft_raft::NodeId;
 use crate::{
     counts::Counted,
     fetches::{file_fault, snapshots_of},
-    judge::{Violation, violation},
+    judge::{Violation, own_fault, violation},
     plan::Harm,
-    stages::own_fault,
     world::{Event, World},
 };
 

@@ -12,7 +12,7 @@ use telegraft_raft::NodeId;
 
 use crate::{
     clients::{Consistency, Reading, Reply, Request, Step, get_call},
-    driver::ExternalClients,
+    external::ExternalClients,
     judge::{Violation, violation},
     process::{Response, Running, Ticket, data_hash},
     settings::MachineKind,

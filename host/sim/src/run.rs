@@ -1,21 +1,16 @@
 //! Runs one seed from beginning to end.
 
-use std::sync::LazyLock;
-
 use crate::{
     cluster::{self, Cluster},
+    guests::{disk, modules},
     judge::Violation,
-    machine::{MachineDisk, plain::PlainDisk, wasm::WasmDisk},
     panics::caught,
     plan::{self, Planned},
     second,
     settings::{MachineKind, Settings},
     trace::{Digest, Trace},
-    world::{Modules, Tally, World},
+    world::{Tally, World},
 };
-
-/// The module `beacon` with another digest: an empty custom section is appended.
-static OTHER_BEACON: LazyLock<Vec<u8>> = LazyLock::new(|| [telegraft_modules::BEACON, &[0, 1, 0]].concat());
 
 /// A seed with the options of its run.
 #[derive(Clone, Debug)]
@@ -125,22 +120,5 @@ impl Run {
             trace.line(tally.simulated, || format!("VIOLATION {violation}"));
         }
         Ok(Report { run: self.clone(), violation, tally, digest: trace.digest(), lines: trace.into_lines() })
-    }
-}
-
-/// Creates the disk of a machine.
-pub(crate) fn disk(machine: MachineKind) -> anyhow::Result<Box<dyn MachineDisk>> {
-    Ok(match machine {
-        MachineKind::Plain => Box::new(PlainDisk::default()),
-        MachineKind::Wasm => Box::new(WasmDisk::new()?),
-    })
-}
-
-/// The modules of a world.
-pub(crate) fn modules(settings: &Settings) -> Modules {
-    if settings.live {
-        Modules { store: telegraft_modules::BEACON, other: &OTHER_BEACON, foreign: telegraft_modules::KV }
-    } else {
-        Modules { store: telegraft_modules::KV, other: telegraft_modules::CHAT, foreign: telegraft_modules::CHAT }
     }
 }

@@ -4,11 +4,9 @@ use bytes::Bytes;
 use fastrand::Rng;
 use prost::Message as _;
 use telegraft_proto::{
-    beacon::{self, Emit, Link, ListenRequest, Script, SetAlarm, Step, step::Action},
+    beacon::{self, Emit, Link, Script, SetAlarm, Step, step::Action},
     internal::Call,
 };
-
-use crate::{clients::Reading, subscribers::Wanted};
 
 /// The methods of the module.
 pub(crate) const RUN: &str = "beacon.v1.Beacon/Run";
@@ -19,7 +17,7 @@ pub(crate) const FIRED: &str = "beacon.v1.Beacon/Fired";
 pub(crate) const TABLES: [&str; 2] = ["fired", "links"];
 
 /// The keys that subscribers listen to, and those that they follow. Only the former follow others, as the contract demands.
-const USERS: [&str; 2] = ["ada", "bob"];
+pub(crate) const USERS: [&str; 2] = ["ada", "bob"];
 const ROOMS: [&str; 3] = ["red", "green", "blue"];
 /// Number of names of alarms. They are few, so that alarms are often replaced and canceled.
 const ALARM_NAMES: u8 = 12;
@@ -28,15 +26,6 @@ const ALARM_IN_US_MAX: u64 = 2_000_000;
 
 /// Number of attempts that fail if an alarm has the step `trap_if`.
 pub(crate) const FAILING_ATTEMPTS: u32 = 2;
-
-/// The subscriptions of a world.
-pub(crate) fn subscriptions() -> Vec<Wanted> {
-    let listen = |key: &str| {
-        let payload = ListenRequest { key: key.to_owned(), ..ListenRequest::default() }.encode_to_vec().into();
-        Wanted::Method(Box::new(Reading { method: LISTEN.to_owned(), payload, caller: None }))
-    };
-    USERS.map(listen).into_iter().chain(["", "fired"].map(|prefix| Wanted::Prefix(prefix.to_owned()))).collect()
-}
 
 /// Draws a write. One in ten fails after its other steps, which must leave nothing then.
 pub(crate) fn draw(rng: &mut Rng) -> Call {

@@ -17,18 +17,6 @@ use crate::{
     world::{Event, World},
 };
 
-/// A fault that isolates leaders as soon as they are elected.
-pub(crate) struct Isolation {
-    /// The fault's number.
-    pub number: usize,
-    /// Number of elections that it still waits for.
-    pub elections: u32,
-    /// How long a leader stays isolated, unless the next one takes its place.
-    pub lasting: Micros,
-    /// When the current isolation ends.
-    pub until: Micros,
-}
-
 /// Draws the faults of the second period, in the order of their times, which count from its beginning.
 pub fn draw(settings: &Settings) -> Vec<Planned> {
     let Some(Second { focus, lasting }) = settings.second else { return Vec::new() };

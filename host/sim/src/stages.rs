@@ -1,7 +1,7 @@
 //! The stages of a process: the turn, the log's write and sync, and the machine's work, when each is due. Also sends
 //! the messages of a turn.
 
-use std::{error::Error, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use telegraft_machine::files_of;
@@ -16,7 +16,7 @@ use crate::{
     clients::outcome_hash,
     counts::Counted,
     fetches,
-    judge::{Violation, violation},
+    judge::{Violation, own_fault, violation},
     plan::Point,
     process::{MachineJob, Running},
     world::{Event, World},
@@ -390,11 +390,6 @@ impl World {
             Err(fault) => Err(own_fault(node, &fault)),
         }
     }
-}
-
-/// Converts a fault to a violation, since nothing in the world causes one.
-pub(crate) fn own_fault(node: NodeId, fault: &(dyn Error + 'static)) -> Violation {
-    Violation { checker: 'P', what: format!("node {node}: {}", chain(fault)) }
 }
 
 fn describe(message: &Message) -> String {

@@ -31,24 +31,6 @@ const STALLED_AFTER: Micros = 3_000_000;
 /// Minimum time for which such a host keeps its old version.
 const RETURNED_FOR: Micros = 2_000_000;
 
-/// The operator's upgrade.
-pub(crate) struct Upgrade {
-    /// The hosts with the new version, in the order in which they got it.
-    done: Vec<NodeId>,
-    /// When the operator has last restarted a host.
-    stepped_at: Micros,
-    /// The time before which no host is upgraded.
-    pause_until: Micros,
-    /// Whether the operator is about to stop all hosts at once, while a write is under way.
-    is_hasty: bool,
-}
-
-impl Upgrade {
-    pub(crate) fn new(is_hasty: bool) -> Self {
-        Upgrade { done: Vec::new(), stepped_at: 0, pause_until: 0, is_hasty }
-    }
-}
-
 /// The engine of the next version, which has the next settings number.
 fn next_engine() -> String {
     let name = engine_name().trim_end_matches(|c: char| c.is_ascii_digit());

@@ -1,5 +1,5 @@
-//! The world: one queue of events in the order of simulated time, each of which is processed when it is due. Owns time,
-//! randomness and the three phases: faults, healing, convergence.
+//! The state of a world: its time, its randomness, its nodes and clients, and one queue of events in the order of
+//! simulated time. `events.rs` processes them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,7 +7,7 @@ use std::{
 };
 
 use fastrand::Rng;
-use telegraft_machine::{CHANGES_PREFIX, Window};
+use telegraft_machine::Window;
 use telegraft_node::Input;
 use telegraft_proto::internal::{SetEvents, command::Body};
 use telegraft_raft::{Index, Message, NodeId, Role};
@@ -16,21 +16,17 @@ use crate::{
     clients::{Client, Reply, Request, Seen, activate, upload},
     counts::{Counted, Counts},
     disk::LogDisk,
-    driver::ExternalClients,
-    judge::{Judge, Violation, violation},
+    external::ExternalClients,
+    judge::Judge,
     machine::MachineDisk,
     network::Network,
     plan::{Planned, Point},
     process::{MachineJob, Process, Running},
-    second::Isolation,
-    settings::{Focus, MachineKind, Micros, Settings, TICK},
+    settings::{Focus, MachineKind, Micros, Settings},
     subscribers::Subscriber,
     trace::Trace,
-    upgrade::Upgrade,
 };
 
-/// Maximum number of events in a run. No correct world comes near it.
-const EVENTS_MAX: u64 = 20_000_000;
 /// Number of operations that each client must complete after the faults have ended.
 pub(crate) const OPERATIONS_AFTER: u64 = 2;
 
@@ -115,6 +111,36 @@ pub(crate) struct Hosted {
     pub up: BTreeSet<NodeId>,
     /// The nodes that have crashed, which ends their hosts: until when they are down, and whether they have lost power.
     pub crashed: Vec<(NodeId, Micros, bool)>,
+}
+
+/// A fault that isolates leaders as soon as they are elected.
+pub(crate) struct Isolation {
+    /// The fault's number.
+    pub number: usize,
+    /// Number of elections that it still waits for.
+    pub elections: u32,
+    /// How long a leader stays isolated, unless the next one takes its place.
+    pub lasting: Micros,
+    /// When the current isolation ends.
+    pub until: Micros,
+}
+
+/// The operator's upgrade.
+pub(crate) struct Upgrade {
+    /// The hosts with the new version, in the order in which they got it.
+    pub done: Vec<NodeId>,
+    /// When the operator has last restarted a host.
+    pub stepped_at: Micros,
+    /// The time before which no host is upgraded.
+    pub pause_until: Micros,
+    /// Whether the operator is about to stop all hosts at once, while a write is under way.
+    pub is_hasty: bool,
+}
+
+impl Upgrade {
+    pub(crate) fn new(is_hasty: bool) -> Self {
+        Upgrade { done: Vec::new(), stepped_at: 0, pause_until: 0, is_hasty }
+    }
 }
 
 /// A running world.
@@ -267,53 +293,6 @@ impl World {
         self.at(self.settings.faults_for, Event::Heal);
     }
 
-    /// Runs the world to its end.
-    ///
-    /// # Errors
-    /// Returns the first violation of a rule.
-    pub fn run(&mut self) -> Result<(), Violation> {
-        self.run_period()?;
-        if let Some(second) = self.settings.second {
-            self.begin_second(second)?;
-            self.run_period()?;
-            self.restore_backups()?;
-        }
-        if self.upgrade.is_some() {
-            self.counts.raise(Counted::EngineChanged);
-        }
-        if self.settings.live {
-            let observed = self.observed()?;
-            let received = observed.subscribers.iter().flat_map(|seen| &seen.received);
-            let rows = received.filter(|event| event.topic.starts_with(CHANGES_PREFIX));
-            rows.for_each(|_| self.counts.raise(Counted::RowChangeReceived));
-            self.judge.checks += crate::judge::live::judge(&self.judge.committed, &observed)?;
-        }
-        crate::judge::after::judge(&mut self.judge, &self.seen, self.swapped)
-    }
-
-    /// Runs the world until it has recovered from its faults, and compares the replicas.
-    fn run_period(&mut self) -> Result<(), Violation> {
-        while !self.finished {
-            self.step()?;
-        }
-        self.judge.newest_members().all().into_iter().try_for_each(|id| self.compare_digest(id))
-    }
-
-    /// Processes the next event.
-    ///
-    /// # Errors
-    /// Returns the first violation of a rule.
-    pub fn step(&mut self) -> Result<(), Violation> {
-        let Some(((at, _), event)) = self.queue.pop_first() else {
-            return violation('V', "there are no more events");
-        };
-        self.now = at;
-        if self.trace.events() > EVENTS_MAX {
-            return violation('V', format!("more than {EVENTS_MAX} events: something loops endlessly"));
-        }
-        self.process_event(event)
-    }
-
     /// The counters of the run so far.
     pub fn tally(&self) -> Tally {
         Tally {
@@ -350,114 +329,6 @@ impl World {
         self.processes.get_mut(&node)?.running.as_mut()
     }
 
-    /// Whether an event for this process of a node can be processed now. `Some(false)` if the process is paused, and
-    /// `None` if it no longer runs.
-    fn runs(&self, node: NodeId, incarnation: u64) -> Option<bool> {
-        let process = self.processes.get(&node)?;
-        let same = process.running.is_some() && process.incarnation == incarnation;
-        same.then_some(process.paused_until <= self.now)
-    }
-
-    fn process_event(&mut self, event: Event) -> Result<(), Violation> {
-        if let Event::Tick(node, incarnation)
-        | Event::Turn(node, incarnation)
-        | Event::LogDone(node, incarnation)
-        | Event::MachineDone(node, incarnation, _)
-        | Event::Fetch(node, incarnation)
-        | Event::Repair(node, incarnation) = event
-        {
-            match self.runs(node, incarnation) {
-                None => return Ok(()),
-                Some(false) => return self.postpone(node, event),
-                Some(true) => {}
-            }
-        }
-        match event {
-            Event::Tick(node, incarnation) => {
-                self.listen(node);
-                self.input(node, Input::Tick);
-                let period = TICK * 1_000_000 / self.settings.node(node).clock_ppm;
-                self.after(period, Event::Tick(node, incarnation));
-                self.fire_alarms(node);
-                self.tick_machine(node)
-            }
-            Event::Turn(node, _) => self.turn(node),
-            Event::LogDone(node, _) => self.log_done(node),
-            Event::MachineDone(node, _, job) => self.machine_done(node, *job),
-            Event::Fetch(node, _) => self.continue_fetch(node),
-            Event::Repair(node, _) => self.repair(node),
-            Event::Upkeep => self.upkeep(),
-            Event::Deliver(message) => self.deliver(*message),
-            Event::SnapshotSent { node, incarnation, to, arrived } => {
-                if self.runs(node, incarnation).is_some() {
-                    self.input(node, Input::SnapshotSent { to, arrived });
-                }
-                Ok(())
-            }
-            Event::ClientWakes(client, attempt) => {
-                self.client_wakes(client, attempt);
-                Ok(())
-            }
-            Event::ToNode(node, client, attempt, request) => self.request(node, client, attempt, *request),
-            Event::ToClient(client, attempt, reply) => {
-                self.reply(client, attempt, *reply);
-                Ok(())
-            }
-            Event::Inject(number) => self.inject_planned(number),
-            Event::EndFault(number) => {
-                self.end_planned(number);
-                Ok(())
-            }
-            Event::Restart(node) => self.restart(node),
-            Event::Heal => {
-                self.heal();
-                Ok(())
-            }
-            Event::CheckConvergence => self.check_convergence(),
-            Event::SubscriberTurn(number) => self.subscriber_turn(number),
-            Event::Timer(whose, which) => {
-                self.timer_due(whose, which);
-                Ok(())
-            }
-        }
-    }
-
-    /// Lets a host notice which others are silent.
-    fn listen(&mut self, node: NodeId) {
-        let speaks = |(id, process): (&NodeId, &Process)| {
-            let runs = match &self.hosted {
-                Some(hosted) => hosted.up.contains(id),
-                None => process.running.is_some() && process.paused_until <= self.now,
-            };
-            (*id, runs && self.network.carries(*id, node))
-        };
-        let others: Vec<_> = self.processes.iter().filter(|(id, _)| **id != node).map(speaks).collect();
-        if let Some(process) = self.processes.get_mut(&node) {
-            others.into_iter().for_each(|(id, heard)| process.hear(id, heard));
-        }
-    }
-
-    fn inject_planned(&mut self, number: usize) -> Result<(), Violation> {
-        let Some(planned) = self.plan[number].clone() else { return Ok(()) };
-        self.faults += 1;
-        self.trace.event(&[1, self.now, number as u64]);
-        self.trace.line(self.now, || format!("FAULT {number}: {:?}", planned.fault));
-        self.inject_fault(number, planned.fault)
-    }
-
-    fn end_planned(&mut self, number: usize) {
-        if let Some(planned) = self.plan[number].clone() {
-            self.trace.line(self.now, || format!("END of fault {number}"));
-            self.end_fault(number, &planned.fault);
-        }
-    }
-
-    fn postpone(&mut self, node: NodeId, event: Event) -> Result<(), Violation> {
-        let until = self.processes.get(&node).map_or(0, |process| process.paused_until);
-        self.at(until.max(self.now + 1), event);
-        Ok(())
-    }
-
     /// Passes an input to a node's process, and schedules a turn.
     pub(crate) fn input(&mut self, node: NodeId, input: Input<crate::process::Waiter>) {
         let Some(process) = self.processes.get_mut(&node) else { return };
@@ -489,6 +360,13 @@ impl World {
             self.after(1, Event::ClientWakes(0, attempt));
         }
         self.clients[0].operate(after, bodies);
+    }
+
+    /// Counts something that has happened on a node, and traces it.
+    pub(crate) fn note(&mut self, node: NodeId, what: Counted) {
+        self.counts.raise(what);
+        self.trace.event(&[18, self.now, node, what as u64]);
+        self.trace.line(self.now, || format!("n{node} {what:?}"));
     }
 
     pub(crate) fn random(&mut self) -> &mut Rng {

@@ -19,7 +19,7 @@ use telegraft_sim::{
     world::Tally,
 };
 
-use super::Machine;
+use super::machine::Machine;
 
 /// Maximum number of failing seeds that are shrunk and reported in full. For further ones, only the violation is
 /// reported.

@@ -3,12 +3,12 @@
 mod campaign;
 #[cfg(feature = "defects")]
 mod defects;
+mod machine;
 mod replay;
 mod speed;
 
 use anyhow::Result;
-use clap::{Parser, Subcommand, ValueEnum};
-use telegraft_sim::settings::MachineKind;
+use clap::{Parser, Subcommand};
 
 /// Telegraft's simulator: whole nodes in worlds with faults, each world drawn from one seed.
 #[derive(Parser)]
@@ -29,24 +29,6 @@ enum Command {
     /// Reintroduce known bugs, one at a time, and see which checker finds each.
     #[cfg(feature = "defects")]
     Defects(defects::Arguments),
-}
-
-/// The machine of the nodes.
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum Machine {
-    /// The real one: a Wasm guest with SQLite.
-    Wasm,
-    /// A plain map, many times faster.
-    Plain,
-}
-
-impl From<Machine> for MachineKind {
-    fn from(machine: Machine) -> Self {
-        match machine {
-            Machine::Wasm => MachineKind::Wasm,
-            Machine::Plain => MachineKind::Plain,
-        }
-    }
 }
 
 /// Runs the command given by the arguments; returns whether everything passed.

@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, ensure};
 use telegraft_sim::{run::Run, settings::MachineKind, shrink::shrink};
 
-use super::Machine;
+use super::machine::Machine;
 
 #[derive(clap::Args)]
 pub struct Arguments {

@@ -1,54 +1,23 @@
 //! The writes and linearizable reads that hosts make for their own tasks. A task has one call at a time, whose answer comes
 //! late or never.
 
-use std::{collections::BTreeMap, rc::Rc};
+use std::rc::Rc;
 
 use bytes::Bytes;
 use prost::Message as _;
 use telegraft_directory::{DIRECTORY_GROUP, command};
 use telegraft_node::{Input, ReadOutcome, Write, WriteOutcome};
-use telegraft_ports::Outcome;
 use telegraft_proto::internal::directory_command::Body;
-use telegraft_raft::{ConfState, NodeId};
+use telegraft_raft::NodeId;
 
-use super::Cluster;
+use super::state::{Answer, Call, Cluster};
 use crate::{
-    process::{Answers, Response, Ticket, Waiter},
+    process::{Response, Ticket, Waiter},
     settings::Micros,
 };
 
 /// Time limit for a call.
 const TIMEOUT: Micros = 2_000_000;
-
-/// A call that was made.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Call {
-    number: u64,
-    deadline: Micros,
-}
-
-/// How a call has ended.
-#[derive(Debug)]
-pub(super) enum Answer {
-    /// The write was applied.
-    Applied(Outcome),
-    /// The read was confirmed. The node that was asked had these members then.
-    Current(ConfState),
-    /// It was refused, or its time has passed.
-    Failed,
-}
-
-/// All calls of a cluster's hosts.
-#[derive(Default)]
-pub(super) struct Calls {
-    made: u64,
-    /// Receives the responses of nodes.
-    answers: Answers,
-    /// The group and the node of each call that has no response yet.
-    asked: BTreeMap<u64, (u64, NodeId)>,
-    /// The answers, with the times at which they arrive.
-    answered: BTreeMap<u64, (Micros, Answer)>,
-}
 
 impl Cluster {
     /// Has host `via` submit a command to the directory, which forwards it to the leader that it knows.

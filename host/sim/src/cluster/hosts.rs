@@ -1,14 +1,10 @@
 //! The hosts of a cluster: their data folders, how they start, join and crash, the addresses that they know of each other, and
 //! which of them are connected.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use prost::Message as _;
 use telegraft_directory::{FEATURE_LEVEL, State};
-use telegraft_node::Promised;
 use telegraft_proto::internal::{AdmitHost, FoundCluster, HostRecord, HostState, directory_command::Body};
 use telegraft_raft::{
     Index, NodeId,
@@ -16,10 +12,8 @@ use telegraft_raft::{
 };
 
 use super::{
-    Cluster,
-    calls::{Answer, Call},
     plan::FOLDERS_MAX,
-    replicas::Task,
+    state::{Answer, Cluster, Folder, Host, Run},
 };
 use crate::settings::Micros;
 
@@ -29,47 +23,6 @@ pub(super) const FOUNDER: NodeId = 1;
 const CLOSED: usize = usize::MAX;
 /// Interval at which a host that misses others calls the addresses in its settings.
 const SEEK_INTERVAL: Micros = 1_000_000;
-
-/// The addresses that a host knows of the others, each with the directory's index as of which it holds.
-type Roster = BTreeMap<NodeId, (String, Index)>;
-
-/// A computer that runs a host.
-pub(super) struct Host {
-    pub address: String,
-    zone: String,
-    pub folder: Folder,
-    /// `None` while the host is down.
-    pub run: Option<Run>,
-    pub down_until: Micros,
-}
-
-/// A host's data folder. The logs and the machines are those of its id in the worlds of the groups.
-#[derive(Default)]
-pub(super) struct Folder {
-    pub number: u64,
-    /// The host's id; `None` until it knows that it was admitted.
-    pub id: Option<NodeId>,
-    /// The other hosts when it joined.
-    first_roster: Roster,
-    /// The groups of which it has data.
-    pub replicas: BTreeSet<u64>,
-    /// The promises of the replicas that it has given up, by group.
-    pub given_up: BTreeMap<u64, Promised>,
-}
-
-/// What a host has only while it runs.
-#[derive(Default)]
-pub(super) struct Run {
-    pub paused_until: Micros,
-    roster: Roster,
-    /// The state of the directory that `roster` has followed.
-    followed: Arc<State>,
-    /// The hosts to which it has a stream.
-    streams: BTreeSet<NodeId>,
-    /// Its request to be admitted or recorded, and the host that submits it.
-    admission: Option<(Call, NodeId)>,
-    pub tasks: BTreeMap<u64, Task>,
-}
 
 impl Host {
     /// Whether it runs and is not paused.

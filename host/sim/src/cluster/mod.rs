@@ -7,6 +7,7 @@
 //! | file | owns |
 //! |---|---|
 //! | `plan.rs` | the settings of a cluster, and what happens to it when |
+//! | `state.rs` | the state of a cluster and of its hosts |
 //! | `hosts.rs` | hosts: their data folders, how they join, the addresses that they know, which of them are connected |
 //! | `replicas.rs` | replicas that start and leave; the steps of leaders toward the wanted members |
 //! | `calls.rs` | the writes and linearizable reads that hosts make for this |
@@ -21,6 +22,7 @@ mod operator;
 mod phases;
 pub mod plan;
 mod replicas;
+mod state;
 
 use std::{collections::BTreeMap, mem};
 
@@ -28,13 +30,17 @@ use fastrand::Rng;
 use telegraft_directory::{DIRECTORY_GROUP, State};
 use telegraft_raft::NodeId;
 
-use self::{calls::Calls, directory::DirectoryDisk, hosts::Host, operator::Order, phases::Phase};
+pub use self::state::Cluster;
+use self::{
+    directory::DirectoryDisk,
+    state::{Calls, Phase},
+};
 use crate::{
     counts::{Counted, Counts},
+    guests,
     judge::{Judge, Violation},
     network::{Conditions, Network},
     plan::{Fault, Planned},
-    run,
     settings::{MachineKind, Micros, Settings},
     trace::Trace,
     world::{Event, Hosted, Tally, World},
@@ -42,37 +48,6 @@ use crate::{
 
 /// Interval at which hosts and operators look at what they have to do.
 const UPKEEP: Micros = 20_000;
-
-/// A running cluster.
-pub struct Cluster {
-    settings: Settings,
-    now: Micros,
-    rng: Rng,
-    trace: Trace,
-    /// The faults that are yet to come, with their numbers, the next one last.
-    plan: Vec<(usize, Planned)>,
-    /// The faults of the network that have begun, by their ends and numbers.
-    ending: Vec<(Micros, usize)>,
-    /// The links between hosts. Each group has a network of its own, with the same conditions and the same closed links.
-    network: Network,
-    /// The world of each group that there ever was.
-    groups: BTreeMap<u64, World>,
-    hosts: Vec<Host>,
-    /// Each host's copy of the directory, by its id.
-    copies: BTreeMap<NodeId, DirectoryDisk>,
-    /// The directory after all committed entries, which no host may know yet.
-    committed: State,
-    /// The data folder that each id was first used with.
-    folder_of: BTreeMap<NodeId, u64>,
-    /// Number of data folders and of addresses so far.
-    folders: u64,
-    addresses: u64,
-    calls: Calls,
-    orders: Vec<Order>,
-    phase: Phase,
-    faults: u64,
-    counts: Counts,
-}
 
 impl Cluster {
     /// Creates a cluster whose first host is about to start, and the others to join it. `plan` has the faults, `None` for each that
@@ -189,9 +164,9 @@ impl Cluster {
         if group == DIRECTORY_GROUP {
             (settings.machine, settings.clients) = (MachineKind::Plain, 0);
         }
-        let (machine, modules) = (settings.machine, run::modules(&settings));
+        let (machine, modules) = (settings.machine, guests::modules(&settings));
         let clients = World::clients_of(&settings, modules);
-        let mut world = World::idle(settings, Vec::new(), modules, clients, &|| run::disk(machine), false)?;
+        let mut world = World::idle(settings, Vec::new(), modules, clients, &|| guests::disk(machine), false)?;
         for process in world.processes.values_mut().filter(|_| group == DIRECTORY_GROUP) {
             process.machine_disk = Box::new(self.copies[&process.id].clone());
         }

@@ -9,32 +9,11 @@ use telegraft_proto::internal::{
 };
 use telegraft_raft::{ConfState, NodeId};
 
-use super::{
-    Cluster,
-    calls::{Answer, Call},
-};
+use super::state::{Answer, Cluster, Command, Host, Order};
 use crate::{counts::Counted, plan::Happening, settings::Micros};
 
 /// Pause before an operator repeats a command.
 const PAUSE: Micros = 200_000;
-
-/// A command that an operator repeats until it is done, or until the directory refuses it.
-#[derive(Clone, Debug)]
-pub(super) struct Order {
-    command: Command,
-    next_try: Micros,
-    /// The write to the directory that is in progress, and whether it completes the command.
-    call: Option<(Call, bool)>,
-}
-
-#[derive(Clone, Debug)]
-enum Command {
-    Drain(NodeId),
-    Remove(NodeId),
-    Replace(NodeId),
-    /// One that needs no checks before the directory's own.
-    Plain(Box<Body>),
-}
 
 fn plain(body: Body) -> Command {
     Command::Plain(Box::new(body))
@@ -205,7 +184,7 @@ impl Cluster {
     /// Starts a host again at another address. Without names in the settings, hosts move one after another.
     fn change_address(&mut self, id: NodeId) {
         let Some(host) = self.host_of(id) else { return };
-        let is_recorded = |other: &super::Host| {
+        let is_recorded = |other: &Host| {
             let record = self.committed.present().find(|it| it.folder_id == other.folder.number.to_string());
             record.is_none_or(|record| record.peer_address == other.address && self.knows_all(other))
         };

@@ -7,7 +7,7 @@ use telegraft_directory::{Members, has_replica};
 use telegraft_proto::internal::HostState;
 use telegraft_raft::Term;
 
-use super::{Cluster, hosts::Host};
+use super::state::{Cluster, Host, Phase};
 use crate::{
     judge::{self, Violation, violation},
     network::Conditions,
@@ -26,16 +26,6 @@ const QUIET: Micros = 3_000_000;
 /// The network from then on. It keeps the order of messages, as the stream with a leader's heartbeats does: one that arrived after
 /// the last one would wake a quiescent follower, which then campaigns.
 const IN_ORDER: Conditions = Conditions { loss_percent: 0, repeat_percent: 0, delay_max: 0 };
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Phase {
-    Faults,
-    /// The cluster recovers. It has been converged since this time, if at all.
-    Healing(Option<Micros>),
-    /// Until this time, the groups must keep these terms.
-    Quiet(Micros, BTreeMap<u64, Term>),
-    Ended,
-}
 
 impl Cluster {
     pub(super) fn advance_phase(&mut self) -> Result<(), Violation> {

@@ -7,32 +7,17 @@ use telegraft_directory::{DIRECTORY_GROUP, Duty, GroupMembers, Leader, Members, 
 use telegraft_node::{Input, Promised};
 use telegraft_raft::{ConfState, NodeId, Role};
 
-use super::{
-    Cluster,
-    calls::{Answer, Call},
-};
+use super::state::{Answer, Cluster, Task};
 use crate::{
     counts::Counted,
     disk::LogDisk,
-    judge::{Violation, violation},
+    judge::{Violation, own_fault, violation},
     process::Running,
     settings::Micros,
-    stages::own_fault,
 };
 
 /// Maximum pause before a host tries again what it could not do.
 const PAUSE_MAX: Micros = 400_000;
-
-/// What a host is doing for a group.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Task {
-    /// It leads, and makes sure that its copy of the directory is current before the next step.
-    Confirm(Call),
-    /// It asks another host whether the group still counts on its replica: first while that runs, then once more.
-    Leave(Call),
-    /// Nothing, until this time.
-    Pause(Micros),
-}
 
 impl Cluster {
     pub(super) fn tend_replicas(&mut self, host: usize) -> Result<(), Violation> {

@@ -27,10 +27,12 @@ mod tests;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
+    error::Error,
     fmt,
 };
 
 use telegraft_node::AppliedEntry;
+use telegraft_ports::chain;
 use telegraft_raft::{
     Entry, EntryKind, Index, Message, MessageKind, NodeId, Role, SnapshotMeta, StorageError, Term, invariants,
 };
@@ -59,6 +61,11 @@ impl fmt::Display for Violation {
 /// Returns a violation of the rule with this letter.
 pub fn violation<T>(checker: char, what: impl Into<String>) -> Result<T, Violation> {
     Err(Violation { checker, what: what.into() })
+}
+
+/// Converts a fault to a violation, since nothing in the world causes one.
+pub(crate) fn own_fault(node: NodeId, fault: &(dyn Error + 'static)) -> Violation {
+    Violation { checker: 'P', what: format!("node {node}: {}", chain(fault)) }
 }
 
 /// A committed entry, as the checkers know it.

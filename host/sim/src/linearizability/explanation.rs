@@ -7,7 +7,8 @@
 
 use std::fmt;
 
-use super::{Found, Model, Moment, Operation, Outcome, judge};
+use super::search::judge;
+use super::{Found, Model, Moment, Operation, Outcome};
 
 /// Maximum number of operations shown from the end of the order that was found.
 const PLACED_SHOWN_MAX: usize = 8;

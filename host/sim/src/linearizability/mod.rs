@@ -20,6 +20,7 @@
 //! | file | owns |
 //! |---|---|
 //! | `history.rs` | operations: what clients did and saw, and when |
+//! | `model.rs` | what a correct object does |
 //! | `search.rs` | the search for an order |
 //! | `placing.rs` | which operations are placed in it and which may come next |
 //! | `unknowns.rs` | the operations of unknown outcome, by what they ask for |
@@ -29,74 +30,21 @@
 mod explanation;
 mod history;
 pub mod kv;
+mod model;
 mod placing;
 mod search;
 mod unknowns;
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Debug, Display};
-use std::hash::Hash;
 
 pub use explanation::Explanation;
 pub use history::{Call, History, Moment, Operation, Outcome};
+pub use model::Model;
 pub use search::{Found, find_order};
 
 /// The default step limit for one key. A search with this many steps takes a few seconds and a few hundred megabytes.
 pub const STEPS_MAX: u64 = 20_000_000;
-
-/// The sequential specification of an object.
-pub trait Model {
-    /// A client's request.
-    type Op: Clone + Eq + Hash + Debug;
-    /// The response a client sees.
-    type Ret: Clone + Debug;
-    /// The object's entire state.
-    type State: Clone + Eq + Hash + Debug;
-
-    /// The state before the first operation.
-    fn init(&self) -> Self::State;
-
-    /// The state after `op` took effect in `state`. `None` if this is impossible, because a correct object would have
-    /// given another response than `ret`. Without `ret`, any response is possible.
-    fn step(&self, state: &Self::State, op: &Self::Op, ret: Option<&Self::Ret>) -> Option<Self::State>;
-
-    /// Whether the operation, with this response or any, changes no state at all, not only not the current one. This
-    /// holds for reads and for refused operations. It makes the search much faster; if it is wrong, so are the
-    /// verdicts.
-    fn changes_nothing(&self, _op: &Self::Op, _ret: Option<&Self::Ret>) -> bool {
-        false
-    }
-
-    /// Whether an order may need `unknown`, an operation of unknown outcome, to take effect in `state` before `open`
-    /// returns with `ret` (directly, or after more unknown operations).
-    ///
-    /// `true` is always correct, and slow if many outcomes are unknown. `false` is correct if any such run leads to a
-    /// state that is also reached by a run with fewer unknown operations before `open`, or by one with all of them
-    /// after it.
-    fn may_help(&self, _state: &Self::State, _unknown: &Self::Op, _open: &Self::Op, _ret: &Self::Ret) -> bool {
-        true
-    }
-
-    /// Simplifies operations without changing whether they are linearizable, so that the search is faster: for example,
-    /// uses one name for all values that no response distinguishes. The operation at each position must stay the same
-    /// one.
-    fn simplify(&self, operations: Vec<Operation<Self::Op, Self::Ret>>) -> Vec<Operation<Self::Op, Self::Ret>> {
-        operations
-    }
-
-    /// Describes an operation and its response.
-    fn describe(&self, op: &Self::Op, ret: Option<&Self::Ret>) -> String {
-        match ret {
-            Some(ret) => format!("{op:?} -> {ret:?}"),
-            None => format!("{op:?}"),
-        }
-    }
-
-    /// Describes a state.
-    fn describe_state(&self, state: &Self::State) -> String {
-        format!("{state:?}")
-    }
-}
 
 /// The result of a check.
 #[must_use = "an unread verdict proves nothing"]
@@ -192,7 +140,7 @@ where
     }
     let mut undecided = None;
     for (key, operations) in by_key {
-        match judge(&operations, model, steps_max) {
+        match search::judge(&operations, model, steps_max) {
             Found::Order(_) => {}
             Found::Stuck { .. } => {
                 let explanation = explanation::explain(&operations, model, steps_max);
@@ -211,8 +159,3 @@ where
 
 /// The operations on one object.
 type Operations<M> = Vec<Operation<<M as Model>::Op, <M as Model>::Ret>>;
-
-/// Searches for an order of the operations, after the model has simplified them.
-fn judge<M: Model>(operations: &[Operation<M::Op, M::Ret>], model: &M, steps_max: u64) -> Found {
-    find_order(&model.simplify(operations.to_vec()), model, steps_max)
-}

@@ -51,6 +51,11 @@ pub enum Found {
     },
 }
 
+/// Searches for an order of the operations, after the model has simplified them.
+pub(super) fn judge<M: Model>(operations: &[Operation<M::Op, M::Ret>], model: &M, steps_max: u64) -> Found {
+    find_order(&model.simplify(operations.to_vec()), model, steps_max)
+}
+
 /// Searches for an order of one object's operations that `model` allows, with at most `steps_max` of its steps.
 pub fn find_order<M: Model>(operations: &[Operation<M::Op, M::Ret>], model: &M, steps_max: u64) -> Found {
     let mut search = Search::new(operations, model, steps_max);
