@@ -17,7 +17,8 @@ use tonic::{Request, metadata::MetadataValue};
 
 use crate::{
     checks::{DAMAGE_BEGINS, DAMAGE_ENDS, reports_damage},
-    operations::{MAIN, compact, remove_databases, replace, stop},
+    load::MAIN,
+    operations::{compact, remove_databases, replace, stop},
     plan::Damage,
 };
 

@@ -13,7 +13,8 @@ use telegraft_tests::{
 };
 
 use crate::{
-    operations::{Begun, MAIN, applies_more, compact, leader},
+    load::MAIN,
+    operations::{Begun, applies_more, compact, leader},
     plan::Operation,
     points::{Occasion, Point},
 };

@@ -27,8 +27,10 @@ use telegraft_tests::{
 use tokio::task::JoinSet;
 use tonic::{Code, Status};
 
-use crate::operations::{MAIN, SECOND};
-
+/// Name of the machine that every host has.
+pub const MAIN: &str = "main";
+/// Name of the machine that is created in addition to `main`.
+pub const SECOND: &str = "second";
 /// The machines that clients call.
 pub const MACHINES: [&str; 2] = [MAIN, SECOND];
 /// Keys that are written once each, and never again, begin with this.

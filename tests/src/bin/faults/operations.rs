@@ -22,13 +22,10 @@ use tokio::task::JoinHandle;
 
 use crate::{
     checks::{DAMAGE_BEGINS, DAMAGE_ENDS},
+    load::{MAIN, SECOND},
     plan::Operation,
 };
 
-/// Name of the machine that every host has.
-pub const MAIN: &str = "main";
-/// Name of the machine that is created in addition to `main`.
-pub const SECOND: &str = "second";
 /// File with the module that both machines have, in the cluster's folder.
 pub const MODULE_FILE: &str = "kv.wasm";
 

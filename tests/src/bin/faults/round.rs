@@ -11,8 +11,8 @@ use crate::{
     checks, damage, failpoints,
     faults::Struck,
     live::{LIVE, Live},
-    load::Load,
-    operations::{Begun, MAIN, MODULE_FILE, SECOND, complete, leader, succeed},
+    load::{Load, MAIN, SECOND},
+    operations::{Begun, MODULE_FILE, complete, leader, succeed},
     plan::{DiskFault, Plan, Step},
     report::Report,
 };
