@@ -4,7 +4,7 @@ use std::{env, fs, path::Path};
 
 use anyhow::{Result, ensure};
 
-/// Compares `docs/reference/NAME.md` with what it should be. With `UPDATE_GOLDENFILES=1`, writes it instead.
+/// Compares a page of `docs/reference` with what it should be. With `UPDATE_GOLDENFILES=1`, writes it instead.
 ///
 /// # Errors
 ///

@@ -28,6 +28,7 @@ const ASYNC_CRATES: &[&str] = &[
     "telegraft-cli-base",
     "telegraft-client",
     "telegraft-tests",
+    "telegraft-worlds",
     "telegraft-buckets",
     "telegraft-benches",
 ];

@@ -1,0 +1,33 @@
+//! `sim-hosts`: the simulator of whole hosts. Each seed is a *world*: a cluster of the real program with its clients, its operator
+//! and its faults, all in [lockstep](telegraft_lockstep). docs/internals/simulator.md describes it.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `plan.rs` | the command line, and the kinds of faults and operations |
+//! | `campaign.rs` | outside of the simulation: starts each world's process, and reports |
+//! | `world/` | inside of it: one world |
+
+#![forbid(unsafe_code)]
+
+mod campaign;
+mod plan;
+mod world;
+
+use std::process::ExitCode;
+
+use clap::Parser as _;
+
+fn main() -> ExitCode {
+    let plan = plan::Plan::parse();
+    let result = match plan.inside {
+        true => world::run(&plan),
+        false => campaign::run(&plan),
+    };
+    result.map_or_else(
+        |error| {
+            eprintln!("{error:#}");
+            ExitCode::FAILURE
+        },
+        |()| ExitCode::SUCCESS,
+    )
+}

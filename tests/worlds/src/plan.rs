@@ -1,0 +1,121 @@
+//! The command line, and the kinds of faults and operations from which a world draws.
+
+use std::path::PathBuf;
+
+use anyhow::{Context as _, Result, ensure};
+use clap::{Parser, ValueEnum};
+
+/// Runs clusters of the real program in simulated time, with faults, and checks what their clients saw
+#[derive(Parser, Clone, Debug)]
+#[command(name = "sim-hosts")]
+pub struct Plan {
+    /// Number of worlds
+    #[arg(long, value_name = "N", default_value_t = 20)]
+    pub seeds: u64,
+    /// Seed of the first world [default: a new one]
+    #[arg(long, value_name = "SEED")]
+    pub first: Option<u64>,
+    /// Begin no further world after so many seconds
+    #[arg(long, value_name = "N")]
+    pub seconds: Option<u64>,
+    /// Worlds to run at a time [default: one for each core]
+    #[arg(long, value_name = "N")]
+    pub jobs: Option<usize>,
+    /// Operations in each world
+    #[arg(long, value_name = "N", default_value_t = 4)]
+    pub episodes: u32,
+    /// Draw only these operations
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    pub operations: Vec<Operation>,
+    /// Draw only these faults
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    pub faults: Vec<Fault>,
+    /// The program to run, such as that of a release [default: telegraft, beside this program]
+    #[arg(long, value_name = "FILE", env = "TELEGRAFT_BIN")]
+    pub program: Option<PathBuf>,
+    /// Stop at the first world whose failure has this text, and fail if there is none
+    #[arg(long, value_name = "TEXT")]
+    pub expect: Option<String>,
+    /// Keep the files of worlds that pass, too
+    #[arg(long)]
+    pub keep: bool,
+    /// Be one world, in the current folder
+    #[arg(long, hide = true)]
+    pub inside: bool,
+}
+
+/// What goes wrong during an operation.
+#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// Nothing; but right after the operation a host is lost, and all machines must serve without it
+    Afterward,
+    /// The hosts are in two groups that cannot reach each other
+    Split,
+    /// Nothing that one host sends arrives
+    Mute,
+    /// Links are slow
+    Slow,
+    /// All connections between hosts break
+    Reset,
+    /// A host is frozen
+    Pause,
+    /// A host is killed
+    Kill,
+    /// A host loses its power, and what it has not synced
+    Power,
+    /// All hosts do
+    Blackout,
+}
+
+/// What the operator does.
+#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Operation {
+    /// Creates a machine, or drops one
+    CreateOrDrop,
+    /// Renames a machine, in the place of another one if that has the name
+    Rename,
+    /// Restores a backup, in the place of a machine if that has the name
+    Restore,
+    /// Revokes a token
+    Revoke,
+    /// Has a host take snapshots
+    Snapshot,
+    /// Drains a host, and resumes it
+    Drain,
+    /// Adds a host, or removes one
+    Resize,
+    /// Replaces a host that has lost its disk
+    Replace,
+    /// Starts a copy of a host's disk, and restarts the host
+    Clone,
+    /// Gives one host after the other another engine
+    Upgrade,
+}
+
+impl Plan {
+    /// The path of the program that the hosts and the operator run.
+    pub fn program(&self) -> Result<PathBuf> {
+        let program = self.program.clone().map_or_else(|| built("telegraft"), Ok)?;
+        program.canonicalize().with_context(|| format!("there is no program {}", program.display()))
+    }
+
+    /// The arguments that, with a seed and a program, decide what happens in a world.
+    pub fn arguments(&self) -> Vec<String> {
+        let mut arguments = vec![format!("--episodes={}", self.episodes)];
+        arguments.extend(self.operations.iter().map(|operation| format!("--operations={}", name(operation))));
+        arguments.extend(self.faults.iter().map(|fault| format!("--faults={}", name(fault))));
+        arguments
+    }
+}
+
+/// The name of a fault or an operation on the command line.
+pub fn name(kind: &impl ValueEnum) -> String {
+    kind.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+}
+
+/// The path of a file that cargo has built beside this program.
+pub fn built(file: &str) -> Result<PathBuf> {
+    let path = std::env::current_exe()?.with_file_name(file);
+    ensure!(path.is_file(), "{} is missing: `make sim-hosts` builds it", path.display());
+    Ok(path)
+}

@@ -1,0 +1,205 @@
+//! The clients, which use the real library, and the history of what they saw. Each host has one that knows only that host, and
+//! one more knows all. They run for the whole world, also while their machines are replaced.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    rc::Rc,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use telegraft_client::{Applied, Client, Code, Consistency, Error, Options};
+use telegraft_proto::kv::{GetReply, GetRequest, PutReply, PutRequest};
+use telegraft_sim::linearizability::{Call, History, check};
+
+use super::{
+    hosts::{ADMIN_TOKEN, Hosts, REVOCATION_TIME, address},
+    names::{Content, NAMES, Name, Names, Op},
+    stage::Stage,
+};
+
+/// The key that all clients write and read.
+const KEY: &str = "key";
+/// The number of the operator in the history. A client has that of its host.
+pub const OPERATOR: u8 = 0;
+/// The number of the client that knows all hosts.
+const ROAMING: u8 = 100;
+
+/// A token that the operator may revoke.
+pub struct Guest {
+    pub name: String,
+    pub token: String,
+    /// When the revocation was acknowledged.
+    pub revoked: Cell<Option<Duration>>,
+}
+
+pub struct Clients {
+    stage: Rc<Stage>,
+    hosts: Rc<Hosts>,
+    history: RefCell<History<Op, Content>>,
+    last_value: Cell<u64>,
+    pub guest: RefCell<Option<Rc<Guest>>>,
+    /// The clients of each name that have the admin's token, by number.
+    lasting: RefCell<BTreeMap<u8, [Client; NAMES.len()]>>,
+    is_over: Cell<bool>,
+}
+
+/// Creates a client with short time limits, so that it calls often during a fault.
+pub fn connect(stage: &Stage, hosts: &[u8], token: &str) -> Result<Client> {
+    let (timeout, attempt_timeout) = (Duration::from_millis(stage.pick(&[700, 3_000])), Duration::from_millis(400));
+    let options =
+        Options { token: Some(token.to_owned()), timeout, attempt_timeout, stream: stage.one_in(3), tls: None };
+    Ok(Client::new(hosts.iter().copied().map(address), options)?)
+}
+
+async fn get(client: &Client) -> Result<Content, Error> {
+    match client.read::<GetReply>("kv.v1.Kv/Get", &GetRequest { key: KEY.to_owned() }).await {
+        Ok(GetReply { value, version }) => {
+            Ok(Content { value: value[..].try_into().map_or(u64::MAX, u64::from_be_bytes), version })
+        }
+        Err(error) if error.code == Code::NotFound && error.reason == "REJECTED" => Ok(Content::default()),
+        Err(error) => Err(error),
+    }
+}
+
+impl Clients {
+    pub fn new(stage: &Rc<Stage>, hosts: &Rc<Hosts>) -> Rc<Self> {
+        let (history, last_value, guest, lasting, is_over) = Default::default();
+        Rc::new(Self { stage: stage.clone(), hosts: hosts.clone(), history, last_value, guest, lasting, is_over })
+    }
+
+    /// Starts the client of a host, or with `None` the one that knows all.
+    pub fn start(self: &Rc<Self>, host: Option<u8>) -> Result<()> {
+        let (number, hosts) = host.map_or_else(|| (ROAMING, self.hosts.members()), |host| (host, vec![host]));
+        let admin = connect(&self.stage, &hosts, ADMIN_TOKEN)?;
+        let lasting = NAMES.map(|name| admin.machine(name));
+        self.lasting.borrow_mut().insert(number, lasting.clone());
+        let this = self.clone();
+        self.stage.spawn(async move {
+            while !this.is_over.get() {
+                let name = this.stage.draw(|rng| rng.usize(..NAMES.len()));
+                let guest = this.guest.borrow().clone().filter(|_| this.stage.one_in(4));
+                match guest {
+                    Some(guest) => this.call_as_guest(number, &hosts, name, &guest).await?,
+                    None => drop(this.call(number, &lasting[name], name, this.stage.one_in(2), false).await?),
+                }
+                // Long pauses let groups become quiescent.
+                this.stage.pause(if this.stage.one_in(30) { 1_000..5_000 } else { 0..150 }).await;
+            }
+            Ok(())
+        });
+        Ok(())
+    }
+
+    fn now_us(&self) -> u64 {
+        u64::try_from(self.stage.now().as_micros()).unwrap_or(u64::MAX)
+    }
+
+    /// Records the beginning of an operation.
+    pub fn begin(&self, number: u8, op: Op) -> Call {
+        self.history.borrow_mut().call(number.into(), op, self.now_us())
+    }
+
+    /// Records that it has returned, or with `None` that it has had no effect.
+    pub fn end(&self, call: Call, content: Option<Content>) {
+        match content {
+            Some(content) => self.history.borrow_mut().returned(call, content, self.now_us()),
+            None => self.history.borrow_mut().no_effect(call),
+        }
+    }
+
+    /// Writes, or reads linearizably. The outer error is an answer that no fault excuses.
+    async fn call(
+        &self,
+        number: u8,
+        client: &Client,
+        name: Name,
+        writes: bool,
+        is_guest: bool,
+    ) -> Result<Result<Content, Error>> {
+        let value = self.last_value.get() + 1;
+        self.last_value.set(value);
+        let (op, began) = (if writes { Op::Put(name, value) } else { Op::Get(name) }, self.stage.now());
+        let call = self.begin(number, op);
+        let result = if writes {
+            let request = PutRequest { key: KEY.to_owned(), value: value.to_be_bytes().to_vec().into() };
+            client.write("kv.v1.Kv/Put", &request).await.map(|PutReply { version }| Content { value, version })
+        } else {
+            get(&client.with_consistency(Consistency::Linearizable)).await
+        };
+        let what =
+            format!("client {number}, since {began:.6?}: {} {}", if writes { "put" } else { "get" }, NAMES[name]);
+        match &result {
+            Ok(content) => {
+                self.stage.note(format_args!("{what}: {content:?}"));
+                self.end(call, Some(*content));
+            }
+            Err(error) => {
+                self.stage.note(format_args!("{what}: {value}, {}, {error}", error.reason));
+                if error.applied == Applied::No {
+                    self.end(call, None);
+                }
+                match error.code {
+                    Code::Unauthenticated if is_guest => {}
+                    Code::Unauthenticated
+                    | Code::PermissionDenied
+                    | Code::Unimplemented
+                    | Code::InvalidArgument
+                    | Code::DataLoss => {
+                        bail!("a passing condition gives a final error: {what}: {error}")
+                    }
+                    _ => {}
+                }
+            }
+        }
+        Ok(result)
+    }
+
+    async fn call_as_guest(&self, number: u8, hosts: &[u8], name: Name, guest: &Guest) -> Result<()> {
+        let (client, began) = (connect(&self.stage, hosts, &guest.token)?.machine(NAMES[name]), self.stage.now());
+        let is_served = self.call(number, &client, name, self.stage.one_in(2), true).await?.is_ok();
+        let since = guest.revoked.get().map(|revoked| began.saturating_sub(revoked)).unwrap_or_default();
+        ensure!(
+            !is_served || since <= REVOCATION_TIME,
+            "a revoked token still works after {since:.1?}, for client {number}"
+        );
+        Ok(())
+    }
+
+    /// Writes to a machine through any member until that succeeds. `otherwise` says what is wrong if it does not.
+    pub async fn write(&self, name: Name, otherwise: &str) -> Result<Content> {
+        let client = connect(&self.stage, &self.hosts.members(), ADMIN_TOKEN)?.machine(NAMES[name]);
+        let write = async || match self.call(OPERATOR, &client, name, true, false).await {
+            Ok(result) => result.map(Ok).with_context(|| format!("writing to {}", NAMES[name])),
+            Err(inexcusable) => Ok(Err(inexcusable)),
+        };
+        self.stage.until(otherwise, write).await?
+    }
+
+    /// Checks the history so far.
+    pub fn check(&self) -> Result<()> {
+        let verdict = check(&self.history.borrow(), &Names);
+        ensure!(verdict.is_linearizable(), "the calls by name are not linearizable: {verdict}");
+        Ok(())
+    }
+
+    /// Ends the calls, and checks that each member's client reads its own write from each of these machines.
+    pub async fn finish(&self, machines: &BTreeMap<String, u64>) -> Result<()> {
+        self.is_over.set(true);
+        let members = self.hosts.members();
+        let lasting = self.lasting.borrow().clone();
+        for (number, clients) in lasting.iter().filter(|(number, _)| members.contains(number)) {
+            for (name, client) in clients.iter().enumerate().filter(|(name, _)| machines.contains_key(NAMES[*name])) {
+                let write = async || Ok(self.call(*number, client, name, true, false).await??);
+                let written = self.stage.until("a running client cannot write", write).await?;
+                let read = self.stage.until("a running client cannot read", async || Ok(get(client).await?)).await?;
+                ensure!(
+                    read.version >= written.version,
+                    "client {number} has written {written:?}, and then read {read:?}"
+                );
+            }
+        }
+        self.check()
+    }
+}

@@ -1,0 +1,57 @@
+//! Begins and ends the fault of an episode.
+
+use std::rc::Rc;
+
+use anyhow::Result;
+use nix::sys::signal::Signal;
+
+use super::{hosts::Hosts, stage::Stage, wires::Weather};
+use crate::plan::Fault;
+
+pub struct Faults {
+    stage: Rc<Stage>,
+    hosts: Rc<Hosts>,
+}
+
+impl Faults {
+    pub fn new(stage: &Rc<Stage>, hosts: &Rc<Hosts>) -> Self {
+        Self { stage: stage.clone(), hosts: hosts.clone() }
+    }
+
+    /// Begins a fault, at once or at some moment of the operation.
+    pub async fn begin(&self, fault: Fault) -> Result<()> {
+        if self.stage.one_in(2) {
+            self.stage.pause(900..1_200).await;
+        }
+        let (hosts, mut members) = (&self.hosts, self.hosts.members());
+        self.stage.draw(|rng| rng.shuffle(&mut members));
+        let (victim, minority) = (members[0], self.stage.draw(|rng| rng.usize(1..=members.len() / 2)));
+        let (few, many) = members.split_at(if fault == Fault::Split { minority } else { 1 });
+        self.stage.note(format_args!("FAULT: {fault:?}, for the hosts {few:?}"));
+        let outward = few.iter().flat_map(|one| many.iter().map(move |other| (*one, *other)));
+        let change = |weather| drop(hosts.wires.weather.send_replace(weather));
+        match fault {
+            Fault::Afterward => {}
+            Fault::Split => change(Weather { cut: outward.flat_map(|(a, b)| [(a, b), (b, a)]).collect(), delay_ms: 2 }),
+            Fault::Mute => change(Weather { cut: outward.collect(), delay_ms: 2 }),
+            Fault::Slow => change(Weather { delay_ms: self.stage.pick(&[10, 50, 200]), ..Weather::default() }),
+            Fault::Reset => hosts.wires.reset.notify_waiters(),
+            Fault::Pause => hosts.signal(victim, Signal::SIGSTOP)?,
+            Fault::Kill => hosts.kill(victim)?,
+            Fault::Power => hosts.cut_power(victim)?,
+            Fault::Blackout => members.iter().try_for_each(|host| hosts.cut_power(*host))?,
+        }
+        Ok(())
+    }
+
+    /// Heals the network, and lets all members run.
+    pub fn end(&self) -> Result<()> {
+        self.stage.note("the fault ends");
+        self.hosts.wires.weather.send_replace(Weather::default());
+        for host in self.hosts.members() {
+            self.hosts.signal(host, Signal::SIGCONT)?;
+            self.hosts.run(host)?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,86 @@
+//! One world, inside of the simulation: it creates a cluster, plays its episodes while clients call, and checks the outcome.
+//! This is ordinary code for tokio. Its clock, its sockets and its child processes are simulated under it.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `stage.rs` | what all parts share: random numbers, the journal, waiting |
+//! | `wires.rs` | the links between hosts |
+//! | `hosts.rs` | their processes and disks |
+//! | `operator.rs` | the commands that are run |
+//! | `names.rs` | what calls by a machine's name may return |
+//! | `clients.rs` | the calls, and their history |
+//! | `signals.rs` | alarms, a subscription and a webhook |
+//! | `faults.rs`, `operations.rs` | the two halves of an episode |
+
+mod clients;
+mod faults;
+mod hosts;
+mod names;
+mod operations;
+mod operator;
+mod signals;
+mod stage;
+mod wires;
+
+use std::{fs, rc::Rc};
+
+use anyhow::{Context as _, Result};
+use clap::ValueEnum;
+use tokio::task::LocalSet;
+
+use self::{
+    clients::Clients, faults::Faults, hosts::Hosts, operations::Operations, operator::Operator, signals::Signals,
+    stage::Stage,
+};
+pub use self::{hosts::COMPILED, stage::JOURNAL};
+use crate::plan::{Fault, Plan, name};
+
+/// Runs the world of the plan's first seed.
+pub fn run(plan: &Plan) -> Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    LocalSet::new().block_on(&runtime, async {
+        let (stage, mut failures) = Stage::new(plan.first.unwrap_or_default());
+        tokio::select! {
+            biased;
+            Some(failure) = failures.recv() => Err(failure),
+            result = play(plan, stage) => result,
+        }
+    })
+}
+
+async fn play(plan: &Plan, stage: Rc<Stage>) -> Result<()> {
+    fs::write("kv.wasm", telegraft_modules::KV)?;
+    fs::write("beacon.wasm", telegraft_modules::BEACON)?;
+    let hosts = Hosts::start(&stage, plan.program()?).await?;
+    let operator = Operator::new(&stage, &hosts, plan.program()?);
+    operator.create_cluster().await.context("creating the cluster")?;
+    let clients = Clients::new(&stage, &hosts);
+    let operations = Operations::prepare(&stage, &hosts, &operator, &clients).await.context("creating the machines")?;
+    let signals = Signals::start(&stage, &hosts, &operator).await?;
+    let faults = Faults::new(&stage, &hosts);
+    for _ in 0..plan.episodes {
+        let (operation, fault) = (draw(&stage, &plan.operations), draw(&stage, &plan.faults));
+        let episode = format!("{} with the fault {}", name(&operation), name(&fault));
+        stage.note(format_args!("EPISODE: {episode}"));
+        let played = async {
+            let (began, rest) = tokio::join!(faults.begin(fault), operations.begin(operation));
+            let rest = began.and(rest)?;
+            if fault == Fault::Afterward && rest.is_none() {
+                operations.survive_a_loss().await?;
+            }
+            stage.pause(500..2_000).await;
+            faults.end()?;
+            operations.end(rest).await
+        };
+        played.await.context(episode)?;
+    }
+    clients.finish(&operator.names().await?).await?;
+    signals.finish().await?;
+    operator.until_healthy().await?;
+    hosts.check_output()
+}
+
+/// Draws one of these kinds, or of all if there are none.
+fn draw<T: ValueEnum + Copy>(stage: &Stage, kinds: &[T]) -> T {
+    stage.pick(if kinds.is_empty() { T::value_variants() } else { kinds })
+}

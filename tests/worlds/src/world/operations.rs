@@ -1,0 +1,252 @@
+//! The operation of an episode. It begins around a fault, so its command may fail. When the fault is over, the operator finds out
+//! what has happened, or completes it.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    rc::Rc,
+};
+
+use anyhow::{Context as _, Result};
+use telegraft_proto::kv::{PutReply, PutRequest};
+use telegraft_sim::linearizability::Call;
+
+use super::{
+    clients::{Clients, Guest, OPERATOR, connect},
+    hosts::{ADMIN_TOKEN, Hosts, REVOCATION_TIME},
+    names::{Content, NAMES, Name, Op},
+    operator::Operator,
+    stage::Stage,
+};
+use crate::plan::Operation;
+
+/// The backup has so many values of 64 KiB, so that it takes time to copy a machine.
+const BALLAST: usize = 12;
+
+/// What is left to do when the fault is over.
+pub enum Rest {
+    /// Find out whether this name has got another machine, which is the outcome of the call.
+    Name(Name, Call),
+    /// Resume the host with this id.
+    Resume(u64),
+    /// Remove or replace a host, with this command, unless its id is gone.
+    Retire(u8, u64, &'static str),
+    /// End a copy of a host.
+    Copy(u8),
+    /// Upgrade these hosts.
+    Upgrade(Vec<u8>),
+}
+
+pub struct Operations {
+    stage: Rc<Stage>,
+    hosts: Rc<Hosts>,
+    operator: Operator,
+    clients: Rc<Clients>,
+    /// The machines and the hosts' ids before the episode.
+    names: RefCell<BTreeMap<String, u64>>,
+    ids: RefCell<BTreeMap<u8, u64>>,
+    /// The host at which the episode's command runs.
+    terminal: Cell<u8>,
+    backup: Content,
+}
+
+impl Operations {
+    /// Creates two machines and a backup, and starts the clients.
+    pub async fn prepare(
+        stage: &Rc<Stage>,
+        hosts: &Rc<Hosts>,
+        operator: &Operator,
+        clients: &Rc<Clients>,
+    ) -> Result<Self> {
+        for name in [0, 1] {
+            let call = clients.begin(OPERATOR, Op::Bind(name, Some(Content::default())));
+            operator.at(1, &format!("machine create {} --module kv.wasm", NAMES[name])).await?;
+            clients.end(call, Some(Content::default()));
+        }
+        let first = connect(stage, &hosts.members(), ADMIN_TOKEN)?.machine(NAMES[0]);
+        for number in 0..BALLAST {
+            let request = PutRequest { key: format!("ballast {number}"), value: vec![7; 64 << 10].into() };
+            stage
+                .until("a new machine takes no write", async || {
+                    Ok(first.write::<PutReply>("kv.v1.Kv/Put", &request).await?)
+                })
+                .await?;
+        }
+        let backup = clients.write(0, "a new machine takes no write").await?;
+        stage.pause(500..501).await;
+        operator.run(&format!("backup --machine {} backup.tar", NAMES[0])).await?;
+        hosts.members().into_iter().map(Some).chain([None]).try_for_each(|host| clients.start(host))?;
+        let (names, ids, terminal) = Default::default();
+        let (stage, hosts, operator, clients) = (stage.clone(), hosts.clone(), operator.clone(), clients.clone());
+        let operations = Self { stage, hosts, operator, clients, names, ids, terminal, backup };
+        operations.end(None).await?;
+        Ok(operations)
+    }
+
+    async fn run(&self, line: &str) -> bool {
+        self.operator.at(self.terminal.get(), line).await.is_ok()
+    }
+
+    fn exists(&self, name: Name) -> bool {
+        self.names.borrow().contains_key(NAMES[name])
+    }
+
+    /// Begins an operation, after the second in which a fault may begin.
+    pub async fn begin(&self, operation: Operation) -> Result<Option<Rest>> {
+        self.stage.pause(1_000..1_001).await;
+        let mut members = self.hosts.members();
+        self.stage.draw(|rng| rng.shuffle(&mut members));
+        let (other, id) = (members[1], self.ids.borrow()[&members[1]]);
+        self.terminal.set(members[0]);
+        let name = self.stage.draw(|rng| rng.usize(..NAMES.len()));
+        let replace = |name| if self.exists(name) { " --replace --yes" } else { "" };
+        let (op, line) = match operation {
+            Operation::CreateOrDrop | Operation::Rename if !self.exists(name) => {
+                (Op::Bind(name, Some(Content::default())), format!("machine create {} --from main", NAMES[name]))
+            }
+            Operation::CreateOrDrop => (Op::Bind(name, None), format!("machine drop {} --yes", NAMES[name])),
+            Operation::Rename => {
+                let to = (name + self.stage.draw(|rng| rng.usize(1..NAMES.len()))) % NAMES.len();
+                (Op::Rename(name, to), format!("machine rename {} {}{}", NAMES[name], NAMES[to], replace(to)))
+            }
+            Operation::Restore => (
+                Op::Bind(name, Some(self.backup)),
+                format!("restore backup.tar --into {}{}", NAMES[name], replace(name)),
+            ),
+            Operation::Revoke => return self.revoke().await,
+            Operation::Snapshot => {
+                self.run(&format!("machine snapshot {}", NAMES[name])).await;
+                return Ok(None);
+            }
+            Operation::Drain => {
+                self.run(&format!("cluster drain {id}")).await;
+                return Ok(Some(Rest::Resume(id)));
+            }
+            Operation::Resize => return self.resize(other, id).await,
+            Operation::Replace => return self.replace(other, id).await,
+            Operation::Clone => return self.start_copy(other).await,
+            Operation::Upgrade => return Ok(Some(Rest::Upgrade(members))),
+        };
+        let call = self.clients.begin(OPERATOR, op);
+        if !self.run(&line).await {
+            return Ok(Some(Rest::Name(name, call)));
+        }
+        self.clients.end(call, Some(Content::default()));
+        Ok(None)
+    }
+
+    async fn revoke(&self) -> Result<Option<Rest>> {
+        let Some(guest) = self.clients.guest.borrow().clone() else { return Ok(None) };
+        if self.run(&format!("token revoke {}", guest.name)).await {
+            guest.revoked.set(Some(self.stage.now()));
+            tokio::time::sleep(REVOCATION_TIME * 2).await;
+        }
+        self.clients.guest.take();
+        Ok(None)
+    }
+
+    /// Adds a host. Removes one instead if there are five, unless it is one of the three that all lasting clients know.
+    async fn resize(&self, host: u8, id: u64) -> Result<Option<Rest>> {
+        if self.hosts.members().len() < 5 || host <= 3 {
+            let new = self.hosts.add().await?;
+            self.hosts.run(new)?;
+            self.hosts.members.borrow_mut().push(new);
+            self.clients.start(Some(new))?;
+            return Ok(None);
+        }
+        self.hosts.allow_to_end(host);
+        self.run(&format!("cluster remove {id}")).await;
+        Ok(Some(Rest::Retire(host, id, "remove")))
+    }
+
+    async fn replace(&self, host: u8, id: u64) -> Result<Option<Rest>> {
+        self.hosts.kill(host)?;
+        self.hosts.wipe(host)?;
+        self.hosts.run(host)?;
+        self.stage.pause(0..1_500).await;
+        let is_done = self.run(&format!("cluster replace {id}")).await && self.run("status").await;
+        Ok((!is_done).then_some(Rest::Retire(host, id, "replace")))
+    }
+
+    async fn start_copy(&self, host: u8) -> Result<Option<Rest>> {
+        let copy = self.hosts.run_copy_of(host).await?;
+        self.stage.pause(2_000..4_000).await;
+        self.hosts.kill(host)?;
+        self.stage.pause(500..3_000).await;
+        Ok(Some(Rest::Copy(copy)))
+    }
+
+    /// Checks that the machines that take writes still do when a host is lost.
+    pub async fn survive_a_loss(&self) -> Result<()> {
+        let listed = self.operator.names_at(self.terminal.get()).await?;
+        let names: Vec<Name> = (0..NAMES.len()).filter(|name| listed.contains_key(NAMES[*name])).collect();
+        for name in &names {
+            self.clients.write(*name, "a machine takes no write").await?;
+        }
+        self.hosts.kill(self.terminal.get())?;
+        for name in names {
+            self.clients.write(name, "a machine does not survive the loss of one host").await?;
+        }
+        Ok(())
+    }
+
+    /// Completes an operation, and waits until the cluster is healthy.
+    pub async fn end(&self, rest: Option<Rest>) -> Result<()> {
+        let operator = &self.operator;
+        match rest {
+            Some(Rest::Name(name, call)) => self.find_out(name, call).await?,
+            Some(Rest::Resume(id)) => drop(operator.insist(&format!("cluster resume {id}")).await?),
+            Some(Rest::Retire(host, id, command)) => self.retire(host, id, command).await?,
+            Some(Rest::Copy(copy)) => {
+                self.stage.pause(1_000..3_000).await;
+                self.hosts.kill(copy)?;
+            }
+            Some(Rest::Upgrade(hosts)) => {
+                self.hosts.engine.set(self.hosts.engine.get() + 1);
+                for host in hosts {
+                    operator.until_healthy().await?;
+                    self.hosts.restart(host).await?;
+                }
+            }
+            None => {}
+        }
+        self.clients.check()?;
+        operator.until_healthy().await?;
+        self.names.replace(operator.names().await?);
+        self.ids.replace(self.stage.until("a host is no member", async || operator.ids().await).await?);
+        if self.hosts.requires_access() && self.clients.guest.borrow().is_none() {
+            let name = format!("guest-{}", self.stage.now().as_millis());
+            let created = operator.run(&format!("token create {name} --role write")).await?;
+            let token = created["token"].as_str().context("no token")?.to_owned();
+            self.clients.guest.replace(Some(Rc::new(Guest { name, token, revoked: Cell::default() })));
+        }
+        Ok(())
+    }
+
+    /// Records the outcome of a change whose command has failed. It has some seconds in a healthy cluster to take effect.
+    async fn find_out(&self, name: Name, call: Call) -> Result<()> {
+        self.operator.until_healthy().await?;
+        self.stage.pause(10_000..10_001).await;
+        let group = self.operator.names().await?.get(NAMES[name]).copied();
+        let has_changed = group != self.names.borrow().get(NAMES[name]).copied();
+        self.clients.end(call, has_changed.then(Content::default));
+        if has_changed && group.is_some() {
+            // The command may have ended before the machine had its module.
+            self.operator.insist(&format!("module activate kv.wasm --machine {}", NAMES[name])).await?;
+        }
+        Ok(())
+    }
+
+    async fn retire(&self, host: u8, id: u64, command: &str) -> Result<()> {
+        if command == "remove" {
+            self.hosts.allow_to_end(host);
+            self.hosts.members.borrow_mut().retain(|member| *member != host);
+        }
+        let retire = async || {
+            let is_listed = self.operator.listed().await?.values().any(|listed| *listed == id);
+            if is_listed { self.operator.run(&format!("cluster {command} {id}")).await.map(drop) } else { Ok(()) }
+        };
+        self.stage.until("a host cannot be retired", retire).await?;
+        if command == "remove" { self.hosts.kill(host) } else { Ok(()) }
+    }
+}

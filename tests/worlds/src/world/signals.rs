@@ -1,0 +1,124 @@
+//! Alarms, a subscription and a webhook. A client sets alarms, each of which emits an event with its name as the topic. At the end,
+//! each acknowledged alarm has fired once, and the subscriber and the webhook's endpoint have got the same events.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeSet,
+    rc::Rc,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::Value;
+use telegraft_client::{Client, Topics};
+use telegraft_proto::beacon::{Done, Emit, Script, SetAlarm, Step, step::Action};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
+    net::{TcpListener, TcpStream},
+    task::spawn_local,
+};
+
+use super::{
+    clients::connect,
+    hosts::{ADMIN_TOKEN, Hosts},
+    operator::Operator,
+    stage::Stage,
+};
+
+const MACHINE: &str = "signals";
+const ENDPOINT: &str = "127.0.2.1:80";
+/// The beginning of each alarm's name.
+const PREFIX: &str = "alarm/";
+
+pub struct Signals {
+    stage: Rc<Stage>,
+    acknowledged: RefCell<BTreeSet<String>>,
+    /// The position and the topic of each event that the subscriber has got.
+    subscribed: RefCell<Vec<(String, String)>>,
+    /// The same for the endpoint, which may get an event again.
+    posted: RefCell<BTreeSet<(String, String)>>,
+    is_over: Cell<bool>,
+}
+
+fn script(action: Action) -> Script {
+    Script { steps: vec![Step { action: Some(action), repeats: 0 }] }
+}
+
+impl Signals {
+    /// Creates the machine and its webhook, and starts the client, the subscriber and the endpoint.
+    pub async fn start(stage: &Rc<Stage>, hosts: &Hosts, operator: &Operator) -> Result<Rc<Self>> {
+        operator.at(1, &format!("machine create {MACHINE} --module beacon.wasm")).await?;
+        operator.at(1, &format!("webhook create hook http://{ENDPOINT} --machine {MACHINE} --prefix {PREFIX}")).await?;
+        let (acknowledged, subscribed, posted, is_over) = Default::default();
+        let signals = Rc::new(Self { stage: stage.clone(), acknowledged, subscribed, posted, is_over });
+        let client = connect(stage, &hosts.members(), ADMIN_TOKEN)?.machine(MACHINE);
+        stage.spawn(signals.clone().subscribe(client.with_timeout(Duration::from_secs(600))));
+        stage.spawn(signals.clone().set_alarms(client));
+        let (endpoint, listener) = (signals.clone(), TcpListener::bind(ENDPOINT).await?);
+        stage.spawn(async move {
+            loop {
+                spawn_local(endpoint.clone().answer(listener.accept().await?.0));
+            }
+        });
+        Ok(signals)
+    }
+
+    async fn set_alarms(self: Rc<Self>, client: Client) -> Result<()> {
+        for number in (1..).take_while(|_| !self.is_over.get()) {
+            let (name, in_us) = (format!("{PREFIX}{number}"), self.stage.draw(|rng| rng.u64(1..2_000_000)));
+            let then = Some(script(Action::Emit(Emit { topic: name.clone(), ..Emit::default() })));
+            let set = script(Action::SetAlarm(SetAlarm { name: name.clone(), at_us: 0, in_us, then }));
+            if client.write::<Done>("beacon.v1.Beacon/Run", &set).await.is_ok() {
+                self.acknowledged.borrow_mut().insert(name);
+            }
+            self.stage.pause(0..1_500).await;
+        }
+        Ok(())
+    }
+
+    async fn subscribe(self: Rc<Self>, client: Client) -> Result<()> {
+        let topics = Topics { prefixes: vec![PREFIX.to_owned()], ..Topics::default() };
+        let mut events = client.watch(topics, "0").await.context("no subscription begins")?;
+        loop {
+            let event = events.next().await.context("a subscription has ended")?;
+            let mut subscribed = self.subscribed.borrow_mut();
+            ensure!(subscribed.iter().all(|(_, topic)| *topic != event.topic), "{} has come twice", event.topic);
+            subscribed.push((event.position, event.topic));
+        }
+    }
+
+    /// Answers one request of the webhook. Sometimes the answer is lost.
+    async fn answer(self: Rc<Self>, socket: TcpStream) -> Result<()> {
+        let (mut socket, mut line, mut body) = (BufReader::new(socket), String::new(), Vec::new());
+        while socket.read_line(&mut line).await? > "\r\n".len() {
+            if let Some(bytes) = std::mem::take(&mut line).to_lowercase().strip_prefix("content-length:") {
+                body.resize(bytes.trim().parse()?, 0);
+            }
+        }
+        socket.read_exact(&mut body).await?;
+        for event in serde_json::from_slice::<Value>(&body)?["events"].as_array().context("no events")? {
+            let text = |key: &str| event[key].as_str().unwrap_or_default().to_owned();
+            self.posted.borrow_mut().insert((text("position"), text("topic")));
+        }
+        if !self.stage.one_in(10) {
+            socket.write_all(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n").await?;
+        }
+        Ok(())
+    }
+
+    /// Sets no further alarms, and waits for the events of all.
+    pub async fn finish(&self) -> Result<()> {
+        self.is_over.set(true);
+        let has_all = async || {
+            let (subscribed, posted) = (self.subscribed.borrow(), self.posted.borrow());
+            let has_come = |name: &&String| subscribed.iter().any(|(_, topic)| topic == *name);
+            let missing = self.acknowledged.borrow().iter().find(|name| !has_come(name)).cloned();
+            ensure!(missing.is_none(), "the subscriber lacks {}", missing.unwrap_or_default());
+            let subscribed: BTreeSet<_> = subscribed.iter().cloned().collect();
+            let different: Vec<_> = subscribed.symmetric_difference(&posted).collect();
+            ensure!(different.is_empty(), "only the subscriber or only the endpoint has {different:?}");
+            Ok(())
+        };
+        self.stage.until("events are missing", has_all).await
+    }
+}
