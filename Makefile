@@ -132,6 +132,20 @@ sim: setup announce ## Run whole nodes through simulated faults: make sim SEEDS=
 	@$(CARGO) build --release --workspace --bin telegraft-sim
 	@$(SIM) run --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) --machine $(MACHINE) $(if $(CLUSTER),--cluster)
 
+SIM_HOSTS = --bin telegraft --bin sim-hosts --example lockstep_preload --example disk_preload
+
+.PHONY: sim-hosts
+sim-hosts: SEEDS = 20
+sim-hosts: setup announce ## Run clusters of the real program in simulated time: make sim-hosts SEEDS=20 [FIRST=SEED] [ARGS=--help]
+	@$(CARGO) build --release --workspace $(SIM_HOSTS)
+	@$(BIN)/sim-hosts --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) $(ARGS)
+
+.PHONY: sim-hosts-defects
+sim-hosts-defects: setup announce ## Show that sim-hosts finds the known bugs of the release 021b4586, which is built from git once
+	@$(CARGO) build --release --workspace $(SIM_HOSTS)
+	CARGO=$(CARGO) tests/releases/build 021b4586 $(BUILT_RELEASES)/021b4586 $(TARGET_DIR)
+	tests/worlds/defects $(BIN)/sim-hosts $(BUILT_RELEASES)/021b4586/telegraft
+
 .PHONY: sim-replay
 sim-replay: setup announce ## Replay one simulated world and show every event: make sim-replay SEED=7 [KEEP=1,4] [MACHINE=plain] [CLUSTER=1]
 	@test -n "$(SEED)" || { echo "Name the seed: make sim-replay SEED=7" >&2; exit 2; }
@@ -162,7 +176,8 @@ faults: setup announce ## Break the hosts, networks and disks of real clusters u
 # The releases, the oldest first. Each has a folder in tests/releases (docs/operating/releases.md).
 RELEASES := 21d23c1 021b4586
 # PREVIOUS may name a folder with a build of the newest one. Otherwise that is built from git, once.
-BUILT_RELEASE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/telegraft/releases/$(lastword $(RELEASES))
+BUILT_RELEASES := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/telegraft/releases
+BUILT_RELEASE := $(BUILT_RELEASES)/$(lastword $(RELEASES))
 
 .PHONY: upgrade-check
 upgrade-check: setup-node programs ## Upgrade hosts of the previous release under load, then run its clients: make upgrade-check [PREVIOUS=DIR] [ARGS=--help]

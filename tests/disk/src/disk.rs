@@ -82,7 +82,8 @@ impl Disk {
     /// Drops unsynced changes; what remains is durable. The host must not be running.
     pub fn lose_power(&self, loss: Loss, rng: &mut Rng) -> io::Result<()> {
         for (_, path) in self.files()? {
-            self.unsynced(&path.metadata()?)?.lose(&path, loss, rng)?;
+            // What one file loses must not depend on the length of another one, such as RocksDB's own log with its process ids.
+            self.unsynced(&path.metadata()?)?.lose(&path, loss, &mut rng.fork())?;
         }
         Ok(())
     }

@@ -71,6 +71,7 @@ fn settings(stage: &Stage) -> Vec<(&'static str, String)> {
         ("TELEGRAFT_RAFT_READ", one_of(&["read-index", "lease"])),
         ("TELEGRAFT_SNAPSHOTS_ENTRIES", one_of(&["30", "100", "100000"])),
         ("TELEGRAFT_SNAPSHOTS_SEND_RATE_MAX", one_of(&["1MiB", "100MiB"])),
+        ("TELEGRAFT_MACHINE_MOVE_RATE_MAX", one_of(&["256KiB", "8MiB"])),
         ("TELEGRAFT_MACHINE_DIGEST_INTERVAL", one_of(&["1s", "10s"])),
         ("TELEGRAFT_MACHINE_OPEN_MAX", one_of(&["3", "1000", "1000"])),
     ]

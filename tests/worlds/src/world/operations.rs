@@ -178,7 +178,7 @@ impl Operations {
 
     /// Checks that the machines that take writes still do when a host is lost.
     pub async fn survive_a_loss(&self) -> Result<()> {
-        let listed = self.operator.names_at(self.terminal.get()).await?;
+        let listed = self.operator.names().await?;
         let names: Vec<Name> = (0..NAMES.len()).filter(|name| listed.contains_key(NAMES[*name])).collect();
         for name in &names {
             self.clients.write(*name, "a machine takes no write").await?;

@@ -107,13 +107,16 @@ impl Operator {
         self.hosts.members().into_iter().map(with_id).collect()
     }
 
-    /// The machines, each with the number of its Raft group.
+    /// The machines, each with the number of its Raft group, once all members list the same.
     pub async fn names(&self) -> Result<BTreeMap<String, u64>> {
-        by_name(&self.insist("machine list").await?["machines"], "name", "group")
-    }
-
-    /// The same, as one host knows them.
-    pub async fn names_at(&self, host: u8) -> Result<BTreeMap<String, u64>> {
-        by_name(&self.at(host, "machine list").await?["machines"], "name", "group")
+        let agreed = async || {
+            let mut lists = Vec::new();
+            for host in self.hosts.members() {
+                lists.push(by_name(&self.at(host, "machine list").await?["machines"], "name", "group")?);
+            }
+            ensure!(lists.windows(2).all(|pair| pair[0] == pair[1]), "{lists:?}");
+            lists.pop().context("there are no hosts")
+        };
+        self.stage.until("the hosts list different machines", agreed).await
     }
 }

@@ -1,0 +1,21 @@
+//! A seed decides everything that happens in a world.
+
+use std::process::Command;
+
+/// The lines with the digests of two worlds, in which hosts lose their power and are replaced or upgraded.
+fn digests() -> Vec<String> {
+    let mut simulator = Command::new(env!("CARGO_BIN_EXE_sim-hosts"));
+    simulator.args(["--seeds=2", "--first=1", "--jobs=1", "--episodes=3", "--faults=power,split"]);
+    let ran = simulator.arg("--operations=rename,replace,upgrade").output().unwrap();
+    let printed = String::from_utf8_lossy(&ran.stdout);
+    assert!(ran.status.success(), "{printed}{}", String::from_utf8_lossy(&ran.stderr));
+    printed.lines().filter_map(|line| Some(line.split_once(": digest ")?.1.to_owned())).collect()
+}
+
+#[test]
+fn the_same_seed_gives_the_same_turns_and_another_one_gives_others() {
+    let (first, again) = (digests(), digests());
+    assert_eq!(first, again);
+    assert_eq!(first.len(), 2);
+    assert_ne!(first[0], first[1]);
+}
