@@ -3,7 +3,7 @@
 //! bytes, waits and TCP sockets. A thread runs until it waits, and the [`Schedule`], which all processes share through a mapped
 //! file, then chooses the next one. When none can run, the clock jumps to the next deadline.
 //!
-//! docs/internals/simulator.md says what is modeled, and what is not.
+//! docs/internals/whole-hosts.md says what is modeled, and what is not.
 
 #![forbid(unsafe_code)]
 

@@ -80,7 +80,7 @@ impl Campaign<'_> {
     /// Has a world without operations compile the modules, so that the others need not.
     fn compile(&self) -> Result<()> {
         let folder = self.folder.join("first");
-        let (_, failure) = self.world(&Plan { episodes: 0, ..self.plan.clone() }, 0, &folder)?;
+        let (_, failure) = self.world(&Plan { episodes: 0, hosts: Some(3), ..self.plan.clone() }, 0, &folder)?;
         ensure!(failure.is_none(), "a world without faults has failed: {}", failure.unwrap_or_default());
         Ok(fs::rename(folder.join("host-1/data").join(COMPILED), self.folder.join(COMPILED))?)
     }

@@ -21,6 +21,9 @@ pub struct Plan {
     /// Worlds to run at a time [default: one for each core]
     #[arg(long, value_name = "N")]
     pub jobs: Option<usize>,
+    /// Hosts with which each world begins [default: 3 or 5]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(3..=9))]
+    pub hosts: Option<u8>,
     /// Operations in each world
     #[arg(long, value_name = "N", default_value_t = 4)]
     pub episodes: u32,
@@ -102,6 +105,7 @@ impl Plan {
     /// The arguments that, with a seed and a program, decide what happens in a world.
     pub fn arguments(&self) -> Vec<String> {
         let mut arguments = vec![format!("--episodes={}", self.episodes)];
+        arguments.extend(self.hosts.map(|hosts| format!("--hosts={hosts}")));
         arguments.extend(self.operations.iter().map(|operation| format!("--operations={}", name(operation))));
         arguments.extend(self.faults.iter().map(|fault| format!("--faults={}", name(fault))));
         arguments

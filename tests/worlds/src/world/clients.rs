@@ -185,12 +185,12 @@ impl Clients {
     }
 
     /// Ends the calls, and checks that each member's client reads its own write from each of these machines.
-    pub async fn finish(&self, machines: &BTreeMap<String, u64>) -> Result<()> {
+    pub async fn finish(&self, machines: &[Name]) -> Result<()> {
         self.is_over.set(true);
         let members = self.hosts.members();
         let lasting = self.lasting.borrow().clone();
         for (number, clients) in lasting.iter().filter(|(number, _)| members.contains(number)) {
-            for (name, client) in clients.iter().enumerate().filter(|(name, _)| machines.contains_key(NAMES[*name])) {
+            for (name, client) in clients.iter().enumerate().filter(|(name, _)| machines.contains(name)) {
                 let write = async || Ok(self.call(*number, client, name, true, false).await??);
                 let written = self.stage.until("a running client cannot write", write).await?;
                 let read = self.stage.until("a running client cannot read", async || Ok(get(client).await?)).await?;

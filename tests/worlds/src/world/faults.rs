@@ -18,14 +18,13 @@ impl Faults {
         Self { stage: stage.clone(), hosts: hosts.clone() }
     }
 
-    /// Begins a fault, at once or at some moment of the operation.
-    pub async fn begin(&self, fault: Fault) -> Result<()> {
+    /// Begins a fault, at once or at some moment of the operation. It takes the first of the members.
+    pub async fn begin(&self, fault: Fault, members: &[u8]) -> Result<()> {
         if self.stage.one_in(2) {
             self.stage.pause(900..1_200).await;
         }
-        let (hosts, mut members) = (&self.hosts, self.hosts.members());
-        self.stage.draw(|rng| rng.shuffle(&mut members));
-        let (victim, minority) = (members[0], self.stage.draw(|rng| rng.usize(1..=members.len() / 2)));
+        let (hosts, victim) = (&self.hosts, members[0]);
+        let minority = if self.stage.one_in(4) { 1 } else { members.len() / 2 };
         let (few, many) = members.split_at(if fault == Fault::Split { minority } else { 1 });
         self.stage.note(format_args!("FAULT: {fault:?}, for the hosts {few:?}"));
         let outward = few.iter().flat_map(|one| many.iter().map(move |other| (*one, *other)));

@@ -93,10 +93,10 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 }
 
 impl Hosts {
-    /// Starts three or five hosts, which belong to no cluster yet.
-    pub async fn start(stage: &Rc<Stage>, program: PathBuf) -> Result<Rc<Self>> {
+    /// Starts the first hosts, which belong to no cluster yet.
+    pub async fn start(stage: &Rc<Stage>, program: PathBuf, size: Option<u8>) -> Result<Rc<Self>> {
         fs::write("admin.token", ADMIN_TOKEN)?;
-        let (wires, settings, size) = (Wires::new(stage), settings(stage), stage.pick(&[3, 3, 5]));
+        let (wires, settings, size) = (Wires::new(stage), settings(stage), size.unwrap_or(stage.pick(&[3, 5])));
         stage.note(format_args!("{size} hosts with {settings:?}"));
         let (all, members, engine) = Default::default();
         let hosts = Rc::new(Self { stage: stage.clone(), wires, program, settings, all, members, engine });
@@ -128,12 +128,24 @@ impl Hosts {
 
     /// Gives a host that does not run a new disk.
     pub fn wipe(&self, host: u8) -> Result<()> {
-        let (data, compiled) = (data(host), Path::new("..").join(COMPILED));
-        if data.exists() {
-            fs::remove_dir_all(&data)?;
+        if data(host).exists() {
+            fs::remove_dir_all(data(host))?;
         }
-        fs::create_dir_all(&data)?;
-        if compiled.exists() { copy(&compiled, &data.join(COMPILED)) } else { Ok(()) }
+        Ok(fs::create_dir_all(data(host))?)
+    }
+
+    /// Gives all hosts the campaign's compiled modules, because compiling takes more real time than the rest of a world. A host
+    /// removes those that it does not need yet when it starts.
+    pub fn supply_modules(&self) -> Result<()> {
+        for file in fs::read_dir(Path::new("..").join(COMPILED)).into_iter().flatten() {
+            let file = file?;
+            for cache in self.all.borrow().keys().map(|host| data(*host).join(COMPILED)) {
+                if cache.exists() && !cache.join(file.file_name()).exists() {
+                    fs::copy(file.path(), cache.join(file.file_name()))?;
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Starts a copy of a host's disk on another computer.
@@ -214,6 +226,7 @@ impl Hosts {
     async fn watch(self: Rc<Self>) -> Result<()> {
         loop {
             self.stage.pause(100..200).await;
+            self.supply_modules()?;
             for (number, host) in self.all.borrow_mut().iter_mut() {
                 if let Some(status) = host.process.as_mut().map(Child::try_wait).transpose()?.flatten() {
                     let output = fs::read_to_string(format!("host-{number}/host.log"))?;

@@ -10,8 +10,10 @@
 //! | `names.rs` | what calls by a machine's name may return |
 //! | `clients.rs` | the calls, and their history |
 //! | `signals.rs` | alarms, a subscription and a webhook |
+//! | `cast.rs` | the hosts and the machine of an episode |
 //! | `faults.rs`, `operations.rs` | the two halves of an episode |
 
+mod cast;
 mod clients;
 mod faults;
 mod hosts;
@@ -51,7 +53,7 @@ pub fn run(plan: &Plan) -> Result<()> {
 async fn play(plan: &Plan, stage: Rc<Stage>) -> Result<()> {
     fs::write("kv.wasm", telegraft_modules::KV)?;
     fs::write("beacon.wasm", telegraft_modules::BEACON)?;
-    let hosts = Hosts::start(&stage, plan.program()?).await?;
+    let hosts = Hosts::start(&stage, plan.program()?, plan.hosts).await?;
     let operator = Operator::new(&stage, &hosts, plan.program()?);
     operator.create_cluster().await.context("creating the cluster")?;
     let clients = Clients::new(&stage, &hosts);
@@ -63,10 +65,11 @@ async fn play(plan: &Plan, stage: Rc<Stage>) -> Result<()> {
         let episode = format!("{} with the fault {}", name(&operation), name(&fault));
         stage.note(format_args!("EPISODE: {episode}"));
         let played = async {
-            let (began, rest) = tokio::join!(faults.begin(fault), operations.begin(operation));
+            let cast = operations.cast();
+            let (began, rest) = tokio::join!(faults.begin(fault, &cast.victims), operations.begin(operation, &cast));
             let rest = began.and(rest)?;
             if fault == Fault::Afterward && rest.is_none() {
-                operations.survive_a_loss().await?;
+                operations.survive_a_loss(cast.terminal).await?;
             }
             stage.pause(500..2_000).await;
             faults.end()?;
@@ -74,7 +77,7 @@ async fn play(plan: &Plan, stage: Rc<Stage>) -> Result<()> {
         };
         played.await.context(episode)?;
     }
-    clients.finish(&operator.names().await?).await?;
+    clients.finish(&operations.existing()).await?;
     signals.finish().await?;
     operator.until_healthy().await?;
     hosts.check_output()

@@ -8,10 +8,12 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
+use serde_json::Value;
 use telegraft_proto::kv::{PutReply, PutRequest};
 use telegraft_sim::linearizability::Call;
 
 use super::{
+    cast::Cast,
     clients::{Clients, Guest, OPERATOR, connect},
     hosts::{ADMIN_TOKEN, Hosts, REVOCATION_TIME},
     names::{Content, NAMES, Name, Op},
@@ -43,7 +45,7 @@ pub struct Operations {
     operator: Operator,
     clients: Rc<Clients>,
     /// The machines and the hosts' ids before the episode.
-    names: RefCell<BTreeMap<String, u64>>,
+    machines: RefCell<Vec<Value>>,
     ids: RefCell<BTreeMap<u8, u64>>,
     /// The host at which the episode's command runs.
     terminal: Cell<u8>,
@@ -76,9 +78,9 @@ impl Operations {
         stage.pause(500..501).await;
         operator.run(&format!("backup --machine {} backup.tar", NAMES[0])).await?;
         hosts.members().into_iter().map(Some).chain([None]).try_for_each(|host| clients.start(host))?;
-        let (names, ids, terminal) = Default::default();
+        let (machines, ids, terminal) = Default::default();
         let (stage, hosts, operator, clients) = (stage.clone(), hosts.clone(), operator.clone(), clients.clone());
-        let operations = Self { stage, hosts, operator, clients, names, ids, terminal, backup };
+        let operations = Self { stage, hosts, operator, clients, machines, ids, terminal, backup };
         operations.end(None).await?;
         Ok(operations)
     }
@@ -87,18 +89,36 @@ impl Operations {
         self.operator.at(self.terminal.get(), line).await.is_ok()
     }
 
+    /// One field of a machine in the list; null if there is no such machine.
+    fn listed(&self, name: Name, field: &str) -> Value {
+        let machines = self.machines.borrow();
+        machines.iter().find(|machine| machine["name"] == NAMES[name]).map_or(Value::Null, |found| found[field].clone())
+    }
+
     fn exists(&self, name: Name) -> bool {
-        self.names.borrow().contains_key(NAMES[name])
+        !self.listed(name, "group").is_null()
+    }
+
+    /// The names that have a machine.
+    pub fn existing(&self) -> Vec<Name> {
+        (0..NAMES.len()).filter(|name| self.exists(*name)).collect()
+    }
+
+    /// Draws the cast of the next episode.
+    pub fn cast(&self) -> Cast {
+        let votes = |host, name| {
+            self.listed(name, "voters")
+                .as_array()
+                .is_some_and(|voters| voters.contains(&self.ids.borrow()[&host].into()))
+        };
+        Cast::draw(&self.stage, self.hosts.members(), votes)
     }
 
     /// Begins an operation, after the second in which a fault may begin.
-    pub async fn begin(&self, operation: Operation) -> Result<Option<Rest>> {
+    pub async fn begin(&self, operation: Operation, cast: &Cast) -> Result<Option<Rest>> {
         self.stage.pause(1_000..1_001).await;
-        let mut members = self.hosts.members();
-        self.stage.draw(|rng| rng.shuffle(&mut members));
-        let (other, id) = (members[1], self.ids.borrow()[&members[1]]);
-        self.terminal.set(members[0]);
-        let name = self.stage.draw(|rng| rng.usize(..NAMES.len()));
+        let (name, other, id) = (cast.name, cast.subject, self.ids.borrow()[&cast.subject]);
+        self.terminal.set(cast.terminal);
         let replace = |name| if self.exists(name) { " --replace --yes" } else { "" };
         let (op, line) = match operation {
             Operation::CreateOrDrop | Operation::Rename if !self.exists(name) => {
@@ -125,7 +145,7 @@ impl Operations {
             Operation::Resize => return self.resize(other, id).await,
             Operation::Replace => return self.replace(other, id).await,
             Operation::Clone => return self.start_copy(other).await,
-            Operation::Upgrade => return Ok(Some(Rest::Upgrade(members))),
+            Operation::Upgrade => return Ok(Some(Rest::Upgrade(cast.victims.clone()))),
         };
         let call = self.clients.begin(OPERATOR, op);
         if !self.run(&line).await {
@@ -177,13 +197,13 @@ impl Operations {
     }
 
     /// Checks that the machines that take writes still do when a host is lost.
-    pub async fn survive_a_loss(&self) -> Result<()> {
-        let listed = self.operator.names().await?;
-        let names: Vec<Name> = (0..NAMES.len()).filter(|name| listed.contains_key(NAMES[*name])).collect();
+    pub async fn survive_a_loss(&self, lost: u8) -> Result<()> {
+        self.machines.replace(self.operator.machines().await?);
+        let names = self.existing();
         for name in &names {
             self.clients.write(*name, "a machine takes no write").await?;
         }
-        self.hosts.kill(self.terminal.get())?;
+        self.hosts.kill(lost)?;
         for name in names {
             self.clients.write(name, "a machine does not survive the loss of one host").await?;
         }
@@ -212,7 +232,7 @@ impl Operations {
         }
         self.clients.check()?;
         operator.until_healthy().await?;
-        self.names.replace(operator.names().await?);
+        self.machines.replace(operator.machines().await?);
         self.ids.replace(self.stage.until("a host is no member", async || operator.ids().await).await?);
         if self.hosts.requires_access() && self.clients.guest.borrow().is_none() {
             let name = format!("guest-{}", self.stage.now().as_millis());
@@ -227,10 +247,11 @@ impl Operations {
     async fn find_out(&self, name: Name, call: Call) -> Result<()> {
         self.operator.until_healthy().await?;
         self.stage.pause(10_000..10_001).await;
-        let group = self.operator.names().await?.get(NAMES[name]).copied();
-        let has_changed = group != self.names.borrow().get(NAMES[name]).copied();
+        let before = self.listed(name, "group");
+        self.machines.replace(self.operator.machines().await?);
+        let has_changed = self.listed(name, "group") != before;
         self.clients.end(call, has_changed.then(Content::default));
-        if has_changed && group.is_some() {
+        if has_changed && self.exists(name) {
             // The command may have ended before the machine had its module.
             self.operator.insist(&format!("module activate kv.wasm --machine {}", NAMES[name])).await?;
         }

@@ -49,6 +49,7 @@ impl Operator {
     /// Runs `telegraft --json` with a line of arguments at one host, and returns the last document that it prints.
     pub async fn at(&self, host: u8, line: &str) -> Result<Value> {
         self.stage.note(format_args!("$ telegraft {line} --host {}", address(host)));
+        self.hosts.supply_modules()?;
         let (output, errors) = (tempfile::tempfile_in(".")?, tempfile::tempfile_in(".")?);
         let mut command = Command::new(&self.program);
         command.args(["--json", "--host", &address(host)]).args(line.split(' ')).env("TELEGRAFT_TOKEN", ADMIN_TOKEN);
@@ -107,15 +108,16 @@ impl Operator {
         self.hosts.members().into_iter().map(with_id).collect()
     }
 
-    /// The machines, each with the number of its Raft group, once all members list the same.
-    pub async fn names(&self) -> Result<BTreeMap<String, u64>> {
+    /// The list of machines, once all members have the same names for the same Raft groups.
+    pub async fn machines(&self) -> Result<Vec<Value>> {
         let agreed = async || {
-            let mut lists = Vec::new();
+            let (mut lists, mut last) = (Vec::new(), Value::Null);
             for host in self.hosts.members() {
-                lists.push(by_name(&self.at(host, "machine list").await?["machines"], "name", "group")?);
+                last = self.at(host, "machine list").await?["machines"].take();
+                lists.push(by_name(&last, "name", "group")?);
             }
             ensure!(lists.windows(2).all(|pair| pair[0] == pair[1]), "{lists:?}");
-            lists.pop().context("there are no hosts")
+            last.as_array().cloned().context("there are no hosts")
         };
         self.stage.until("the hosts list different machines", agreed).await
     }
