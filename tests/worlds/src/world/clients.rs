@@ -92,6 +92,14 @@ impl Clients {
         Ok(())
     }
 
+    /// Has every client call a name at once, while some hosts may not know yet that it has changed.
+    pub fn rush(self: &Rc<Self>, name: Name) {
+        for (number, clients) in self.lasting.borrow().clone() {
+            let (this, writes) = (self.clone(), self.stage.one_in(2));
+            self.stage.spawn(async move { this.call(number, &clients[name], name, writes, false).await.map(drop) });
+        }
+    }
+
     fn now_us(&self) -> u64 {
         u64::try_from(self.stage.now().as_micros()).unwrap_or(u64::MAX)
     }

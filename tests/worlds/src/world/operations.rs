@@ -152,6 +152,7 @@ impl Operations {
             return Ok(Some(Rest::Name(name, call)));
         }
         self.clients.end(call, Some(Content::default()));
+        self.clients.rush(name);
         Ok(None)
     }
 
