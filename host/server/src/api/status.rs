@@ -189,6 +189,17 @@ mod tests {
     }
 
     #[test]
+    fn a_refusal_of_this_host_is_one_that_its_client_retries() {
+        for cause in [Cause::NoMember, Cause::WrongCluster] {
+            let refusal = refusals::for_client(&Status::from(Refusal::new(cause, "who?")));
+            assert_eq!((refusal.cause.code(), refusal.applied), (Code::Unavailable, Applied::No));
+        }
+        for cause in [Cause::Denied, Cause::Rejected(Code::PermissionDenied)] {
+            assert_eq!(refusals::for_client(&Status::from(Refusal::new(cause.clone(), "no"))).cause, cause);
+        }
+    }
+
+    #[test]
     fn what_the_transport_says_is_no_hosts_word() {
         let broken = Status::unavailable("connection reset");
         assert_eq!(refusals::said_by_host(&broken), None);

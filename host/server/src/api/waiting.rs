@@ -144,12 +144,12 @@ impl Waiting {
         let (stop_peers, peers_stopped) = watch::channel(());
         let refusing = service.clone();
         let guard = axum::middleware::from_fn_with_state(authenticator, guard::without_cluster);
-        let router = Routes::new(ClusterServer::new(service.clone())).into_axum_router().layer(guard).fallback_service(
-            tower::service_fn(move |_: axum::extract::Request| {
-                let answer = Status::from(refusing.refusal()).into_http::<Body>();
-                async move { Ok::<_, Infallible>(answer) }
-            }),
-        );
+        let refuse = tower::service_fn(move |_: axum::extract::Request| {
+            let answer = Status::from(refusing.refusal()).into_http::<Body>();
+            async move { Ok::<_, Infallible>(answer) }
+        });
+        let router = Routes::new(ClusterServer::new(service.clone())).into_axum_router().layer(guard);
+        let router = router.fallback_service(refuse.clone());
         let told = service.clone();
         let health = Router::new().route("/livez", get(async || "ok\n")).route(
             "/readyz",
@@ -161,7 +161,9 @@ impl Waiting {
         let clients = Incoming::new(client, ports.client.clone(), listen::FIRST_BYTE);
         let monitoring = Incoming::new(http, ports.http.clone(), listen::BETWEEN_REQUESTS);
         let others = Incoming::new(peer, ports.peer.clone(), listen::FIRST_BYTE);
-        let for_peers = Routes::new(PeerServer::new(service)).prepare();
+        // Other hosts relay their clients' calls to this address if a member has had it.
+        let for_peers = Routes::new(PeerServer::new(service)).into_axum_router().fallback_service(refuse);
+        let for_peers = Routes::from(for_peers).prepare();
         let tasks = vec![
             tokio::spawn(listen::serve_clients(
                 clients,

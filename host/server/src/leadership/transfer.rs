@@ -146,8 +146,8 @@ impl Transfers {
                 let done = Transferred { leader: leader_id, term, previous: previous_leader_id };
                 (!not_leader).then_some(Ok(done))
             }
-            // The leader's own refusal is passed to the client unchanged.
-            Ok(Err(status)) => match refusals::said_by_host(&status) {
+            // The leader's refusal of the transfer is passed to the client unchanged.
+            Ok(Err(status)) => match refusals::of_this_host(&status).or_else(|| refusals::said_by_host(&status)) {
                 Some(refusal) => Some(Err(refusal)),
                 None => self.seen(asked, to).map(Ok),
             },

@@ -64,7 +64,7 @@ async fn ask(
             Some(Ok((index, payload)))
         }
         Err(status) => {
-            let refusal = refusals::said_by_host(&status)?;
+            let refusal = refusals::of_this_host(&status).or_else(|| refusals::said_by_host(&status))?;
             let may_pass = refusal.cause == Cause::Halted || refusal.cause.code() == Code::Unavailable;
             (!may_pass).then_some(Err(refusal))
         }

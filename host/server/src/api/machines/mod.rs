@@ -52,7 +52,10 @@ use crate::{
     replica::Replica,
     routing::writes::Writes,
     snapshots::take,
-    transport::peers::identity::{introduced, is_introduced},
+    transport::peers::{
+        identity::{introduced, is_introduced},
+        refusals,
+    },
 };
 
 /// Interval at which a host checks whether a machine that was just created runs on it.
@@ -206,7 +209,8 @@ impl MachinesApi for MachinesService {
             let mut request =
                 introduced(&self.machines.shared().host, v1::CreateMachine { name, replicas, from }, timeout);
             who.forward(request.metadata_mut());
-            let created = MachinesClient::new(peer.channel.clone()).create(request).await?;
+            let created = MachinesClient::new(peer.channel.clone()).create(request).await;
+            let created = created.map_err(|status| refusals::of_this_host(&status).map_or(status, Status::from))?;
             self.until_known(created.get_ref().group, timeout).await;
             return Ok(created);
         }

@@ -96,7 +96,7 @@ impl Template {
     ) -> Result<(), Refusal> {
         if let Some(peer) = machines.elsewhere(name, false) {
             let applied = self.apply_elsewhere(&machines.shared().host, peer.channel.clone(), name, timeout).await;
-            return applied.map_err(|status| refusals::of_status(&status));
+            return applied.map_err(|status| refusals::for_client(&status));
         }
         let calls = Calls(machines.named(name).await?);
         // The first activation sets the limits too, but a large module needs them before that.

@@ -5,7 +5,7 @@ use std::{error::Error, sync::Arc};
 
 use axum::{body::Body, extract::Request, response::Response};
 use futures::future::poll_fn;
-use http::HeaderValue;
+use http::{HeaderMap, HeaderValue};
 use telegraft_ports::Root;
 use telegraft_proto::MACHINE_METADATA;
 use tonic::{ConnectError, Status, TimeoutExpired, metadata::MetadataMap};
@@ -32,6 +32,7 @@ use crate::{
         peers::{
             dial::Callee,
             identity::{add_identity, is_introduced, relay_channel},
+            refusals,
         },
     },
 };
@@ -144,7 +145,15 @@ pub async fn send(request: Request, peer: &PeerState, host: &HostState) -> Respo
         Ok(()) => channel.call(request).await,
         Err(error) => Err(error),
     };
-    answer.map_or_else(|error| Status::from(lost(error)).into_http(), |answer| answer.map(Body::new))
+    match answer.map_err(lost).and_then(|answer| check_accepted(answer.headers()).map(|()| answer)) {
+        Ok(answer) => answer.map(Body::new),
+        Err(refusal) => Status::from(refusal).into_http(),
+    }
+}
+
+/// Fails if the head of an answer says that the other host refuses this one, and not the client's call.
+fn check_accepted(head: &HeaderMap) -> Result<(), Refusal> {
+    Status::from_header_map(head).as_ref().and_then(refusals::of_this_host).map_or(Ok(()), Err)
 }
 
 fn unreachable(applied: Applied) -> Refusal {

@@ -27,6 +27,21 @@ pub fn said_by_host(status: &Status) -> Option<Refusal> {
     refusal.cause.reason().is_some().then_some(refusal)
 }
 
+/// What a client gets instead of another host's refusal of this host, as when one of the two was just removed or replaced. It
+/// is no fault of the client, which can ask another host. Returns `None` for all other statuses.
+pub fn of_this_host(status: &Status) -> Option<Refusal> {
+    let refusal = (status.code() == Code::PermissionDenied).then(|| of_status(status))?;
+    matches!(refusal.cause, Cause::NoMember | Cause::WrongCluster).then(|| {
+        let message = format!("the host that has this machine refuses this one; ask another host. {}", refusal.message);
+        Refusal::new(Cause::ShutOut, message)
+    })
+}
+
+/// Decodes the status of a call that this host has made for a client.
+pub fn for_client(status: &Status) -> Refusal {
+    of_this_host(status).unwrap_or_else(|| of_status(status))
+}
+
 fn read(code: Code, message: String, details: &[u8]) -> Refusal {
     let info = pb::Status::decode(details).ok().and_then(|status| status.get_details_error_info());
     let Some(info) = info.filter(|info| info.domain == DOMAIN) else {
