@@ -232,6 +232,7 @@ impl Host {
         let directory = directory.writes.clone();
         let hosts = Hosts::new(host.clone(), directory.clone());
         spawn_task("machines", faults.clone(), follow::follow_directory(machines.clone()));
+        spawn_task("confirmations", faults.clone(), machines.clone().confirm_directory());
         spawn_task("leaders", faults.clone(), balance::spread(machines.clone()));
         spawn_task("snapshots", faults.clone(), take::keep_logs_short(machines.clone()));
         spawn_task("damaged table", faults.clone(), machines.clone().check_logs_after_damage());
@@ -255,7 +256,7 @@ impl Host {
             known.await;
         });
         let for_others = ForOthers::default();
-        let guard = Guard::new(authenticator, host.directory.subscribe());
+        let guard = Guard::new(authenticator, &host);
         let services = Services { host, guard, roster, machines, hosts, directory, compiler, for_others, fetches };
         Ok(Self { services, log_thread, faults })
     }

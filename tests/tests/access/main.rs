@@ -2,6 +2,7 @@
 
 mod alarms;
 mod closed;
+mod revocation;
 
 use std::{fs, time::Duration};
 

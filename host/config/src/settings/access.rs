@@ -1,12 +1,12 @@
 //! The settings of access control (docs/operating/access.md), and their rules.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use serde::Serialize;
 use telegraft_directory::{GRANTS_MAX, Grant};
 
 /// Who may call this host, and how callers prove who they are.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct AccessSettings {
     /// Whether a call needs a permission. If not, the host is open: it permits everything to everyone.
     pub required: bool,
@@ -30,6 +30,29 @@ pub struct AccessSettings {
     pub jwt_grants_claim: String,
     /// Names of the claims that modules see.
     pub jwt_claims: Vec<String>,
+    /// The time within which a revocation takes effect on this host. Zero: whenever this host learns of it.
+    #[serde(serialize_with = "super::units::serialize_duration")]
+    pub revocation_time: Duration,
+}
+
+impl Default for AccessSettings {
+    fn default() -> Self {
+        Self {
+            required: false,
+            anonymous: Vec::new(),
+            admin_token_file: PathBuf::new(),
+            admin_certificates: Vec::new(),
+            jwt_keys_file: PathBuf::new(),
+            jwt_issuer: String::new(),
+            jwt_audience: String::new(),
+            jwt_audience_claim: String::new(),
+            jwt_grants: Vec::new(),
+            jwt_grants_claim: String::new(),
+            jwt_claims: Vec::new(),
+            // Several elections fit into the half of it in which a host renews its confirmation.
+            revocation_time: Duration::from_secs(10),
+        }
+    }
 }
 
 impl AccessSettings {

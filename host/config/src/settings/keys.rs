@@ -90,6 +90,7 @@ keys! {
     "access.jwt_grants", access.jwt_grants, texts, "GRANT,…", "Grants of every valid JWT";
     "access.jwt_grants_claim", access.jwt_grants_claim, text, "NAME", "The claim of a JWT that has further grants; empty: none";
     "access.jwt_claims", access.jwt_claims, texts, "NAME,…", "The claims of a JWT that modules see";
+    "access.revocation_time", access.revocation_time, duration, "TIME", "Time within which a revocation takes effect; a host that reaches no majority for so long refuses stored credentials; 0s: no limit";
     "raft.tick", raft.tick, duration, "TIME", "One tick of consensus; the other raft times are multiples of it";
     "raft.heartbeat", raft.heartbeat, duration, "TIME", "Interval of a leader's heartbeats to its followers";
     "raft.election_min", raft.election_min, duration, "TIME", "Shortest time without a leader's message before a follower campaigns";

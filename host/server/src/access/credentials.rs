@@ -25,6 +25,8 @@ use crate::{
 
 /// The proof of an identity that comes from a client certificate.
 pub const CERTIFICATE_PROOF: &str = "certificate";
+/// The proof of an identity that comes from a token in the directory.
+pub const TOKEN_PROOF: &str = "token";
 /// The beginning of every token that a cluster creates, by which people and scanners for secrets recognize it.
 const TOKEN_PREFIX: &str = "tgt_";
 /// Minimum length of the admin token, in bytes. Nothing but its length keeps it from being guessed.
@@ -72,9 +74,9 @@ impl Credentials {
         scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
     }
 
-    /// The hash of the token, if it looks like one that a cluster has created.
-    pub fn created_token(&self) -> Option<[u8; 32]> {
-        self.token().filter(|token| token.starts_with(TOKEN_PREFIX)).map(hash)
+    /// Whether there is a token that looks like one that a cluster has created.
+    pub fn has_created_token(&self) -> bool {
+        self.token().is_some_and(|token| token.starts_with(TOKEN_PREFIX))
     }
 }
 
@@ -207,7 +209,7 @@ impl Authenticator {
         }
         if token.starts_with(TOKEN_PREFIX) {
             let record = records.token(&hash).ok_or("the token was revoked, or belongs to another cluster")?;
-            return Ok(Some(identity(&record.name, "token", record.grants.clone(), record.expires_us)));
+            return Ok(Some(identity(&record.name, TOKEN_PROOF, record.grants.clone(), record.expires_us)));
         }
         let Some(keys) = self.jwt_keys.as_ref().filter(|_| token.contains('.')) else { return Ok(None) };
         let identity = keys.current.load().1.identify(token, hash, &self.settings);

@@ -4,15 +4,15 @@ use std::{net::SocketAddr, sync::Arc};
 
 use prost::Message as _;
 use telegraft_config::settings::AccessSettings;
-use telegraft_directory::{Access, BUILT_IN_ROLES, Grant, MAIN_NAME, Permission};
+use telegraft_directory::{ADMIN_ROLE, Access, BUILT_IN_ROLES, Grant, MAIN_NAME, Permission, State};
 use telegraft_ports::cut;
-use telegraft_proto::internal::{Actor, Caller, Identity, caller::Kind};
+use telegraft_proto::internal::{AccessKind, Actor, Caller, Identity, caller::Kind};
 use tonic::{
     Extensions,
     metadata::{MetadataMap, MetadataValue},
 };
 
-use super::credentials::CERTIFICATE_PROOF;
+use super::credentials::{CERTIFICATE_PROOF, TOKEN_PROOF};
 use crate::{
     host::state::HostState,
     refusal::{Cause, Refusal},
@@ -115,6 +115,33 @@ impl Who {
         !settings.required
             || matches!(self, Self::Host)
             || grants.any(|grant| scope.is_within(grant) && records.gives(grant, permission))
+    }
+
+    /// Whether a change of the directory can revoke the caller's identity or its grants. Admins that the settings name do not
+    /// depend on it, so that they can repair a cluster without a majority.
+    pub fn has_stored_credentials(&self, settings: &AccessSettings) -> bool {
+        self.identity().is_some_and(|identity| match proof(identity) {
+            TOKEN_PROOF => true,
+            CERTIFICATE_PROOF => {
+                (settings.required || !identity.grants.is_empty())
+                    && !settings.admin_certificates.iter().any(|admin| admin == principal(identity))
+            }
+            _ => false,
+        })
+    }
+
+    /// Whether the caller's permissions depend on a role that the directory defines.
+    pub fn has_stored_role(&self, settings: &AccessSettings, directory: &State) -> bool {
+        let is_stored = |grant: &String| {
+            let role = Grant::of(grant).role;
+            // A host that is joining has no directory yet.
+            !BUILT_IN_ROLES.iter().any(|(name, _)| *name == role)
+                && (directory.index == 0 || directory.access.get(AccessKind::Role, role).is_some())
+        };
+        settings.required
+            && matches!(self, Self::Client { .. })
+            && self.grants(settings).any(is_stored)
+            && !self.grants(settings).any(|grant| grant == ADMIN_ROLE)
     }
 
     /// Whether the caller has a permission for a machine.

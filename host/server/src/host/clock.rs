@@ -11,6 +11,7 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
+use nix::time::{ClockId, clock_gettime};
 use telegraft_config::settings::format_roughly;
 use telegraft_machine::MachineReader;
 use telegraft_raft::Index;
@@ -22,6 +23,21 @@ const AHEAD_MAX: Duration = Duration::from_secs(60);
 const SET_US_MIN: u64 = 10_000;
 /// Minimum time between two comparisons.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+
+#[cfg(target_os = "linux")]
+const BOOT_CLOCK: ClockId = ClockId::CLOCK_BOOTTIME;
+#[cfg(not(target_os = "linux"))]
+const BOOT_CLOCK: ClockId = ClockId::CLOCK_MONOTONIC;
+
+/// Reads a clock that keeps running while this process is paused and while the computer is suspended, for leases and
+/// revocations. A virtual machine that is frozen together with its clock notices nothing: neither is safe there.
+///
+/// # Errors
+///
+/// Fails if the system has no such clock.
+pub fn since_boot() -> nix::Result<Duration> {
+    clock_gettime(BOOT_CLOCK).map(Duration::from)
+}
 
 /// Microseconds since the Unix epoch that a clock showed, or would have shown, when this process started. It changes only if
 /// the clock is set, so clocks that were read at different times can be compared.

@@ -2,7 +2,7 @@
 //!
 //! | file | owns |
 //! |---|---|
-//! | `state`, `directory` | what all features share; this host's copy of the directory's state |
+//! | `state`, `directory`, `confirmations` | what all features share; this host's copy of the directory's state, and when it was last known to be current |
 //! | `identity`, `folder_lock`, `migration` | the data folder: whose it is, its lock, and its conversion from release 21d23c1 |
 //! | `condition`, `clock`, `space`, `disk` | the condition that hosts tell each other: clocks and disk space; diagnosis of the disk |
 //! | `checks`, `troubles` | whether this host should get requests; its problems, for operators |
@@ -10,6 +10,7 @@
 pub mod checks;
 pub mod clock;
 pub mod condition;
+pub mod confirmations;
 mod directory;
 pub mod disk;
 pub mod folder_lock;

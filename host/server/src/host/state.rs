@@ -19,6 +19,7 @@ use tonic::transport::Channel;
 
 use super::{
     clock::{HostClock, Origin},
+    confirmations::Confirmations,
     directory::DirectoryCopy,
     identity::{Id, Membership},
     space::Space,
@@ -183,6 +184,8 @@ pub struct HostState {
     /// The newest state of the directory that this host has applied. Empty until the host has applied as much as the
     /// hosts that admitted it had.
     pub directory: DirectoryCopy,
+    /// When that state was last known to be current.
+    pub confirmations: Arc<Confirmations>,
     /// The other hosts. Only `transport::peers::roster` changes them.
     pub peers: RwLock<Arc<Peers>>,
     /// The host's ports and their connections.
@@ -230,6 +233,7 @@ impl HostState {
     ) -> Arc<Self> {
         Arc::new(Self {
             own_stretch: AtomicU32::new(1),
+            confirmations: Arc::new(Confirmations::new(settings.access.revocation_time)),
             subscribers: Subscribers::new(&settings),
             moves: Moves::new(settings.machine.move_rate_max),
             settings,

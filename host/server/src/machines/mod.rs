@@ -6,10 +6,11 @@
 //! | `follow`, `elsewhere` | starts and stops as the directory changes; machines that have no replica here |
 //! | `rebuild`, `resume`, `orders`, `engines` | replicas that start again: after damage, by an operator's order, with another engine |
 //! | `directory_data`, `directory_log` | the directory's file and log |
-//! | `withheld`, `frozen` | a directory that is too old, or quarantined |
+//! | `confirm`, `withheld`, `frozen` | a directory that is current, too old, or quarantined |
 //! | `applied_log`, `overview` | a log as it was applied; all machines at a glance |
 
 mod applied_log;
+mod confirm;
 pub mod directory_data;
 pub mod directory_log;
 mod elsewhere;

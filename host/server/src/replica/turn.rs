@@ -21,7 +21,6 @@ use std::{
 };
 
 use crossbeam_channel::Receiver;
-use nix::time::{ClockId, clock_gettime};
 use prost::Message as _;
 use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_node::{Input, Node, NodeFault, Write};
@@ -38,7 +37,7 @@ use super::{
     ticks::Clock,
 };
 use crate::{
-    host::{space::Level, state::HostState},
+    host::{clock::since_boot, space::Level, state::HostState},
     leadership::successor,
     membership::moves::Share,
     process::faults::Fault,
@@ -59,16 +58,8 @@ const TURNS_IN_A_ROW_MAX: u32 = 4;
 /// Interval at which the peers' progress is published.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A clock that keeps running while this process is paused and while the computer is suspended.
-/// Only leases use it. (A virtual machine that is frozen together with its clock notices nothing:
-/// leases are not safe there.)
-#[cfg(target_os = "linux")]
-const LEASE_CLOCK: ClockId = ClockId::CLOCK_BOOTTIME;
-#[cfg(not(target_os = "linux"))]
-const LEASE_CLOCK: ClockId = ClockId::CLOCK_MONOTONIC;
-
 fn lease_clock() -> Result<Duration, Fault> {
-    clock_gettime(LEASE_CLOCK).map(Duration::from).map_err(Fault::Clock)
+    since_boot().map_err(Fault::Clock)
 }
 
 /// Carries out what the node requests: its connections to log, machine and peers.

@@ -250,7 +250,10 @@ async fn carry_out(
     let weight = held.account().weight();
     let (Call::Write(WriteCall { machine, .. }) | Call::Read(ReadCall { machine, .. })) = &call;
     machines.check_directory()?;
-    let who = renewal.map_or(Ok(Who::ANONYMOUS), Renewal::who)?;
+    let who = match renewal {
+        Some(renewal) => renewal.who().await?,
+        None => Who::ANONYMOUS,
+    };
     let permission = if matches!(call, Call::Write(_)) { Permission::Write } else { Permission::Read };
     let caller = who.calling(&machines.shared().host, permission, machine)?;
     if machines.some_are_elsewhere()

@@ -6,7 +6,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use axum::{body::Body, response::Response};
 use bytes::{Bytes, BytesMut};
-use futures::{FutureExt as _, StreamExt as _, stream};
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 use telegraft_machine::Position;
@@ -16,7 +16,10 @@ use tonic::Status;
 use super::subscriptions::{POSITION_METADATA, Streamed, position_in, trailers};
 use crate::{
     admission::{bounds::Bound, memory::Account},
-    api::codec::frames::{Frames, framed},
+    api::{
+        codec::frames::{Frames, framed},
+        front::guard::Permit,
+    },
     events::ended,
     host::state::HostState,
     refusal::{Cause, POSITION_KEY, Refusal},
@@ -35,7 +38,7 @@ const UNCOUNTED_MAX: Duration = Duration::from_millis(100);
 pub fn complete<F: Future<Output = Refusal> + Send + 'static>(
     mut response: Response,
     host: &Arc<HostState>,
-    revoked: impl FnOnce() -> Option<F>,
+    revoked: impl FnOnce() -> Option<(F, Option<Permit>)>,
     stopped: &Stopped,
 ) -> Response {
     let Some(begins) = response.headers().get(POSITION_METADATA) else { return response };
@@ -50,23 +53,29 @@ pub fn complete<F: Future<Output = Refusal> + Send + 'static>(
             Err(refusal) => return Status::from(refusal).into_http(),
         },
     };
-    if let Some(revoked) = revoked() {
-        response = response.map(|body| until(body, revoked));
+    if let Some((revoked, permit)) = revoked() {
+        response = response.map(|body| until(body, revoked, permit));
     }
     response
 }
 
-/// A body that ends with a refusal as soon as there is one. Its frames must have whole messages.
-fn until(body: Body, refusal: impl Future<Output = Refusal> + Send + 'static) -> Body {
-    let next = |state: Option<(Body, futures::future::BoxFuture<'static, Refusal>)>| async move {
-        let (mut body, mut refusal) = state?;
-        tokio::select! {
+/// A body that ends with a refusal as soon as there is one, or when its permit fails. Its frames must have whole messages.
+fn until(body: Body, refusal: impl Future<Output = Refusal> + Send + 'static, permit: Option<Permit>) -> Body {
+    let next = |state: Option<(Body, BoxFuture<'static, Refusal>, Option<Permit>)>| async move {
+        let (mut body, mut refusal, mut permit) = state?;
+        let frame = tokio::select! {
             biased;
-            refusal = &mut refusal => Some((Ok(trailers(refusal)), None)),
-            frame = body.frame() => Some((frame?, Some((body, refusal)))),
+            refusal = &mut refusal => return Some((Ok(trailers(refusal)), None)),
+            frame = body.frame() => frame?,
+        };
+        if let Some(permit) = permit.as_mut().filter(|_| frame.as_ref().is_ok_and(Frame::is_data))
+            && let Err(refusal) = permit.check().await
+        {
+            return Some((Ok(trailers(refusal)), None));
         }
+        Some((frame, Some((body, refusal, permit))))
     };
-    Body::new(StreamBody::new(stream::unfold(Some((body, refusal.boxed())), next).fuse()))
+    Body::new(StreamBody::new(stream::unfold(Some((body, refusal.boxed(), permit)), next).fuse()))
 }
 
 /// Passes on the stream of another host. A task reads it, since the transport does not poll while its client does not read.

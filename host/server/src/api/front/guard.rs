@@ -1,7 +1,8 @@
 //! The check that every call to the client port passes first. Owns the permission that each method needs.
 //!
 //! It authenticates the caller, and refuses one that lacks the method's permission for every machine, before the request is
-//! read. A method about one machine checks again when it has read the machine's name.
+//! read. A method about one machine checks again when it has read the machine's name. Whatever rests on the directory needs a
+//! recent confirmation that this host's copy is current (`host::confirmations`).
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -29,12 +30,13 @@ use crate::{
     },
     api::standard::descriptors,
     events::ended,
+    host::{
+        confirmations::{Confirmations, Confirmed},
+        state::HostState,
+    },
     refusal::{Cause, Refusal},
     transport::listen::Remote,
 };
-
-/// How long a token that this host does not know is waited for: another host may have just created it.
-const NEW_TOKEN_PATIENCE: Duration = Duration::from_millis(500);
 
 /// Interval at which the credentials of a subscription are examined, for changes of the files with tokens and keys.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
@@ -113,6 +115,7 @@ fn need(path: &str) -> Need {
 }
 
 /// The credentials of a call that may be a subscription, and who they have proven its caller to be.
+#[derive(Clone)]
 pub struct Proven {
     credentials: Credentials,
     who: Who,
@@ -120,17 +123,48 @@ pub struct Proven {
     directory: Arc<State>,
 }
 
+/// The permit of a subscription that rests on the directory. It is checked before each delivery, so a quiet subscription asks
+/// for no confirmations.
+pub struct Permit {
+    guard: Guard,
+    proven: Proven,
+    /// Covers the state in which the caller was last examined. `None` before the first delivery.
+    confirmed: Option<Confirmed>,
+}
+
+impl Permit {
+    /// Checks that the subscription may get more events.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal that ends the subscription.
+    pub async fn check(&mut self) -> Result<(), Refusal> {
+        let Some(confirmations) = &self.guard.confirmations else { return Ok(()) };
+        if self.confirmed.is_some_and(|confirmed| confirmations.lasts(confirmed)) {
+            return Ok(());
+        }
+        let newest = confirmations.newest();
+        self.confirmed =
+            Some(if confirmations.lasts(newest) { newest } else { Box::pin(self.guard.confirm()).await? });
+        let Proven { credentials, who, directory } = &self.proven;
+        let (allowed, now) = (self.guard.allowed(who, &directory.access), self.guard.directory.borrow().clone());
+        Box::pin(self.guard.check_unchanged(credentials, (who, &allowed), &now.access)).await
+    }
+}
+
 /// Checks calls. Cheap to clone.
 #[derive(Clone)]
 pub struct Guard {
     authenticator: Arc<Authenticator>,
     directory: watch::Receiver<Arc<State>>,
+    /// `None` on a host that belongs to no cluster.
+    confirmations: Option<Arc<Confirmations>>,
 }
 
 impl Guard {
-    /// Creates the guard of a host. `directory` has its tokens and roles.
-    pub fn new(authenticator: Arc<Authenticator>, directory: watch::Receiver<Arc<State>>) -> Self {
-        Self { authenticator, directory }
+    /// Creates the guard of a host.
+    pub fn new(authenticator: Arc<Authenticator>, host: &HostState) -> Self {
+        Self { authenticator, directory: host.directory.subscribe(), confirmations: Some(host.confirmations.clone()) }
     }
 
     /// Checks a call, and adds [`Who`] has made it to its extensions. Returns what this host has verified, if anything.
@@ -145,8 +179,13 @@ impl Guard {
         }
         let mut proven = None;
         // Only the peer port adds this before the guard sees a call.
-        let who = if let Some(forwarded) = request.extensions().get::<Who>() {
-            forwarded.clone()
+        let who = if let Some(forwarded) = request.extensions().get::<Who>().cloned() {
+            // The other host answers for the credentials, but the permissions of roles are those that this one knows.
+            let has_stored_role = forwarded.has_stored_role(settings, &self.directory.borrow());
+            if has_stored_role && !self.confirmations.as_ref().is_none_or(|all| all.lasts(all.newest())) {
+                Box::pin(self.confirm()).await?;
+            }
+            forwarded
         } else {
             let remote = request.extensions().get::<Remote>();
             let credentials = Credentials::of(request.headers(), remote.and_then(Remote::certificate_name));
@@ -156,15 +195,7 @@ impl Guard {
             {
                 return Ok(None);
             }
-            let address = remote.map(Remote::address);
-            let who = match self.verify(&credentials, address).await {
-                Ok(who) => who,
-                Err(refusal) => {
-                    let hash = credentials.created_token().ok_or(refusal)?;
-                    Box::pin(self.until_known(hash)).await;
-                    self.identify(&credentials, address)?
-                }
-            };
+            let who = self.authenticate(&credentials, remote.map(Remote::address)).await?;
             if need == Need::Stream {
                 request.extensions_mut().insert(Renewal { guard: self.clone(), credentials });
             } else if matches!(need, Need::OfModule | Need::Watch) {
@@ -194,10 +225,8 @@ impl Guard {
         async move {
             loop {
                 let access = guard.directory.borrow_and_update().access.clone();
-                match guard.verify(&credentials, None).await {
-                    Ok(now) if now.identity() == who.identity() && guard.allowed(&now, &access) == allowed => {}
-                    Ok(_) => return ended(Cause::Resume, "its caller's roles have changed"),
-                    Err(refusal) => return refusal,
+                if let Err(refusal) = guard.check_unchanged(&credentials, (&who, &allowed), &access).await {
+                    return refusal;
                 }
                 let expires_us = who.identity().map(|identity| identity.expires_us).filter(|at| *at > 0);
                 let left = expires_us.map(|at| Duration::from_micros(at.saturating_sub(now_us())));
@@ -210,6 +239,59 @@ impl Guard {
                 }
             }
         }
+    }
+
+    /// The permit of a subscription; `None` if it does not rest on the directory.
+    pub fn permit(&self, proven: &Proven) -> Option<Permit> {
+        self.rests_on_directory(&proven.who).then(|| Permit {
+            guard: self.clone(),
+            proven: proven.clone(),
+            confirmed: None,
+        })
+    }
+
+    /// Fails unless credentials still prove `who`, and `access` gives it what was `allowed`.
+    async fn check_unchanged(
+        &self,
+        credentials: &Credentials,
+        (who, allowed): (&Who, &[[bool; 2]]),
+        access: &telegraft_directory::Access,
+    ) -> Result<(), Refusal> {
+        let now = self.verify(credentials, None).await?;
+        let is_same = now.identity() == who.identity() && self.allowed(&now, access) == allowed;
+        if is_same { Ok(()) } else { Err(ended(Cause::Resume, "its caller's roles have changed")) }
+    }
+
+    /// Finds out who a caller is, by a directory that is recent enough if that matters.
+    async fn authenticate(&self, credentials: &Credentials, address: Option<SocketAddr>) -> Result<Who, Refusal> {
+        let Some(confirmations) = &self.confirmations else { return self.verify(credentials, address).await };
+        let confirmed = confirmations.newest();
+        match self.verify(credentials, address).await {
+            Ok(who) if !self.rests_on_directory(&who) || confirmations.lasts(confirmed) => return Ok(who),
+            // Another host may have just created a token that this one does not know.
+            Err(refusal) if !credentials.has_created_token() => return Err(refusal),
+            _ => {}
+        }
+        Box::pin(self.confirm()).await?;
+        self.verify(credentials, address).await
+    }
+
+    fn rests_on_directory(&self, who: &Who) -> bool {
+        let settings = &self.authenticator.settings;
+        who.has_stored_credentials(settings) || who.has_stored_role(settings, &self.directory.borrow())
+    }
+
+    /// Waits until this host has every change of the directory that was acknowledged before.
+    async fn confirm(&self) -> Result<Confirmed, Refusal> {
+        let confirmed = match &self.confirmations {
+            Some(confirmations) => confirmations.confirm().await,
+            None => None,
+        };
+        confirmed.ok_or_else(|| {
+            let message = "no majority confirms that this host's tokens, grants and roles are current \
+                           (access.revocation_time): ask another host. The admins in its settings are still served";
+            Refusal::new(Cause::NotCaughtUp, message)
+        })
     }
 
     /// For each grant of a caller, whether it gives the permissions that subscriptions need.
@@ -243,12 +325,6 @@ impl Guard {
         let panicked = |_| Refusal::defect("the check of a JWT panicked: this is a bug in Telegraft; please report it");
         spawn_blocking(identify).await.map_err(panicked)?
     }
-
-    async fn until_known(&self, hash: [u8; 32]) {
-        let mut directory = self.directory.clone();
-        let known = directory.wait_for(|state| state.access.token(&hash).is_some());
-        let _ = tokio::time::timeout(NEW_TOKEN_PATIENCE, known).await;
-    }
 }
 
 /// Checks a call to a host that has no directory yet, so that only its settings give permissions.
@@ -257,8 +333,8 @@ pub async fn without_cluster(
     mut request: Request,
     next: Next,
 ) -> Response {
-    let guard = Guard::new(authenticator, watch::channel(Arc::default()).1);
-    let has_token = Credentials::of(request.headers(), None).created_token().is_some();
+    let guard = Guard { authenticator, directory: watch::channel(Arc::default()).1, confirmations: None };
+    let has_token = Credentials::of(request.headers(), None).has_created_token();
     let refusal = match guard.admit(&mut request).await {
         Ok(_) => return next.run(request).await,
         Err(_) if !guard.authenticator.settings.required => return next.run(request).await,
@@ -284,9 +360,9 @@ impl Renewal {
     ///
     /// # Errors
     ///
-    /// Refuses a token that has expired or was revoked.
-    pub fn who(&self) -> Result<Who, Refusal> {
-        self.guard.identify(&self.credentials, None)
+    /// Refuses a token that has expired or was revoked, or of which this host cannot tell.
+    pub async fn who(&self) -> Result<Who, Refusal> {
+        self.guard.authenticate(&self.credentials, None).await
     }
 }
 

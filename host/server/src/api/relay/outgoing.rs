@@ -75,10 +75,12 @@ pub async fn forward<F: Future<Output = Response>>(
     let is_plain = !machines.some_are_elsewhere() && !is_introduced(headers) && !headers.contains_key(MACHINE_METADATA);
     let response = if is_plain { next(request).await } else { Box::pin(answer(machines, request, next)).await };
     let revoked = |proven| {
+        let permit = guard.permit(&proven);
         let (changed, quarantined) = (guard.until_changed(proven), machines.until_quarantined());
-        async move {
+        let revoked = async move {
             tokio::select! { refusal = changed => refusal, refusal = quarantined => refusal }
-        }
+        };
+        (revoked, permit)
     };
     delivery::complete(response, &machines.shared().host, || proven.map(revoked), stopped)
 }
