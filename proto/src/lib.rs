@@ -7,6 +7,9 @@
 /// `main`.
 pub const MACHINE_METADATA: &str = "telegraft-machine";
 
+/// The gRPC metadata key of a reply that names the log to which its index or its positions belong.
+pub const ORIGIN_METADATA: &str = "telegraft-origin";
+
 /// The gRPC metadata key of a reply that has a warning for people, in UTF-8.
 pub const WARNING_METADATA: &str = "telegraft-warning-bin";
 

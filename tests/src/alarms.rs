@@ -53,6 +53,7 @@ pub async fn fired(host: &HostClient, machine: &str) -> Result<Vec<Firing>> {
             payload: FiredRequest { after_index }.encode_to_vec().into(),
             consistency: Consistency::Local.into(),
             min_index: 0,
+            origin: String::new(),
         };
         let page: Answer<FiredReply> = decoded(host.query(call, ATTEMPT).await?)?;
         if page.message.firings.is_empty() {

@@ -147,6 +147,7 @@ impl HostClient {
             payload: message.encode_to_vec().into(),
             consistency: consistency.into(),
             min_index: index,
+            origin: String::new(),
         };
         decoded(self.query(call, Duration::from_secs(10)).await?)
     }
@@ -200,6 +201,7 @@ impl Session {
             client_id: self.client_id.clone(),
             request_id: self.next_request,
             expires_index: 0,
+            origin: String::new(),
         };
         self.next_request += 1;
         let begun = Instant::now();
@@ -241,7 +243,7 @@ pub fn reason(status: &Status) -> Option<(String, HashMap<String, String>)> {
 ///
 /// INTERNAL if it cannot be decoded.
 pub fn decoded<T: Message + Default>(reply: CallReply) -> Result<Answer<T>, Status> {
-    let CallReply { payload, index } = reply;
+    let CallReply { payload, index, .. } = reply;
     let length = payload.len();
     match T::decode(payload) {
         Ok(message) => Ok(Answer { message, index }),

@@ -34,6 +34,7 @@ pub fn write(machine: &str, method: &str, message: &impl Message, request_id: u6
         client_id,
         request_id,
         expires_index: 0,
+        origin: String::new(),
     })
 }
 

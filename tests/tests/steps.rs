@@ -164,7 +164,14 @@ async fn has_keys(host: &HostClient, count: usize) -> Result<()> {
     for key in 0..count {
         let payload = prost::Message::encode_to_vec(&GetRequest { key: key.to_string() }).into();
         let (machine, method) = ("orders".to_owned(), "kv.v1.Kv/Get".to_owned());
-        let read = ReadCall { machine, method, payload, consistency: Consistency::Linearizable.into(), min_index: 0 };
+        let read = ReadCall {
+            machine,
+            method,
+            payload,
+            consistency: Consistency::Linearizable.into(),
+            min_index: 0,
+            origin: String::new(),
+        };
         decoded::<GetReply>(host.query(read, PATIENCE).await?)?;
     }
     Ok(())

@@ -44,7 +44,31 @@ class _Machine:
     name: str
     host: Host
     index: int = 0
+    # Names the log of the index; empty until a host has named it.
+    origin: str = ""
     located_at: float = -math.inf
+
+    def seen(self) -> tuple[int, str]:
+        with GATE.lock:
+            return self.index, self.origin
+
+    def observe(self, index: int, origin: str) -> None:
+        """Takes in an index, unless it belongs to another log. An empty origin stands for the client's."""
+        with GATE.lock:
+            self.origin = self.origin or origin
+            if origin in ("", self.origin):
+                self.index = max(self.index, index)
+
+    def learn(self, origin: str, error: Error) -> None:
+        """Takes in the index of a refusal of a call that was made with `origin`. Origins have no order, and a reply may
+        come from a host that is behind, so only `OTHER_ORIGIN` for its own origin moves a client to another one."""
+        text = error.metadata.get("index", "")
+        index = int(text) if text.isdecimal() else 0
+        current = error.metadata.get("origin", origin) if error.reason == "OTHER_ORIGIN" else origin
+        with GATE.lock:
+            if self.origin == origin != current:
+                self.index, self.origin = index, current
+        self.observe(index, current)
 
 
 class Client:
@@ -94,13 +118,13 @@ class Client:
 
     @property
     def index(self) -> int:
-        """The newest index of the machine's log that this client has seen. Its reads reflect at least this index."""
+        """The newest index of the machine's log that this client has seen. Its reads reflect at least this index.
+        It starts over when the name gets another machine, as after a restore."""
         return self._machine.index
 
     def observe(self, index: int) -> None:
         """Makes later reads reflect at least `index`, which another client of the same machine has seen."""
-        with GATE.lock:
-            self._machine.index = max(self._machine.index, index)
+        self._machine.observe(index, "")
 
     @property
     def host(self) -> str:
@@ -123,10 +147,6 @@ class Client:
     def read(self, method: str, request: Message, reply: type[Reply]) -> Reply:
         """Has a read answered. `method` is a full name, such as `kv.v1.Kv/Get`. Raises `Error`."""
         call = wire.ReadCall(machine=self._machine.name, method=method, payload=request.SerializeToString())
-        call.consistency, call.min_index = self._consistency.value, self.index
-        # Hosts refuse AT_LEAST without an index.
-        if self._consistency is Consistency.AT_LEAST and not call.min_index:
-            call.consistency = Consistency.LOCAL.value
         answer = self._call(call)
         if self._read_indexes is not None:
             self._read_indexes.append(answer.index)
@@ -177,13 +197,12 @@ class Client:
             begun, host, is_sent = time.monotonic(), self._machine.host, False
             until = min(deadline, begun + limit)
             try:
-                # Once an attempt may have been applied, all further ones must expire with it.
-                if is_write and not in_doubt:
-                    self._locate(host, until)
-                    call.expires_index = self.index + _EXPIRY_ENTRIES
+                # Once an attempt may have been applied, all further ones must expire with it, in the same log.
+                if not in_doubt:
+                    self._prepare(call, host, until)
                 host, is_sent = self._machine.host, True
                 reply = host.send(call, self._stream, until)
-                self.observe(reply.index)
+                self._machine.observe(reply.index, reply.origin)
                 return reply
             except Error as error:
                 # A refusal speaks of one attempt. Only the machine, which knows the session, speaks of all.
@@ -192,9 +211,10 @@ class Client:
                 elif in_doubt and error.applied is Applied.NO and error.reason != "REJECTED":
                     error.applied = Applied.UNKNOWN
                 in_doubt = error.applied is not Applied.NO
-                if error.metadata.get("index", "").isdecimal():
-                    self.observe(int(error.metadata["index"]))
-                if not is_transient(error):
+                self._machine.learn(call.origin, error)
+                # The new machine may not know the session of a write that is in doubt.
+                starts_over = error.reason == "OTHER_ORIGIN" and not in_doubt
+                if not starts_over and not is_transient(error):
                     raise
                 self._move_on(host, error)
                 wait = pause * random.uniform(0.5, 1) + (error.retry_delay or 0)
@@ -205,19 +225,31 @@ class Client:
             pause = min(pause * 2, PAUSES[1])
             time.sleep(wait)
 
+    def _prepare(self, call, host: Host, deadline: float) -> None:
+        """Gives a call the client's index and its origin."""
+        if isinstance(call, wire.WriteCall):
+            self._locate(host, deadline)
+            index, call.origin = self._machine.seen()
+            call.expires_index = index + _EXPIRY_ENTRIES
+            return
+        call.min_index, call.origin = self._machine.seen()
+        # Hosts refuse AT_LEAST without an index.
+        is_any = self._consistency is Consistency.AT_LEAST and not call.min_index
+        call.consistency = (Consistency.LOCAL if is_any else self._consistency).value
+
     def _locate(self, host: Host, deadline: float) -> None:
         """Asks for the leader and a recent index, unless it has done so lately."""
         if time.monotonic() - self._machine.located_at < _LOCATION_AGE_MAX:
             return
         location = host.locate(self._machine.name, deadline)
-        self.observe(location.index)
+        self._machine.observe(location.index, location.origin)
         self._follow(location.leader)
         self._machine.located_at = time.monotonic()
 
     def _move_on(self, failed: Host, error: Error) -> None:
         """Chooses the host for the attempt after a failed one."""
         # These are not the host's fault, and another host would only forward the write to the same leader.
-        if error.reason not in ("OVERLOADED", "WRITE_EXPIRED"):
+        if error.reason not in ("OVERLOADED", "WRITE_EXPIRED", "OTHER_ORIGIN"):
             failed.fail()
             # Concurrent calls move on only once.
             if self._machine.host is failed:

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 import grpc
 
 from ._error import Applied, Error, is_transient
-from ._forks import GATE
 from ._host import PAUSES
 
 if TYPE_CHECKING:
@@ -116,24 +115,27 @@ class Subscription(Generic[Item]):
                     yield from self
                 except Error as error:
                     if error.reason == "OTHER_ORIGIN":
-                        # The client's index may belong to the other log too, and reads would wait for it.
-                        with GATE.lock:
-                            self._client._machine.index = _index_of(error.metadata.get("index", ""))
-                        self._origin = error.metadata.get("origin", "")
+                        self._client._machine.learn(self._origin, error)
                     elif error.reason in ("POSITION_TOO_OLD", "POSITION_AHEAD"):
                         # Otherwise a host that is behind could answer with a state that is too old as well.
-                        self._client.observe(_index_of(error.metadata.get("oldest", "")))
+                        self._client._machine.observe(_index_of(error.metadata.get("oldest", "")), self._origin)
                     else:
                         raise
                     needs_state = True
 
     def _read_state(self, read: Callable[[Client], Value]) -> State[Value]:
-        # The client's own index is not that of the reply if it has other calls.
-        indexes: list[int] = []
-        state = read(self._client._with(_read_indexes=indexes))
+        while True:
+            # The client's own index is not that of the reply if it has other calls.
+            indexes: list[int] = []
+            origin = self._client._machine.origin
+            state = read(self._client._with(_read_indexes=indexes))
+            # Otherwise the replies may come from two machines.
+            if self._client._machine.origin == origin:
+                break
         if not indexes:
             message = "the function of `with_state` must get a reply to a read, with the client that it is given"
             raise Error(grpc.StatusCode.FAILED_PRECONDITION, message, Applied.NO)
+        self._origin = origin
         self._pass(str(min(indexes)))
         return State(state)
 
@@ -175,7 +177,7 @@ class Subscription(Generic[Item]):
             stream.cancel()
 
     def _pass(self, position: str) -> None:
-        self._client.observe(_index_of(position))
+        self._client._machine.observe(_index_of(position), self._origin)
         self._asked.after = f"{position}@{self._origin}"
 
 

@@ -3,13 +3,16 @@ conflict with a program's generated code nor tie it to one version of protobuf."
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
-# The fields of each message, numbered from 1. `[]` marks a repeated field.
+# The fields of each message, numbered from 1 unless `=` gives a number. `[]` marks a repeated field.
 _MESSAGES = {
-    "WriteCall": "machine:string method:string payload:bytes client_id:string request_id:uint64 expires_index:uint64",
-    "ReadCall": "machine:string method:string payload:bytes consistency:int32 min_index:uint64",
-    "CallReply": "payload:bytes index:uint64",
+    "WriteCall": (
+        "machine:string method:string payload:bytes client_id:string request_id:uint64 expires_index:uint64 "
+        "origin:string=100"
+    ),
+    "ReadCall": "machine:string method:string payload:bytes consistency:int32 min_index:uint64 origin:string=100",
+    "CallReply": "payload:bytes index:uint64 origin:string=100",
     "LocateMachine": "machine:string",
-    "MachineLocation": "index:uint64 leader:string",
+    "MachineLocation": "index:uint64 leader:string origin:string=100",
     "StreamCall": "id:uint64 timeout_ms:uint32 write:WriteCall read:ReadCall",
     "StreamReply": "id:uint64 reply:CallReply failure:CallFailure",
     "CallFailure": "code:int32 message:string details:bytes",
@@ -29,10 +32,11 @@ def _classes() -> dict[str, type]:
     file = descriptor_pb2.FileDescriptorProto(name="wire.proto", syntax="proto3")
     for name, fields in _MESSAGES.items():
         message = file.message_type.add(name=name)
-        for number, text in enumerate(fields.split(), 1):
+        for position, described in enumerate(fields.split(), 1):
+            text, _, number = described.partition("=")
             field_name, kind = text.removesuffix("[]").split(":")
             label = Field.LABEL_REPEATED if text.endswith("[]") else Field.LABEL_OPTIONAL
-            field = message.field.add(name=field_name, number=number, label=label)
+            field = message.field.add(name=field_name, number=int(number or position), label=label)
             if kind in _MESSAGES:
                 field.type, field.type_name = Field.TYPE_MESSAGE, f".{kind}"
             else:

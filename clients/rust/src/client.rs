@@ -17,6 +17,7 @@ use tonic::{Code, transport::ClientTlsConfig};
 use crate::{
     error::{Applied, Error, OptionsError},
     host::{Host, locked},
+    seen::Seen,
 };
 
 /// Number of log entries after which a write expires: half of those for which a machine remembers sessions.
@@ -72,7 +73,7 @@ pub(crate) struct Cluster {
 #[derive(Default)]
 pub(crate) struct Machine {
     pub name: String,
-    pub index: AtomicU64,
+    pub seen: Mutex<Seen>,
     /// Position of the host that gets the calls.
     host: AtomicUsize,
     located_at: Mutex<Option<Instant>>,
@@ -118,14 +119,33 @@ impl Client {
         Self { timeout, ..self.clone() }
     }
 
-    /// The newest index of the machine's log that this client has seen. Its reads reflect at least this index.
+    /// The newest index of the machine's log that this client has seen. Its reads reflect at least this index. It starts
+    /// over when the name gets another machine, as after a restore.
     pub fn index(&self) -> u64 {
-        self.machine.index.load(Relaxed)
+        locked(&self.machine.seen).index
     }
 
     /// Makes later reads reflect at least `index`, which another client of the same machine has seen.
     pub fn observe(&self, index: u64) {
-        self.machine.index.fetch_max(index, Relaxed);
+        self.observe_in("", index);
+    }
+
+    /// Like [`Self::observe`], unless the index belongs to another log than the client's.
+    pub(crate) fn observe_in(&self, origin: &str, index: u64) {
+        locked(&self.machine.seen).observe(index, origin);
+    }
+
+    pub(crate) fn seen(&self) -> Seen {
+        locked(&self.machine.seen).clone()
+    }
+
+    /// Takes in the index of a refusal of a call that was made with `origin`.
+    pub(crate) fn learn(&self, origin: &str, error: &Error) {
+        let index = error.metadata.get("index").and_then(|index| index.parse().ok()).unwrap_or(0);
+        match error.metadata.get("origin").filter(|_| error.reason == "OTHER_ORIGIN") {
+            Some(current) => locked(&self.machine.seen).start_over(origin, Seen { index, origin: current.clone() }),
+            None => self.observe_in(origin, index),
+        }
     }
 
     /// The address of the host that gets the next call.
@@ -147,7 +167,7 @@ impl Client {
             payload: request.encode_to_vec().into(),
             client_id: self.cluster.client_id.clone(),
             request_id: self.cluster.last_request_id.fetch_add(1, Relaxed) + 1,
-            expires_index: 0,
+            ..WriteCall::default()
         };
         decoded(self.call(Call::Write(call)).await?, Applied::Yes)
     }
@@ -158,15 +178,11 @@ impl Client {
     ///
     /// The module's rejection, a refusal that no retry can change, or the last failure before the time limit.
     pub async fn read<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Error> {
-        let min_index = self.index();
-        // Hosts refuse `AtLeast` without an index.
-        let is_any = self.consistency == Consistency::AtLeast && min_index == 0;
         let call = ReadCall {
             machine: self.machine.name.clone(),
             method: method.to_owned(),
             payload: request.encode_to_vec().into(),
-            consistency: if is_any { Consistency::Local } else { self.consistency }.into(),
-            min_index,
+            ..ReadCall::default()
         };
         let reply = self.call(Call::Read(call)).await?;
         if let Some(oldest) = &self.oldest_read {
@@ -187,7 +203,7 @@ impl Client {
             let begun = Instant::now();
             let (host, mut error) = match self.attempt(&mut call, in_doubt, deadline.min(begun + limit)).await {
                 Ok(reply) => {
-                    self.observe(reply.index);
+                    self.observe_in(&reply.origin, reply.index);
                     return Ok(reply);
                 }
                 Err(failed) => failed,
@@ -199,10 +215,11 @@ impl Client {
                 error.applied = Applied::Unknown;
             }
             in_doubt = error.applied != Applied::No;
-            if let Some(index) = error.metadata.get("index").and_then(|index| index.parse().ok()) {
-                self.observe(index);
-            }
-            if !error.is_transient() {
+            let (Call::Write(WriteCall { origin, .. }) | Call::Read(ReadCall { origin, .. })) = &call;
+            self.learn(origin, &error);
+            // The new machine may not know the session of a write that is in doubt.
+            let starts_over = error.reason == "OTHER_ORIGIN" && !in_doubt;
+            if !starts_over && !error.is_transient() {
                 return Err(error);
             }
             self.move_on(host, &error);
@@ -221,10 +238,21 @@ impl Client {
 
     /// Sends a call once. An error comes with the position of the host.
     async fn attempt(&self, call: &mut Call, in_doubt: bool, deadline: Instant) -> Result<CallReply, (usize, Error)> {
-        // Once an attempt may have been applied, all further ones must expire with it.
-        if let (Call::Write(write), false) = (&mut *call, in_doubt) {
-            self.locate(deadline).await?;
-            write.expires_index = self.index().saturating_add(EXPIRY_ENTRIES);
+        match call {
+            // Once an attempt may have been applied, all further ones must expire with it, in the same log.
+            Call::Write(_) if in_doubt => {}
+            Call::Write(write) => {
+                self.locate(deadline).await?;
+                let Seen { index, origin } = self.seen();
+                (write.expires_index, write.origin) = (index.saturating_add(EXPIRY_ENTRIES), origin);
+            }
+            Call::Read(read) => {
+                let Seen { index, origin } = self.seen();
+                // Hosts refuse `AtLeast` without an index.
+                let is_any = self.consistency == Consistency::AtLeast && index == 0;
+                read.set_consistency(if is_any { Consistency::Local } else { self.consistency });
+                (read.min_index, read.origin) = (index, origin);
+            }
         }
         let (position, host) = self.current();
         host.send(call.clone(), self.cluster.options.stream, deadline).await.map_err(|error| (position, error))
@@ -238,7 +266,7 @@ impl Client {
         let (position, host) = self.current();
         let location = host.locate(&self.machine.name, deadline).await;
         let location = location.map_err(|error| (position, Error { applied: Applied::No, ..error }))?;
-        self.observe(location.index);
+        self.observe_in(&location.origin, location.index);
         self.follow(&location.leader);
         *locked(&self.machine.located_at) = Some(Instant::now());
         Ok(())
@@ -247,7 +275,7 @@ impl Client {
     /// Chooses the host for the attempt after a failed one.
     fn move_on(&self, failed: usize, error: &Error) {
         // These are not the host's fault, and another host would only forward the write to the same leader.
-        if !matches!(error.reason.as_str(), "OVERLOADED" | "WRITE_EXPIRED") {
+        if !matches!(error.reason.as_str(), "OVERLOADED" | "WRITE_EXPIRED" | "OTHER_ORIGIN") {
             let hosts = &self.cluster.hosts;
             hosts[failed].fail();
             // Concurrent calls move on only once.

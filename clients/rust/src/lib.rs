@@ -11,6 +11,7 @@
 mod client;
 mod error;
 mod host;
+mod seen;
 mod stream;
 mod subscription;
 

@@ -195,7 +195,7 @@ impl<M> Subscription<M> {
     }
 
     fn pass(&mut self, position: &str) {
-        self.client.observe(index_of(position));
+        self.client.observe_in(&self.origin, index_of(position));
         self.asked.after = format!("{position}@{}", self.origin);
     }
 }
@@ -249,27 +249,31 @@ where
             match self.events.next().await {
                 Err(error) if matches!(error.reason.as_str(), "POSITION_TOO_OLD" | "POSITION_AHEAD") => {
                     // Otherwise a host that is behind could answer with a state that is too old as well.
-                    self.events.client.observe(error.metadata.get("oldest").map_or(0, |oldest| index_of(oldest)));
+                    let oldest = error.metadata.get("oldest").map_or(0, |oldest| index_of(oldest));
+                    self.events.client.observe_in(&self.events.origin, oldest);
                     self.needs_state = true;
                 }
                 Err(error) if error.reason == "OTHER_ORIGIN" => {
-                    // The client's index may belong to the other log too, and reads would wait for it.
-                    let newest = error.metadata.get("index").map_or(0, |index| index_of(index));
-                    self.events.client.machine.index.store(newest, Relaxed);
-                    self.events.origin = error.metadata.get("origin").cloned().unwrap_or_default();
+                    self.events.client.learn(&self.events.origin, &error);
                     self.needs_state = true;
                 }
                 other => return other.map(Update::Event),
             }
         }
-        // The client's own index is not that of the reply if it has other calls.
-        let oldest = Arc::new(AtomicU64::new(u64::MAX));
-        let state = (self.read)(Client { oldest_read: Some(oldest.clone()), ..self.events.client.clone() }).await?;
-        let index = oldest.load(Relaxed);
+        let (state, index, origin) = loop {
+            // The client's own index is not that of the reply if it has other calls.
+            let (oldest, origin) = (Arc::new(AtomicU64::new(u64::MAX)), self.events.client.seen().origin);
+            let state = (self.read)(Client { oldest_read: Some(oldest.clone()), ..self.events.client.clone() }).await?;
+            // Otherwise the replies may come from two machines.
+            if self.events.client.seen().origin == origin {
+                break (state, oldest.load(Relaxed), origin);
+            }
+        };
         if index == u64::MAX {
             let message = "the function of `with_state` must get a reply to a read, with the client that it is given";
             return Err(Error::new(Code::FailedPrecondition, message, Applied::No));
         }
+        self.events.origin = origin;
         self.events.pass(&index.to_string());
         self.needs_state = false;
         Ok(Update::State(state))

@@ -15,6 +15,7 @@ import { Code, type StreamResponse, type Transport, type UnaryResponse } from "@
 import { createConnectTransport } from "@connectrpc/connect-web";
 import { failed, isTransient, TelegraftError, told } from "./error.js";
 import { type Attempt, Host, PAUSES_MS, sleep } from "./host.js";
+import { Seen } from "./seen.js";
 import { type Source, Subscription } from "./subscription.js";
 import type { Call, CallReply, Event } from "./wire.js";
 
@@ -75,7 +76,7 @@ interface Cluster {
 /** A client of one machine, and a transport for the services of its module: `createClient(Service, client)`. */
 export class Client implements Transport {
   private readonly cluster: Cluster;
-  private readonly state: { machine: string; host: Host; index: bigint; locatedAt: number };
+  private readonly state: { machine: string; host: Host; seen: Seen; locatedAt: number };
   private readonly consistency: Consistency = "at-least";
   /** Gets the index of each reply to this view's reads. */
   private readonly onRead?: (index: bigint) => void;
@@ -97,12 +98,12 @@ export class Client implements Transport {
     // Only the hosts keep the token, in a field that is not printed.
     options = { ...options, token: undefined };
     this.cluster = { hosts: all, options, clientId, lastRequestId: 0n, isClosed: false, subscriptions: new Set() };
-    this.state = { machine: "", host: all[0], index: 0n, locatedAt: -Infinity };
+    this.state = { machine: "", host: all[0], seen: new Seen(), locatedAt: -Infinity };
   }
 
   /** Creates a client of another machine, on the same connections. Keep it: it has an index of its own. */
   machine(name: string): Client {
-    const state = { machine: name, host: this.state.host, index: 0n, locatedAt: -Infinity };
+    const state = { machine: name, host: this.state.host, seen: new Seen(), locatedAt: -Infinity };
     return this.with({ state, onRead: undefined });
   }
 
@@ -111,14 +112,17 @@ export class Client implements Transport {
     return this.with({ consistency });
   }
 
-  /** The newest index of the machine's log that this client has seen. Its reads reflect at least this index. */
+  /**
+   * The newest index of the machine's log that this client has seen. Its reads reflect at least this index. It starts over
+   * when the name gets another machine, as after a restore.
+   */
   get index(): bigint {
-    return this.state.index;
+    return this.state.seen.index;
   }
 
   /** Makes later reads reflect at least `index`, which another client of the same machine has seen. */
   observe(index: bigint): void {
-    if (index > this.state.index) this.state.index = index;
+    this.state.seen.observe(index, "");
   }
 
   /** The address of the host that gets the next call. */
@@ -142,12 +146,10 @@ export class Client implements Transport {
     input: MessageInitShape<I>,
   ): Promise<UnaryResponse<I, O>> {
     const payload = toBinary(method.input, create(method.input, input));
-    const to = { machine: this.state.machine, method: `${method.parent.typeName}/${method.name}`, payload };
-    // Hosts refuse `at-least` without an index.
-    const level = this.consistency === "at-least" && this.index === 0n ? "local" : this.consistency;
+    const to = { machine: this.state.machine, method: `${method.parent.typeName}/${method.name}`, payload, origin: "" };
     const call: Call =
       method.idempotency === Idempotency.NO_SIDE_EFFECTS
-        ? { read: { ...to, consistency: CONSISTENCIES[level], minIndex: this.index } }
+        ? { read: { ...to, consistency: 0, minIndex: 0n } }
         : {
             write: {
               ...to,
@@ -161,6 +163,7 @@ export class Client implements Transport {
     try {
       const message = fromBinary(method.output, reply.payload);
       const header = new Headers({ "telegraft-index": `${reply.index}` });
+      if (reply.origin !== "") header.set("telegraft-origin", reply.origin);
       return { stream: false, service: method.parent, method, message, header, trailer: new Headers() };
     } catch (error) {
       throw failed(`the reply: ${error}`, Code.Internal, call.write ? "yes" : "no");
@@ -211,9 +214,8 @@ export class Client implements Transport {
   private source({ signal, timeoutMs, headers }: SubscribeOptions): Source {
     const { hosts, options, subscriptions } = this.cluster;
     return {
-      client: this,
       reporting: (onRead) => this.with({ onRead }),
-      resetIndex: (index) => void (this.state.index = index),
+      seen: this.state.seen,
       hosts,
       first: this.state.host,
       timeoutMs: this.limitMs(timeoutMs),
@@ -243,15 +245,15 @@ export class Client implements Transport {
       const attempt = { ...whole, deadline: Math.min(whole.deadline, begun + limit) };
       let [host, isSent] = [this.state.host, false];
       try {
-        // Once an attempt may have been applied, all further ones must expire with it.
+        // Once an attempt may have been applied, all further ones must expire with it, in the same log.
         if (call.write && !inDoubt) {
           await this.locate(host, attempt);
           if (isCanceled()) break;
-          call.write.expiresIndex = this.index + EXPIRY_ENTRIES;
         }
+        if (!inDoubt) this.prepare(call);
         [host, isSent] = [this.state.host, true];
         const reply = await host.send(call, this.cluster.options.stream ?? false, attempt);
-        this.observe(reply.index);
+        this.state.seen.observe(reply.index, reply.origin);
         return reply;
       } catch (error) {
         if (!(error instanceof TelegraftError)) throw error;
@@ -259,8 +261,10 @@ export class Client implements Transport {
         if (call.read || !isSent) error.applied = "no";
         else if (inDoubt && error.applied === "no" && error.reason !== "REJECTED") error.applied = "unknown";
         inDoubt = error.applied !== "no";
-        if (/^\d+$/.test(error.info.index ?? "")) this.observe(BigInt(error.info.index));
-        if (!isTransient(error) || isCanceled()) throw told(error);
+        this.state.seen.learn((call.write ?? call.read).origin, error);
+        // The new machine may not know the session of a write that is in doubt.
+        const startsOver = error.reason === "OTHER_ORIGIN" && !inDoubt;
+        if (!(startsOver || isTransient(error)) || isCanceled()) throw told(error);
         this.moveOn(host, error);
         const wait = (pause * (1 + Math.random())) / 2 + (error.retryDelayMs ?? 0);
         if (whole.deadline - performance.now() <= wait) throw told(error);
@@ -272,11 +276,20 @@ export class Client implements Transport {
     throw failed("the call was canceled, or the client is closed", Code.Canceled, inDoubt ? "unknown" : "no");
   }
 
+  /** Gives a call the client's index and its origin. */
+  private prepare(call: Call): void {
+    const { index, origin } = this.state.seen;
+    // Hosts refuse `at-least` without an index.
+    const level = this.consistency === "at-least" && index === 0n ? "local" : this.consistency;
+    if (call.write) Object.assign(call.write, { expiresIndex: index + EXPIRY_ENTRIES, origin });
+    else Object.assign(call.read, { consistency: CONSISTENCIES[level], minIndex: index, origin });
+  }
+
   /** Asks for the leader and a recent index, unless it has done so lately. */
   private async locate(host: Host, attempt: Attempt): Promise<void> {
     if (performance.now() - this.state.locatedAt < LOCATION_AGE_MAX_MS) return;
     const location = await host.locate(this.state.machine, attempt);
-    this.observe(location.index);
+    this.state.seen.observe(location.index, location.origin);
     this.follow(location.leader);
     this.state.locatedAt = performance.now();
   }
@@ -284,7 +297,7 @@ export class Client implements Transport {
   /** Chooses the host for the attempt after a failed one. */
   private moveOn(failed: Host, error: TelegraftError): void {
     // These are not the host's fault, and another host would only forward the write to the same leader.
-    if (error.reason !== "OVERLOADED" && error.reason !== "WRITE_EXPIRED") {
+    if (!["OVERLOADED", "WRITE_EXPIRED", "OTHER_ORIGIN"].includes(error.reason)) {
       const { hosts } = this.cluster;
       failed.fail();
       // Concurrent calls move on only once.

@@ -4,6 +4,7 @@ import { Code } from "@connectrpc/connect";
 import type { Client } from "./client.js";
 import { failed, isTransient, TelegraftError } from "./error.js";
 import { type Host, PAUSES_MS, sleep, type Watch } from "./host.js";
+import type { Seen } from "./seen.js";
 import type { Event, WatchEvents } from "./wire.js";
 
 /** What `withState` yields: a state, which replaces everything before it, or the next event after the state. */
@@ -11,11 +12,10 @@ export type Update<State, Item> = { kind: "state"; state: State } | { kind: "eve
 
 /** What a subscription uses of its client and its caller. */
 export interface Source {
-  client: Client;
   /** A view of the client that reports the index of each reply to a read. */
   reporting(onRead: (index: bigint) => void): Client;
-  /** Replaces the index that reads of the machine must reflect. */
-  resetIndex(index: bigint): void;
+  /** The index that reads of the machine must reflect. */
+  seen: Seen;
   hosts: Host[];
   first: Host;
   timeoutMs: number;
@@ -119,12 +119,10 @@ export class Subscription<Item> implements AsyncIterable<Item> {
         } catch (error) {
           if (!(error instanceof TelegraftError)) throw error;
           if (error.reason === "OTHER_ORIGIN") {
-            // The client's index may belong to the other log too, and reads would wait for it.
-            this.#source.resetIndex(indexOf(error.info.index ?? ""));
-            this.#origin = error.info.origin ?? "";
+            this.#source.seen.learn(this.#origin, error);
           } else if (error.reason === "POSITION_TOO_OLD" || error.reason === "POSITION_AHEAD") {
             // Otherwise a host that is behind could answer with a state that is too old as well.
-            this.#source.client.observe(indexOf(error.info.oldest ?? ""));
+            this.#source.seen.observe(indexOf(error.info.oldest ?? ""), this.#origin);
           } else throw error;
           needsState = true;
         }
@@ -138,11 +136,15 @@ export class Subscription<Item> implements AsyncIterable<Item> {
   async #readState<State>(read: (client: Client) => Promise<State>): Promise<State> {
     // The client's own index is not that of the reply if it has other calls.
     const indexes: bigint[] = [];
+    const { origin } = this.#source.seen;
     const state = await read(this.#source.reporting((index) => indexes.push(index)));
+    // The replies may come from two machines.
+    if (this.#source.seen.origin !== origin) return this.#readState(read);
     if (indexes.length === 0) {
       const message = "the function of `withState` must get a reply to a read, with the client that it is given";
       throw failed(message, Code.FailedPrecondition, "no");
     }
+    this.#origin = origin;
     this.#pass(`${indexes.reduce((one, other) => (one < other ? one : other))}`);
     return state;
   }
@@ -211,7 +213,7 @@ export class Subscription<Item> implements AsyncIterable<Item> {
   }
 
   #pass(position: string): void {
-    this.#source.client.observe(indexOf(position));
+    this.#source.seen.observe(indexOf(position), this.#origin);
     this.#asked.after = `${position}@${this.#origin}`;
   }
 }

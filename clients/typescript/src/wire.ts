@@ -7,13 +7,14 @@ import {
   FileDescriptorSetSchema,
 } from "@bufbuild/protobuf/wkt";
 
-/** The fields of each message, numbered from 1. `[]` marks a repeated field. */
+/** The fields of each message, numbered from 1 unless `=` gives a number. `[]` marks a repeated field. */
 const MESSAGES = {
-  WriteCall: "machine:string method:string payload:bytes client_id:string request_id:uint64 expires_index:uint64",
-  ReadCall: "machine:string method:string payload:bytes consistency:int32 min_index:uint64",
-  CallReply: "payload:bytes index:uint64",
+  WriteCall:
+    "machine:string method:string payload:bytes client_id:string request_id:uint64 expires_index:uint64 origin:string=100",
+  ReadCall: "machine:string method:string payload:bytes consistency:int32 min_index:uint64 origin:string=100",
+  CallReply: "payload:bytes index:uint64 origin:string=100",
   LocateMachine: "machine:string",
-  MachineLocation: "index:uint64 leader:string",
+  MachineLocation: "index:uint64 leader:string origin:string=100",
   StreamCall: "id:uint64 timeout_ms:uint32 write:WriteCall read:ReadCall",
   StreamReply: "id:uint64 reply:CallReply failure:CallFailure",
   CallFailure: "code:int32 message:string details:bytes",
@@ -31,6 +32,7 @@ interface Addressed {
   machine: string;
   method: string;
   payload: Uint8Array;
+  origin: string;
 }
 
 export type Call =
@@ -58,8 +60,8 @@ export interface Event {
 }
 
 export interface Messages {
-  CallReply: { payload: Uint8Array; index: bigint };
-  MachineLocation: { index: bigint; leader: string };
+  CallReply: { payload: Uint8Array; index: bigint; origin: string };
+  MachineLocation: { index: bigint; leader: string; origin: string };
   StreamReply: { id: bigint; reply?: CallReply; failure?: { code: number; message: string; details: Uint8Array } };
   Status: { details: { typeUrl: string; value: Uint8Array }[] };
   ErrorInfo: { reason: string; domain: string; metadata: { key: string; value: string }[] };
@@ -68,12 +70,13 @@ export interface Messages {
 
 export type CallReply = Messages["CallReply"];
 
-function field(text: string, position: number) {
+function field(described: string, position: number) {
+  const [text, number = position + 1] = described.split("=");
   const [name, kind] = text.replace("[]", "").split(":");
   return {
     name,
     jsonName: name.replace(/_(.)/g, (_, letter: string) => letter.toUpperCase()),
-    number: position + 1,
+    number: Number(number),
     label: text.endsWith("[]") ? Label.REPEATED : Label.OPTIONAL,
     ...(kind in MESSAGES
       ? { type: Type.MESSAGE, typeName: `.telegraft.v1.${kind}` }

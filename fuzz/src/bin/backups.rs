@@ -153,7 +153,7 @@ fuzz_target!(|input: Input<'_>| {
     let folder = folder();
     let restored = folder.path().join("restored");
     let Ok(info) = read_backup(&*backup, Some((&restored, 0))) else { return };
-    if found(&restored, &info, 1).is_ok()
+    if found(&restored, &info, 1, 0).is_ok()
         && let Ok((_machine, reader)) = open(compiler(), &restored)
     {
         let _ = reader.query("q", b"SELECT count(*) FROM t");

@@ -100,6 +100,7 @@ impl Call {
                 client_id,
                 request_id,
                 expires_index: 0,
+                origin: String::new(),
             });
         };
         let consistency = match level {
@@ -107,7 +108,14 @@ impl Call {
             Level::AtLeast => Consistency::AtLeast,
             Level::Linearizable => Consistency::Linearizable,
         };
-        stream_call::Call::Read(ReadCall { machine, method, payload, consistency: consistency.into(), min_index })
+        stream_call::Call::Read(ReadCall {
+            machine,
+            method,
+            payload,
+            consistency: consistency.into(),
+            min_index,
+            origin: String::new(),
+        })
     }
 }
 
@@ -237,7 +245,11 @@ impl Link {
             return Err(Status::internal("the reply has no message"));
         }
         let index = head.headers.get("telegraft-index").and_then(|index| index.to_str().ok()?.parse().ok());
-        Ok(CallReply { payload: Bytes::from(reply).slice(HEAD_BYTES..), index: index.unwrap_or(0) })
+        Ok(CallReply {
+            payload: Bytes::from(reply).slice(HEAD_BYTES..),
+            index: index.unwrap_or(0),
+            origin: String::new(),
+        })
     }
 
     async fn in_stream(&self, queue: &Mutex<Option<mpsc::Sender<Queued>>>, call: &Call) -> Result<CallReply, Status> {

@@ -163,7 +163,7 @@ pub enum Cause {
     PositionTooOld,
     /// A subscriber's position is beyond the machine's log.
     PositionAhead,
-    /// A subscriber's position belongs to another log than the machine's.
+    /// A client's index or a subscriber's position belongs to another log than the machine's.
     OtherOrigin,
     /// A subscriber has let its events wait for too long.
     SubscriberTooSlow,

@@ -28,7 +28,7 @@ const RESTORED: NodeId = 0;
 /// Restores a backup on an empty disk, as the first host of a new group does.
 fn restore(backup: &[u8], disk: &mut WasmDisk) -> Result<Box<dyn RunningMachine>, Box<dyn Error>> {
     let folder = disk.folder().ok_or("the disk has no folder")?;
-    found(folder, &read_backup(backup, Some((folder, 0)))?, 1)?;
+    found(folder, &read_backup(backup, Some((folder, 0)))?, 1, 0)?;
     Ok(disk.open()?)
 }
 

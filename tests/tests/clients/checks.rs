@@ -48,6 +48,7 @@ pub async fn all(driver: &Driver, cluster: &mut Cluster) -> Result<()> {
     a_write_that_reaches_no_host_is_not_applied(driver).await?;
     writes_go_to_the_leader(driver, cluster).await?;
     each_machine_has_its_own_index(driver, cluster).await?;
+    clients_continue_when_their_name_gets_another_machine(driver, cluster).await?;
     each_write_is_applied_once_while_leaders_fail(driver, cluster).await?;
     subscriptions::all(driver, cluster).await?;
     certificates_and_tokens_are_verified(driver, cluster).await
@@ -71,6 +72,8 @@ async fn writes_follow_the_rules(driver: &Driver, cluster: &mut Cluster, proxy: 
         ("overloaded", 2, None, 1),
         ("late", 2, None, 1),
         ("lost late", 2, Some(("WRITE_EXPIRED", "unknown")), 1),
+        ("replaced", 2, None, 1),
+        ("lost replaced", 2, Some(("OTHER_ORIGIN", "unknown")), 1),
         ("full", 1, Some(("DISK_FULL", "no")), 0),
         ("lost overloaded full", 3, Some(("DISK_FULL", "unknown")), 1),
     ] {
@@ -159,6 +162,35 @@ async fn each_machine_has_its_own_index(driver: &Driver, cluster: &mut Cluster) 
         for answer in [driver.put(&client, "leader").await?, driver.get(&client, "leader").await?] {
             ensure!(answer["version"] == version && answer["index"].as_u64() < Some(of_main), "{answer}");
         }
+    }
+    Ok(())
+}
+
+/// The machine that gets the name is the older one, and has the shorter log.
+async fn clients_continue_when_their_name_gets_another_machine(driver: &Driver, cluster: &Cluster) -> Result<()> {
+    let host = cluster.client(1)?;
+    for name in ["spare", "shop"] {
+        host.machines().create(CreateMachine { name: name.to_owned(), replicas: 1, from: "main".to_owned() }).await?;
+    }
+    let [writer, reader] =
+        [false, true].map(|stream| json!({ "hosts": addresses(cluster), "stream": stream, "machine": "shop" }));
+    for version in 1..=20 {
+        let answer = driver.put(if version % 2 == 0 { &reader } else { &writer }, "k").await?;
+        ensure!(answer["version"] == version, "{answer}");
+    }
+    until("the replacement", PATIENCE, async || {
+        at(host, &["machine", "rename", "spare", "shop", "--replace", "--yes", "--json"]).await?.json()
+    })
+    .await?;
+    until("the new machine on every host", PATIENCE, async || {
+        for host in cluster.clients() {
+            ensure!(!at(host, &["machine", "list"]).await?.stdout.contains("spare"));
+        }
+        Ok(())
+    })
+    .await?;
+    for answer in [driver.put(&writer, "k").await?, driver.get(&writer, "k").await?, driver.get(&reader, "k").await?] {
+        ensure!(answer["version"] == 1 && answer["index"].as_u64() < Some(20), "{answer}");
     }
     Ok(())
 }

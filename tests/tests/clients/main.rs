@@ -17,7 +17,12 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use telegraft_proto::{kv as native, v1::LocateMachine, v1::telegraft_client::TelegraftClient};
-use telegraft_tests::{client::reason, cluster::Cluster, host, process};
+use telegraft_tests::{
+    client::reason,
+    cluster::{Cluster, Plan},
+    command::at,
+    host, process,
+};
 use tokio::process::Command;
 use tonic::{Code, Request};
 
@@ -231,5 +236,43 @@ async fn every_host_refuses_a_write_that_has_expired() -> Result<()> {
         assert_eq!(put("soon").await?.err().map(|status| status.code()), Some(Code::InvalidArgument));
         assert_eq!(put(&(index + 32_768).to_string()).await??.into_inner().version, version);
     }
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_index_from_before_a_restore_is_refused_with_its_origin_and_reached_without() -> Result<()> {
+    let mut cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    cluster.install(telegraft_modules::KV).await?;
+    let (host, file) = (cluster.client(1)?, cluster.folder()?.join("main.tar").display().to_string());
+    let kv = || native::kv_client::KvClient::new(host.channel());
+    let put = async |expires_index: &str| {
+        let mut request = Request::new(native::PutRequest { key: "a".to_owned(), ..Default::default() });
+        request.metadata_mut().insert("telegraft-expires-index", expires_index.parse()?);
+        anyhow::Ok(kv().put(request).await)
+    };
+    let get = async |index: &str| {
+        let mut request = Request::new(native::GetRequest { key: "a".to_owned() });
+        request.metadata_mut().insert("telegraft-consistency", format!("at-least:{index}").parse()?);
+        anyhow::Ok(kv().get(request).await)
+    };
+    put("0").await??;
+    at(host, &["backup", &file, "--json"]).await?.json()?;
+    for _ in 0..20 {
+        put("0").await??;
+    }
+    let undone = put("0").await??;
+    let said = |key| anyhow::Ok(undone.metadata().get(key).context(key)?.to_str()?);
+    let (index, origin) = (said("telegraft-index")?.parse::<u64>()?, said("telegraft-origin")?);
+    at(host, &["restore", &file, "--into", "main", "--replace", "--yes", "--json"]).await?.json()?;
+
+    let current = TelegraftClient::new(host.channel()).locate(LocateMachine::default()).await?.into_inner().origin;
+    for refusal in [get(&format!("{index}@{origin}")).await?.err(), put(&format!("0@{origin}")).await?.err()] {
+        let (reason, said) = reason(&refusal.context("another origin was served")?).context("no details")?;
+        ensure!(reason == "OTHER_ORIGIN" && said["origin"] == current && said["applied"] == "no", "{said:?}");
+    }
+    // Clients that send no origin: their reads do not wait, and their writes in doubt have expired.
+    assert_eq!(get(&index.to_string()).await??.into_inner().version, 1);
+    assert_eq!(put(&(index + 32_768).to_string()).await?.err().map(|status| status.code()), Some(Code::Aborted));
+    assert_eq!(put(&format!("0@{current}")).await??.into_inner().version, 2);
     cluster.passed()
 }

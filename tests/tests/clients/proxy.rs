@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `lost` | is applied, but the client gets a transport's error |
 //! | `late` | reaches the host as if 32,768 entries had been written since the client saw its index |
+//! | `replaced` | reaches the host as if the name had got another machine since the client saw its index |
 //! | `overloaded` | is refused with a `RetryInfo` |
 //! | `full` | is refused, and no retry would help |
 
@@ -85,6 +86,7 @@ impl Proxy {
                 return Err(Status::unavailable("connection reset"));
             }
             Some("late") => write.expires_index -= 32_768,
+            Some("replaced") => write.origin.push('0'),
             Some("overloaded") => return Err(refusal("OVERLOADED", Some(RETRY_DELAY))),
             Some("full") => return Err(refusal("DISK_FULL", None)),
             _ => {}

@@ -195,7 +195,7 @@ async fn command(host: &HostClient, client_id: &str) -> Result<Vec<u8>, Status> 
 async fn query(host: &HostClient) -> (u64, Result<Vec<u8>, Status>) {
     let call = ReadCall { method: ATTACK.to_owned(), consistency: Consistency::Local.into(), ..Default::default() };
     match host.query(call, ATTACK_WITHIN).await {
-        Ok(CallReply { payload, index }) => (index, Ok(payload.to_vec())),
+        Ok(CallReply { payload, index, .. }) => (index, Ok(payload.to_vec())),
         Err(status) => (0, Err(status)),
     }
 }

@@ -12,7 +12,14 @@ fn put(machine: &str, bytes: usize, request_id: u64) -> Call {
 
 fn get(machine: &str, min_index: u64) -> Call {
     let (payload, consistency) = (GetRequest { key: "k".into() }.encode_to_vec().into(), Consistency::AtLeast.into());
-    Call::Read(ReadCall { machine: machine.into(), method: "kv.v1.Kv/Get".into(), payload, consistency, min_index })
+    Call::Read(ReadCall {
+        machine: machine.into(),
+        method: "kv.v1.Kv/Get".into(),
+        payload,
+        consistency,
+        min_index,
+        origin: String::new(),
+    })
 }
 
 /// Writes to the key, and returns how often it has been written.

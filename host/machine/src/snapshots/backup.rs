@@ -358,13 +358,19 @@ impl<W: Write> Write for Hashing<W> {
 }
 
 /// Makes the entries of a backup in `folder` the beginning of a new machine, whose only member is the host `founder`.
-/// Returns the modules, which the cluster must get before the machine starts.
+/// Its log continues after the backup's index, or after `after` if that is higher. Returns the modules, which the cluster must
+/// get before the machine starts.
 ///
 /// # Errors
 ///
 /// If the database is not a machine's, or cannot be written.
-pub fn found(folder: &Path, info: &BackupInfo, founder: NodeId) -> Result<Vec<(Digest, PathBuf)>, MachineFault> {
-    on_large_stack(|| found_database(folder, info, founder))?;
+pub fn found(
+    folder: &Path,
+    info: &BackupInfo,
+    founder: NodeId,
+    after: Index,
+) -> Result<Vec<(Digest, PathBuf)>, MachineFault> {
+    on_large_stack(|| found_database(folder, info, founder, after.max(info.index)))?;
     for BackupFile { name, .. } in &info.files {
         let path = folder.join(name);
         File::open(&path).and_then(|file| file.sync_all()).map_err(|e| file_fault("sync", &path, e))?;
@@ -374,7 +380,7 @@ pub fn found(folder: &Path, info: &BackupInfo, founder: NodeId) -> Result<Vec<(D
     Ok(info.files.iter().filter_map(|file| Some((module_of(&file.name)?, folder.join(&file.name)))).collect())
 }
 
-fn found_database(folder: &Path, info: &BackupInfo, founder: NodeId) -> Result<(), MachineFault> {
+fn found_database(folder: &Path, info: &BackupInfo, founder: NodeId, index: Index) -> Result<(), MachineFault> {
     let refuse = |why: &str| MachineFault::new(format!("the backup's database is refused: {why}"));
     let database = checked(&folder.join(DATABASE_FILE), info.index)?;
     let conn = database.host();
@@ -386,9 +392,10 @@ fn found_database(folder: &Path, info: &BackupInfo, founder: NodeId) -> Result<(
     }
     // The new machine's log begins after this entry.
     let conf_state = ConfState { voters: vec![founder], ..ConfState::default() };
-    mark(conn, &SnapshotMeta { conf_state, index: info.index, term: 1 })?;
+    mark(conn, &SnapshotMeta { conf_state, index, term: 1 })?;
     // All replicas begin with this state, so this engine continues it. The old hosts' reports mean nothing here.
     conn.execute("UPDATE _telegraft_modules SET engine = ?1 WHERE engine <> ''", [engine_name()])
+        .and_then(|_| conn.execute("UPDATE _telegraft_meta SET applied = ?1 WHERE applied < ?1", [index as i64]))
         .and_then(|_| conn.execute_batch("DELETE FROM _telegraft_checkpoints; DELETE FROM _telegraft_reports"))
         .map_err(|e| fault("cannot prepare a restored state", e))?;
     database.close()

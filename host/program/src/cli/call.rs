@@ -244,6 +244,7 @@ pub async fn request(target: &Target, args: &RequestArgs, output: Output) -> Res
         client_id: args.session.client_id.clone().unwrap_or_default(),
         request_id: args.session.request_id.unwrap_or_default(),
         expires_index: 0,
+        origin: String::new(),
     };
     let reply = args.session.write(&name).run(connection.telegraft().client_request(connection.request(call))).await?;
     print_reply(reply, method.as_ref(), output)
@@ -265,6 +266,7 @@ pub async fn query(target: &Target, args: &QueryArgs, output: Output) -> Result<
         payload,
         consistency: consistency.into(),
         min_index,
+        origin: String::new(),
     };
     let reply = connection.telegraft().client_query(connection.request(call)).await;
     print_reply(reply.map_err(|status| Failure::of_read(&name, &status))?.into_inner(), method.as_ref(), output)

@@ -92,6 +92,8 @@ pub struct Machine {
     pub host: Arc<HostState>,
     /// The state of the machine's group.
     pub group: Arc<GroupState>,
+    /// See [`HostState::origin`].
+    pub origin: String,
     /// Reads what the machine has applied on this host.
     pub reader: MachineReader,
     /// The machine's log on this host, with the skipped entries marked.
@@ -268,6 +270,7 @@ impl Machines {
         let machine = Machine {
             host: host.clone(),
             group: group.clone(),
+            origin: host.origin(record.group),
             events: Events::new(host.clone(), group.clone(), node.clone(), reader.clone(), reads.clone()),
             reads,
             snapshots: SnapshotFolder::of(&folder),

@@ -116,6 +116,7 @@ async fn scan(host: &HostClient, machine: &str) -> Result<Vec<(String, Bytes)>, 
             payload: request.encode_to_vec().into(),
             consistency: Consistency::Linearizable.into(),
             min_index: 0,
+            origin: String::new(),
         };
         let page: ScanReply = decoded(host.query(call, PATIENCE).await?)?.message;
         found.extend(page.items.into_iter().map(|item| (item.key, item.value)));

@@ -169,6 +169,7 @@ async fn write(hosts: Vec<HostClient>, mut rng: Rng, stopped: watch::Receiver<bo
             client_id: "signals".to_owned(),
             request_id,
             expires_index: 0,
+            origin: String::new(),
         };
         let index = loop {
             match hosts[rng.usize(..hosts.len())].request(call.clone(), ATTEMPT).await.and_then(decoded::<Done>) {

@@ -227,6 +227,7 @@ impl Client {
             payload: GetRequest { key: key.clone() }.encode_to_vec().into(),
             consistency: Consistency::Linearizable.into(),
             min_index: 0,
+            origin: String::new(),
         };
         let reply = host.query(read, ATTEMPT).await.and_then(decoded::<GetReply>);
         let seen = match reply.map(|answer| answer.message) {

@@ -283,9 +283,9 @@ fn replicas_in(saved: &SavedMachine) -> u32 {
 }
 
 /// The applied index of a machine.
-async fn live_index(connection: &Connection, name: &str) -> Result<u64, tonic::Status> {
-    let request = connection.request(GetLimits { machine: name.to_owned() });
-    Ok(connection.machines().limits(request).await?.get_ref().index)
+fn live_index(connection: &Connection, name: &str) -> impl Future<Output = Result<u64, tonic::Status>> + use<> {
+    let (mut machines, request) = (connection.machines(), connection.request(GetLimits { machine: name.to_owned() }));
+    async move { Ok(machines.limits(request).await?.get_ref().index) }
 }
 
 /// Warns if the machine that is to be replaced may have entries after the index `archived`.
@@ -352,7 +352,7 @@ async fn put(
     replace: bool,
 ) -> Result<MachineInfo, Failure> {
     if !replace {
-        return send(connection, content, name, replicas).await;
+        return send(connection, content, (name, replicas), None).await;
     }
     let new = format!("{name}.restored");
     if matches!(lifecycle::find(connection, &new).await, Ok(Some(_))) {
@@ -361,7 +361,7 @@ async fn put(
              drop it with `telegraft machine drop {new}`; otherwise rename it"
         )));
     }
-    let restored = send(connection, content, &new, replicas).await?;
+    let restored = send(connection, content, (&new, replicas), Some(name)).await?;
     lifecycle::replace(connection, &restored.name, name).await.map_err(|failure| {
         failure.after(&format!(
             "the backup was restored as {new}. If that machine still exists, continue with `telegraft machine rename {new} \
@@ -370,8 +370,13 @@ async fn put(
     })
 }
 
-/// Creates a machine from a backup.
-async fn send(connection: &Connection, content: Content, name: &str, replicas: u32) -> Result<MachineInfo, Failure> {
+/// Creates a machine from a backup. Its log continues after that of the machine `replaced`, if that one answers.
+async fn send(
+    connection: &Connection,
+    content: Content,
+    (name, replicas): (&str, u32),
+    replaced: Option<&str>,
+) -> Result<MachineInfo, Failure> {
     let bar = ProgressBar::new(content.bytes).with_message(plain(name));
     if let Ok(style) = ProgressStyle::with_template("restoring {msg} {wide_bar} {bytes}/{total_bytes}, {elapsed}") {
         bar.set_style(style);
@@ -386,8 +391,13 @@ async fn send(connection: &Connection, content: Content, name: &str, replicas: u
     });
     let parts = parts.map(move |data| {
         seen.inc(data.len() as u64);
-        RestoreMachine { name: name.clone(), replicas, data }
+        RestoreMachine { name: name.clone(), replicas, data, replaced_index: 0 }
     });
+    // Asked after the upload, during which clients may write.
+    let last = futures::stream::iter(replaced.map(|replaced| live_index(connection, replaced))).then(|index| async {
+        RestoreMachine { replaced_index: index.await.unwrap_or(0), ..RestoreMachine::default() }
+    });
+    let parts = parts.chain(last);
     let restored = operation.run(connection.machines().restore(connection.request_within(parts, TIMEOUT))).await;
     not_read.get().map_or(restored, |why| Err(unusable(why)))
 }

@@ -60,7 +60,8 @@ impl Telegraft for ClientService {
         // The index of a host that the others refuse may be from another cluster's log.
         machine.reads.check_member()?;
         let leader = machine.host.client_address(machine.group.leader());
-        Ok(Response::new(MachineLocation { index: machine.group.positions.commit.load(Relaxed), leader }))
+        let index = machine.group.positions.commit.load(Relaxed);
+        Ok(Response::new(MachineLocation { index, leader, origin: machine.origin.clone() }))
     }
 
     type ClientStreamStream = Replies;

@@ -2,7 +2,7 @@
 
 use std::{
     ops::Deref,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
@@ -17,7 +17,7 @@ use tonic::Code;
 use crate::{
     admission::memory::Weight,
     machines::Machine,
-    refusal::{CAUSE_KEY, Cause, Refusal},
+    refusal::{CAUSE_KEY, Cause, INDEX_KEY, ORIGIN_KEY, Refusal},
     routing::reads::until_linearizable,
     telemetry::calls::{Kind, Recording},
 };
@@ -55,6 +55,7 @@ impl Calls {
     ) -> Result<CallReply, Refusal> {
         let deadline = self.writes.deadline(timeout);
         self.check(&call.method, call.payload.len())?;
+        self.check_origin(&call.machine, &call.origin, deadline).await?;
         self.check_unary(&call.method)?;
         if call.client_id.len() > CLIENT_ID_BYTES_MAX {
             return Err(Refusal::bad_call(format!(
@@ -80,7 +81,7 @@ impl Calls {
         let answer = recording.span.around(self.writes.submit(command, deadline)).await;
         admitted.end(&answer);
         let (index, payload) = recording.end(answer)?;
-        Ok(CallReply { payload, index })
+        Ok(CallReply { payload, index, origin: self.origin.clone() })
     }
 
     /// Checks a read and answers it.
@@ -140,6 +141,39 @@ impl Calls {
         })
     }
 
+    /// Refuses a call to the machine `name` whose index belongs to another log.
+    async fn check_origin(&self, name: &str, origin: &str, deadline: Instant) -> Result<(), Refusal> {
+        if origin.is_empty() || origin == self.origin {
+            return Ok(());
+        }
+        Err(Box::pin(self.refuse_origin(name, deadline)).await)
+    }
+
+    /// Origins have no order, so either the client or this host may be behind. A client starts over at `OTHER_ORIGIN`, so this
+    /// host says it only after majorities have confirmed that the name is this machine's, and how far its log is.
+    async fn refuse_origin(&self, name: &str, deadline: Instant) -> Refusal {
+        let (host, deadline) = (&self.host, deadline.min(Instant::now() + CATCH_UP_TIMEOUT));
+        let is_confirmed = tokio::time::timeout_at(deadline.into(), host.confirmations.confirm()).await;
+        let is_current = is_confirmed.is_ok_and(|confirmed| confirmed.is_some())
+            && host.directory.current().machine(name).is_some_and(|record| record.group == self.group.id)
+            && until_linearizable(host, &self.group, &self.node, deadline).await.is_ok();
+        if !is_current {
+            let message =
+                "the call's origin is not that of this host's machine, which may be outdated: ask another host";
+            return Refusal::new(Cause::NotCaughtUp, message);
+        }
+        let message = format!(
+            "the call's index belongs to another log than this machine's, whose origin is {}: the name has got another \
+             machine, or its cluster was recovered",
+            self.origin
+        );
+        // A read may have been answered before this host has published the commit index.
+        let index = self.group.positions.commit.load(Relaxed).max(self.group.applied_index());
+        Refusal::new(Cause::OtherOrigin, message)
+            .with_metadata(ORIGIN_KEY, &self.origin)
+            .with_metadata(INDEX_KEY, index)
+    }
+
     fn check_unary(&self, method: &str) -> Result<(), Refusal> {
         if !self.is_subscription(method) {
             return Ok(());
@@ -168,6 +202,7 @@ impl Calls {
     ) -> Result<CallReply, Refusal> {
         let deadline = self.writes.deadline(timeout);
         self.check(&call.method, call.payload.len())?;
+        self.check_origin(&call.machine, &call.origin, deadline).await?;
         let consistency = Consistency::try_from(call.consistency)
             .map_err(|e| Refusal::bad_call("`consistency` cannot be read").caused_by(e))?;
         // The client decides how long a read waits for an index, so that time says nothing about the queue.
@@ -181,7 +216,7 @@ impl Calls {
             admitted.end(&answer);
         }
         let (index, payload) = recording.end(answer)?;
-        Ok(CallReply { payload, index })
+        Ok(CallReply { payload, index, origin: self.origin.clone() })
     }
 
     /// Waits until this host has applied `index`, so that it can answer from its own machine. Returns early at the

@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use telegraft_directory::Permission;
 use telegraft_proto::{
-    MACHINE_METADATA,
+    MACHINE_METADATA, ORIGIN_METADATA,
     v1::{Consistency, ReadCall, WriteCall},
 };
 use tonic::{
@@ -41,7 +41,7 @@ use crate::{
 const CLIENT_ID: &str = "telegraft-client-id";
 /// Metadata of a write: the client's number for this request, a part of the write's session.
 const REQUEST_ID: &str = "telegraft-request-id";
-/// Metadata of a write: the log index from which it is refused.
+/// Metadata of a write: the log index from which it is refused, as `INDEX` or `INDEX@ORIGIN`.
 const EXPIRES_INDEX: &str = "telegraft-expires-index";
 /// Metadata of a reply: the log index at which the call was applied or read.
 const INDEX: &str = "telegraft-index";
@@ -85,25 +85,28 @@ impl NativeService {
             let (subscriber, form) = Box::pin(call.subscribe(&calls, timeout, weight)).await?;
             return Ok(respond(host, subscriber, form, end));
         }
-        let (consistency, min_index) =
-            if is_query { consistency(request.metadata())? } else { (Consistency::Local, 0) };
+        let (consistency, min_index, origin) =
+            if is_query { consistency(request.metadata())? } else { (Consistency::Local, 0, "") };
+        let (machine, origin) = (machine.to_owned(), origin.to_owned());
         // A read that waits for an index may not be in the queue.
         if consistency != Consistency::AtLeast {
             early::keep(&calls.0, (&method, is_query), account_of(request.extensions())?, request.metadata().as_ref());
         }
         let reply = if is_query {
             let call = ReadCall {
-                machine: String::new(),
+                machine,
                 method,
                 payload: request.into_inner(),
                 consistency: consistency.into(),
                 min_index,
+                origin,
             };
             calls.query(call, caller, timeout, weight).await?
         } else {
             let (client_id, request_id) = session(request.metadata())?;
-            let (expires_index, payload) = (expires_index(request.metadata())?, request.into_inner());
-            let call = WriteCall { machine: String::new(), method, payload, client_id, request_id, expires_index };
+            let (expires_index, origin) = expires_index(request.metadata())?;
+            let (origin, payload) = (origin.to_owned(), request.into_inner());
+            let call = WriteCall { machine, method, payload, client_id, request_id, expires_index, origin };
             calls.write(call, caller, timeout, weight).await?
         };
         let mut response = Response::new(reply.payload);
@@ -111,6 +114,9 @@ impl NativeService {
         // Keeps it out of the connection's table of headers, which every reply would search for a value that is always new.
         index.set_sensitive(true);
         response.metadata_mut().insert(INDEX, index);
+        if let Ok(origin) = MetadataValue::try_from(Bytes::from(reply.origin)) {
+            response.metadata_mut().insert(ORIGIN_METADATA, origin);
+        }
         Ok(response)
     }
 }
@@ -172,20 +178,26 @@ fn session(metadata: &MetadataMap) -> Result<(String, u64), Refusal> {
     Ok((client_id, request_id))
 }
 
-fn expires_index(metadata: &MetadataMap) -> Result<u64, Refusal> {
-    let Some(index) = text(metadata, EXPIRES_INDEX)? else { return Ok(0) };
-    index.parse().map_err(|e: ParseIntError| {
+/// Parses `INDEX` or `INDEX@ORIGIN`.
+fn index_and_origin(text: &str) -> Result<(u64, &str), ParseIntError> {
+    let (index, origin) = text.split_once('@').unwrap_or((text, ""));
+    Ok((index.parse()?, origin))
+}
+
+fn expires_index(metadata: &MetadataMap) -> Result<(u64, &str), Refusal> {
+    let Some(index) = text(metadata, EXPIRES_INDEX)? else { return Ok((0, "")) };
+    index_and_origin(index).map_err(|e: ParseIntError| {
         Refusal::bad_call(format!("the metadata `{EXPIRES_INDEX}` must be a log index, not `{index}`")).caused_by(e)
     })
 }
 
-/// The consistency that the metadata of a read asks for, with the index of `at-least`.
-pub fn consistency(metadata: &MetadataMap) -> Result<(Consistency, u64), Refusal> {
+/// The consistency that the metadata of a read asks for, with the index of `at-least` and its origin.
+pub fn consistency(metadata: &MetadataMap) -> Result<(Consistency, u64, &str), Refusal> {
     match text(metadata, CONSISTENCY)? {
-        None | Some("local") => Ok((Consistency::Local, 0)),
-        Some("linearizable") => Ok((Consistency::Linearizable, 0)),
-        Some(other) => match other.strip_prefix("at-least:").and_then(|index| index.parse().ok()) {
-            Some(index) => Ok((Consistency::AtLeast, index)),
+        None | Some("local") => Ok((Consistency::Local, 0, "")),
+        Some("linearizable") => Ok((Consistency::Linearizable, 0, "")),
+        Some(other) => match other.strip_prefix("at-least:").and_then(|index| index_and_origin(index).ok()) {
+            Some((index, origin)) => Ok((Consistency::AtLeast, index, origin)),
             None => Err(Refusal::bad_call(format!(
                 "the metadata `{CONSISTENCY}` must be `local`, `linearizable` or `at-least:INDEX`, not `{other}`"
             ))),
@@ -215,9 +227,16 @@ mod tests {
 
     #[test]
     fn consistency_is_read_from_metadata() {
-        assert_eq!(consistency(&metadata(&[])).unwrap(), (Consistency::Local, 0));
-        assert_eq!(consistency(&metadata(&[(CONSISTENCY, "at-least:9")])).unwrap(), (Consistency::AtLeast, 9));
-        assert_eq!(consistency(&metadata(&[(CONSISTENCY, "linearizable")])).unwrap(), (Consistency::Linearizable, 0));
+        assert_eq!(consistency(&metadata(&[])).unwrap(), (Consistency::Local, 0, ""));
+        assert_eq!(consistency(&metadata(&[(CONSISTENCY, "at-least:9")])).unwrap(), (Consistency::AtLeast, 9, ""));
+        assert_eq!(
+            consistency(&metadata(&[(CONSISTENCY, "at-least:9@a.1")])).unwrap(),
+            (Consistency::AtLeast, 9, "a.1")
+        );
+        assert_eq!(
+            consistency(&metadata(&[(CONSISTENCY, "linearizable")])).unwrap(),
+            (Consistency::Linearizable, 0, "")
+        );
         assert!(consistency(&metadata(&[(CONSISTENCY, "at-least:")])).is_err());
         assert!(consistency(&metadata(&[(CONSISTENCY, "eventually")])).is_err());
     }

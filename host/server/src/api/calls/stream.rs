@@ -307,7 +307,7 @@ mod tests {
     fn begun_without_reading(call: Call, reply_bytes: usize) -> (usize, usize) {
         let (begun, finished) = (Cell::new(0), Cell::new(0));
         let (may_finish, stop) = (watch::Sender::new(false), watch::Sender::new(()));
-        let reply = CallReply { payload: vec![0; reply_bytes].into(), index: 1 };
+        let reply = CallReply { payload: vec![0; reply_bytes].into(), ..CallReply::default() };
         let answer = |_| async {
             begun.set(begun.get() + 1);
             may_finish.subscribe().wait_for(|may| *may).await.unwrap();

@@ -19,6 +19,7 @@ use http_body_util::StreamBody;
 use prost::{Message as _, encoding};
 use telegraft_machine::{Position, Subscription};
 use telegraft_proto::{
+    ORIGIN_METADATA,
     internal::Caller,
     v1::{self, Consistency, ReadCall, TopicSelection},
 };
@@ -39,8 +40,6 @@ use crate::{
 
 /// Metadata of the response to a subscription: the position after which its stream begins.
 pub const POSITION_METADATA: &str = "telegraft-position";
-/// Metadata of the response to a subscription: the origin of its positions.
-const ORIGIN_METADATA: &str = "telegraft-origin";
 /// The field `position` of `telegraft.v1.Event`.
 const EVENT_POSITION: u32 = 1;
 /// Size up to which messages are joined to one frame, in bytes. Larger ones are sent without a copy.
@@ -97,8 +96,7 @@ impl OfMethod {
             Some(after) => (Consistency::AtLeast.into(), after.index.max(1)),
             None => (Consistency::Linearizable.into(), 0),
         };
-        let call =
-            ReadCall { machine: String::new(), method: method.clone(), payload: request, consistency, min_index };
+        let call = ReadCall { method: method.clone(), payload: request, consistency, min_index, ..ReadCall::default() };
         let reply = calls.query(call, caller, timeout, weight).await?;
         if stream_fields(calls, &method)?.1 != activated {
             return Err(other_module());

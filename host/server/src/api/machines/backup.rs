@@ -32,6 +32,12 @@ use crate::{
     refusal::{Cause, Refusal},
 };
 
+/// Number of indexes that a restored log leaves out after those of the machine that it replaces. They cover what that machine
+/// still applies meanwhile, and make the writes that are in doubt there expire.
+const SKIPPED_ENTRIES: u64 = telegraft_machine::REMEMBERED / 2;
+/// Maximum index of a machine that is replaced. No log gets so far, and JSON's numbers hold twice as much.
+const REPLACED_INDEX_MAX: u64 = 1 << 52;
+
 /// Bytes of a backup in one message.
 const PART_BYTES: usize = 256 << 10;
 /// Maximum number of messages that wait for the client.
@@ -97,7 +103,7 @@ impl Restored {
     /// Returns the refusal of a bad backup, or the status with which the stream failed.
     pub async fn receive(
         host: &HostState,
-        first: Bytes,
+        (first, mut replaced_index): (Bytes, u64),
         mut stream: Streaming<RestoreMachine>,
     ) -> Result<Self, Status> {
         let name = format!("{:032x}", rand::random::<u128>());
@@ -112,13 +118,16 @@ impl Restored {
             checked.map_err(not_stored)?.map_err(not_stored)?;
             file.write_all(&part).await.map_err(not_stored)?;
             match stream.message().await? {
-                Some(next) => part = next.data,
+                Some(next) => (part, replaced_index) = (next.data, replaced_index.max(next.replaced_index)),
                 None => break,
             }
         }
         file.flush().await.map_err(not_stored)?;
+        if replaced_index > REPLACED_INDEX_MAX {
+            return Err(Refusal::bad_call(format!("`replaced_index` is at most {REPLACED_INDEX_MAX}")).into());
+        }
         let founder = host.id();
-        let unpacked = spawn_blocking(move || unpack(restored, &path, left, founder)).await;
+        let unpacked = spawn_blocking(move || unpack(restored, &path, left, (founder, replaced_index))).await;
         unpacked.map_err(|e| Refusal::defect("the check of the backup panicked").caused_by(e))?.map_err(Status::from)
     }
 
@@ -157,11 +166,17 @@ fn not_stored(error: impl std::error::Error + Send + Sync + 'static) -> Refusal 
 }
 
 /// Checks a backup, and makes it the beginning of a machine.
-fn unpack(mut restored: Restored, backup: &Path, left: u64, founder: u64) -> Result<Restored, Refusal> {
+fn unpack(
+    mut restored: Restored,
+    backup: &Path,
+    left: u64,
+    (founder, replaced_index): (u64, u64),
+) -> Result<Restored, Refusal> {
     let bad = || Refusal::bad_call("the backup is refused");
     let file = File::open(backup).map_err(|e| bad().caused_by(e))?;
     let info = read_backup(file, Some((&restored.folder, left))).map_err(|e| bad().caused_by(e))?;
     std::fs::remove_file(backup).map_err(|e| bad().caused_by(e))?;
-    restored.modules = found(&restored.folder, &info, founder).map_err(|e| bad().caused_by(e))?;
+    let after = if replaced_index > info.index { replaced_index + SKIPPED_ENTRIES } else { 0 };
+    restored.modules = found(&restored.folder, &info, founder, after).map_err(|e| bad().caused_by(e))?;
     Ok(restored)
 }

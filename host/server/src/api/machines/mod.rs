@@ -363,7 +363,7 @@ impl MachinesApi for MachinesService {
         let _upload = self.machines.shared().host.ports.bounds.begin_upload()?;
         let timeout = timeout(request.metadata());
         let (who, mut stream) = (Who::of(request.extensions()), request.into_inner());
-        let RestoreMachine { name, replicas, data } = stream.message().await?.unwrap_or_default();
+        let RestoreMachine { name, replicas, data, replaced_index } = stream.message().await?.unwrap_or_default();
         let host = &self.machines.shared().host;
         who.permit(host, Permission::Restore, &name)?;
         let directory = host.directory.current();
@@ -378,7 +378,7 @@ impl MachinesApi for MachinesService {
             let message = format!("the machine {name:?} already exists: name another one");
             return Err(Refusal::new(Cause::NotChanged, message).into());
         }
-        let restored = Restored::receive(host, data, stream).await?;
+        let restored = Restored::receive(host, (data, replaced_index), stream).await?;
         // If the client leaves now, this ends all the same: a machine may have been created, and need the files.
         let service = self.clone();
         let created =
