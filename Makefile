@@ -33,7 +33,7 @@ demo-check: programs ## The same, stops by itself; fails unless everything worke
 	@$(BIN)/demo --check
 
 .PHONY: test
-test: setup setup-nginx fmt-check lint lint-scripts build ## Formatting, lints, all tests (unit, scripts, whole clusters, documentation)
+test: setup setup-nginx setup-curl fmt-check lint lint-scripts build ## Formatting, lints, all tests (unit, scripts, whole clusters, documentation)
 	$(CARGO) test --release --workspace --no-fail-fast
 
 CHROMIUM ?= chromium
@@ -377,10 +377,16 @@ setup-chart-check: setup-image-check
 setup-node:
 	@command -v npm >/dev/null || { echo "Node.js 20 or later with npm is missing. Install it: https://nodejs.org" >&2; exit 1; }
 
+.PHONY: setup-curl
+setup-curl:
+	@if ! command -v curl >/dev/null; then \
+	  $(call install,curl,curl,or put it on the PATH.); \
+	fi
+
 .PHONY: setup-web
-setup-web: setup-node
-	@if ! command -v $(CHROMIUM) >/dev/null || ! command -v curl >/dev/null; then \
-	  $(call install,Chromium or curl,chromium curl,or name your browser in CHROMIUM.); \
+setup-web: setup-node setup-curl
+	@if ! command -v $(CHROMIUM) >/dev/null; then \
+	  $(call install,Chromium,chromium,or name your browser in CHROMIUM.); \
 	fi
 
 .PHONY: setup-linters

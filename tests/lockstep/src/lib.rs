@@ -27,8 +27,9 @@ pub const ADDRESS_VARIABLE: &str = "LOCKSTEP_ADDRESS";
 /// The variable with the milliseconds by which a process's wall clock is ahead.
 pub const CLOCK_VARIABLE: &str = "LOCKSTEP_CLOCK_AHEAD_MS";
 
-/// The size of the shared file: a [`Schedule`], and for each thread the word on which it waits for its turn.
-pub const FILE_BYTES: usize = size_of::<Schedule>() + THREADS_MAX * size_of::<u32>();
+/// The size of the shared file: a [`Schedule`], for each thread the word on which it waits for its turn, and one that says
+/// which process has the turn.
+pub const FILE_BYTES: usize = size_of::<Schedule>() + (THREADS_MAX + 2) * size_of::<u32>();
 
 /// One run, as seen from outside.
 pub struct Run {

@@ -3,6 +3,7 @@
 use std::{
     ffi::{c_char, c_int, c_void},
     io, mem, ptr,
+    sync::atomic::Ordering::Acquire,
 };
 
 use libc::pid_t;
@@ -10,7 +11,7 @@ use libc::pid_t;
 use crate::{
     input::until_found,
     threads,
-    turns::{give, next_turn, place, schedule, take},
+    turns::{give, next_turn, place, running, schedule, take},
 };
 
 type Texts = *const *mut c_char;
@@ -35,7 +36,7 @@ extern "C" fn watch(pid: *mut c_void) -> *mut c_void {
     let pid = pid.addr() as pid_t;
     until_ended(pid);
     // If another process has the turn, it has killed the child, and this stays false whatever it does meanwhile.
-    if schedule(|schedule| schedule.processes[schedule.running_process()].pid == pid) {
+    if running().load(Acquire) == pid {
         remove(pid);
         give(next_turn());
     }

@@ -9,7 +9,7 @@ use std::{
     os::fd::AsRawFd as _,
     ptr,
     sync::atomic::{
-        AtomicPtr, AtomicU32,
+        AtomicI32, AtomicPtr, AtomicU32,
         Ordering::{Acquire, Relaxed, Release},
     },
 };
@@ -21,7 +21,11 @@ struct Shared {
     schedule: Schedule,
     /// For each thread, 1 from when it gets the turn until it has noticed.
     signs: [AtomicU32; THREADS_MAX],
+    /// The id of the process that has the turn.
+    running: AtomicI32,
 }
+
+const _: () = assert!(size_of::<Shared>() == FILE_BYTES);
 
 static SHARED: AtomicPtr<Shared> = AtomicPtr::new(ptr::null_mut());
 
@@ -112,7 +116,8 @@ pub fn clear_sign(place: usize) {
 /// Lets the thread at this place continue.
 pub fn give(place: usize) {
     sign(place).store(1, Release);
-    futex(sign(place), libc::FUTEX_WAKE, 1);
+    // A dying thread that had this place may still wait there too.
+    futex(sign(place), libc::FUTEX_WAKE, c_int::MAX.into());
 }
 
 /// Blocks until another thread lets the one at this place continue.
@@ -138,7 +143,15 @@ pub fn leave() {
 
 /// Chooses the thread that runs next.
 pub fn next_turn() -> usize {
-    schedule(Schedule::next_turn).unwrap_or_else(|| panic!("all threads of all processes wait forever"))
+    let next = schedule(Schedule::next_turn).unwrap_or_else(|| panic!("all threads of all processes wait forever"));
+    running().store(schedule(|schedule| schedule.processes[schedule.running_process()].pid), Release);
+    next
+}
+
+/// The id of the process that has the turn. Any thread may read it.
+pub fn running() -> &'static AtomicI32 {
+    // SAFETY: the mapping stays, and this word is only used atomically.
+    unsafe { &(*SHARED.load(Relaxed)).running }
 }
 
 /// Lets other threads run. Returns `false` if the deadline has ended the wait.

@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use telegraft_client::{Applied, Client, Code, Consistency, Error, Options};
 use telegraft_proto::kv::{GetReply, GetRequest, PutReply, PutRequest};
-use telegraft_sim::linearizability::{Call, History, check};
+use telegraft_sim::linearizability::{Call, History, Verdict, check};
 
 use super::{
     hosts::{ADMIN_TOKEN, Hosts, REVOCATION_TIME, address},
@@ -30,6 +30,8 @@ const ROAMING: u8 = 100;
 pub struct Guest {
     pub name: String,
     pub token: String,
+    /// Whether the operator has begun to revoke it.
+    pub may_be_revoked: Cell<bool>,
     /// When the revocation was acknowledged.
     pub revoked: Cell<Option<Duration>>,
 }
@@ -82,7 +84,7 @@ impl Clients {
                 let guest = this.guest.borrow().clone().filter(|_| this.stage.one_in(4));
                 match guest {
                     Some(guest) => this.call_as_guest(number, &hosts, name, &guest).await?,
-                    None => drop(this.call(number, &lasting[name], name, this.stage.one_in(2), false).await?),
+                    None => drop(this.call(number, &lasting[name], name, this.stage.one_in(2), None).await?),
                 }
                 // Long pauses let groups become quiescent.
                 this.stage.pause(if this.stage.one_in(30) { 1_000..5_000 } else { 0..150 }).await;
@@ -96,7 +98,7 @@ impl Clients {
     pub fn rush(self: &Rc<Self>, name: Name) {
         for (number, clients) in self.lasting.borrow().clone() {
             let (this, writes) = (self.clone(), self.stage.one_in(2));
-            self.stage.spawn(async move { this.call(number, &clients[name], name, writes, false).await.map(drop) });
+            self.stage.spawn(async move { this.call(number, &clients[name], name, writes, None).await.map(drop) });
         }
     }
 
@@ -124,7 +126,7 @@ impl Clients {
         client: &Client,
         name: Name,
         writes: bool,
-        is_guest: bool,
+        guest: Option<&Guest>,
     ) -> Result<Result<Content, Error>> {
         let value = self.last_value.get() + 1;
         self.last_value.set(value);
@@ -149,7 +151,7 @@ impl Clients {
                     self.end(call, None);
                 }
                 match error.code {
-                    Code::Unauthenticated if is_guest => {}
+                    Code::Unauthenticated if guest.is_some_and(|guest| guest.may_be_revoked.get()) => {}
                     Code::Unauthenticated
                     | Code::PermissionDenied
                     | Code::Unimplemented
@@ -166,7 +168,7 @@ impl Clients {
 
     async fn call_as_guest(&self, number: u8, hosts: &[u8], name: Name, guest: &Guest) -> Result<()> {
         let (client, began) = (connect(&self.stage, hosts, &guest.token)?.machine(NAMES[name]), self.stage.now());
-        let is_served = self.call(number, &client, name, self.stage.one_in(2), true).await?.is_ok();
+        let is_served = self.call(number, &client, name, self.stage.one_in(2), Some(guest)).await?.is_ok();
         let since = guest.revoked.get().map(|revoked| began.saturating_sub(revoked)).unwrap_or_default();
         ensure!(
             !is_served || since <= REVOCATION_TIME,
@@ -178,7 +180,11 @@ impl Clients {
     /// Writes to a machine through any member until that succeeds. `otherwise` says what is wrong if it does not.
     pub async fn write(&self, name: Name, otherwise: &str) -> Result<Content> {
         let client = connect(&self.stage, &self.hosts.members(), ADMIN_TOKEN)?.machine(NAMES[name]);
-        let write = async || match self.call(OPERATOR, &client, name, true, false).await {
+        self.insist(OPERATOR, &client, name, otherwise).await
+    }
+
+    async fn insist(&self, number: u8, client: &Client, name: Name, otherwise: &str) -> Result<Content> {
+        let write = async || match self.call(number, client, name, true, None).await {
             Ok(result) => result.map(Ok).with_context(|| format!("writing to {}", NAMES[name])),
             Err(inexcusable) => Ok(Err(inexcusable)),
         };
@@ -187,9 +193,13 @@ impl Clients {
 
     /// Checks the history so far.
     pub fn check(&self) -> Result<()> {
-        let verdict = check(&self.history.borrow(), &Names);
-        ensure!(verdict.is_linearizable(), "the calls by name are not linearizable: {verdict}");
-        Ok(())
+        match check(&self.history.borrow(), &Names) {
+            Verdict::Linearizable => Ok(()),
+            Verdict::NotLinearizable { explanation, .. } => {
+                bail!("the calls by name are not linearizable: {explanation}")
+            }
+            Verdict::Undecided { explanation, .. } => bail!("the history is too hard to check: {explanation}"),
+        }
     }
 
     /// Ends the calls, and checks that each member's client reads its own write from each of these machines.
@@ -199,8 +209,7 @@ impl Clients {
         let lasting = self.lasting.borrow().clone();
         for (number, clients) in lasting.iter().filter(|(number, _)| members.contains(number)) {
             for (name, client) in clients.iter().enumerate().filter(|(name, _)| machines.contains(name)) {
-                let write = async || Ok(self.call(*number, client, name, true, false).await??);
-                let written = self.stage.until("a running client cannot write", write).await?;
+                let written = self.insist(*number, client, name, "a running client cannot write").await?;
                 let read = self.stage.until("a running client cannot read", async || Ok(get(client).await?)).await?;
                 ensure!(
                     read.version >= written.version,

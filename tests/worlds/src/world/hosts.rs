@@ -5,6 +5,7 @@ use std::{
     collections::BTreeMap,
     env,
     fs::{self, File},
+    os::unix::process::ExitStatusExt as _,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     rc::Rc,
@@ -218,6 +219,11 @@ impl Hosts {
         self.signal(host, Signal::SIGTERM)?;
         let has_ended = async || self.with(host, |host| host.process.is_none()).then_some(()).context("it runs");
         self.stage.until("a host does not stop", has_ended).await?;
+        self.run_upgraded(host)
+    }
+
+    /// Starts a host with the newest engine.
+    pub fn run_upgraded(&self, host: u8) -> Result<()> {
         self.with(host, |host| host.engine = self.engine.get());
         self.run(host)
     }
@@ -231,7 +237,8 @@ impl Hosts {
                 if let Some(status) = host.process.as_mut().map(Child::try_wait).transpose()?.flatten() {
                     let output = fs::read_to_string(format!("host-{number}/host.log"))?;
                     let last = output.lines().last().unwrap_or_default();
-                    ensure!(host.may_end, "host {number} has ended by itself ({status}): {last}");
+                    let has_crashed = status.signal().is_some_and(|signal| signal != Signal::SIGTERM as i32);
+                    ensure!(host.may_end && !has_crashed, "host {number} has ended by itself ({status}): {last}");
                     host.process = None;
                 }
             }

@@ -24,9 +24,9 @@ mod signals;
 mod stage;
 mod wires;
 
-use std::{fs, rc::Rc};
+use std::{fs, rc::Rc, time::Duration};
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, anyhow};
 use clap::ValueEnum;
 use tokio::task::LocalSet;
 
@@ -37,6 +37,9 @@ use self::{
 pub use self::{hosts::COMPILED, stage::JOURNAL};
 use crate::plan::{Fault, Plan, name};
 
+/// More simulated time than any episode needs.
+const EPISODE_TIME_MAX: Duration = Duration::from_secs(300);
+
 /// Runs the world of the plan's first seed.
 pub fn run(plan: &Plan) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -46,6 +49,7 @@ pub fn run(plan: &Plan) -> Result<()> {
             biased;
             Some(failure) = failures.recv() => Err(failure),
             result = play(plan, stage) => result,
+            () = tokio::time::sleep(EPISODE_TIME_MAX * (plan.episodes + 1)) => Err(anyhow!("the world does not end")),
         }
     })
 }
@@ -66,8 +70,9 @@ async fn play(plan: &Plan, stage: Rc<Stage>) -> Result<()> {
         stage.note(format_args!("EPISODE: {episode}"));
         let played = async {
             let cast = operations.cast();
+            let copy = operations.start_copy(operation, &cast).await?;
             let (began, rest) = tokio::join!(faults.begin(fault, &cast.victims), operations.begin(operation, &cast));
-            let rest = began.and(rest)?;
+            let rest = began.and(rest)?.or(copy);
             if fault == Fault::Afterward && rest.is_none() {
                 operations.survive_a_loss(cast.terminal).await?;
             }

@@ -144,8 +144,8 @@ impl Operations {
             }
             Operation::Resize => return self.resize(other, id).await,
             Operation::Replace => return self.replace(other, id).await,
-            Operation::Clone => return self.start_copy(other).await,
-            Operation::Upgrade => return Ok(Some(Rest::Upgrade(cast.victims.clone()))),
+            Operation::Clone => return self.hosts.kill(other).map(|()| None),
+            Operation::Upgrade => return self.upgrade(other, cast),
         };
         let call = self.clients.begin(OPERATOR, op);
         if !self.run(&line).await {
@@ -158,6 +158,7 @@ impl Operations {
 
     async fn revoke(&self) -> Result<Option<Rest>> {
         let Some(guest) = self.clients.guest.borrow().clone() else { return Ok(None) };
+        guest.may_be_revoked.set(true);
         if self.run(&format!("token revoke {}", guest.name)).await {
             guest.revoked.set(Some(self.stage.now()));
             tokio::time::sleep(REVOCATION_TIME * 2).await;
@@ -189,12 +190,22 @@ impl Operations {
         Ok((!is_done).then_some(Rest::Retire(host, id, "replace")))
     }
 
-    async fn start_copy(&self, host: u8) -> Result<Option<Rest>> {
-        let copy = self.hosts.run_copy_of(host).await?;
-        self.stage.pause(2_000..4_000).await;
-        self.hosts.kill(host)?;
-        self.stage.pause(500..3_000).await;
+    /// For that operation, starts a copy of a host before any fault. A copy of a host that is cut off looks like one that has moved.
+    pub async fn start_copy(&self, operation: Operation, cast: &Cast) -> Result<Option<Rest>> {
+        if operation != Operation::Clone {
+            return Ok(None);
+        }
+        let copy = self.hosts.run_copy_of(cast.subject).await?;
+        self.stage.pause(4_000..6_000).await;
         Ok(Some(Rest::Copy(copy)))
+    }
+
+    /// Upgrades one host, and leaves the others for later.
+    fn upgrade(&self, host: u8, cast: &Cast) -> Result<Option<Rest>> {
+        self.hosts.engine.set(self.hosts.engine.get() + 1);
+        self.hosts.kill(host)?;
+        self.hosts.run_upgraded(host)?;
+        Ok(Some(Rest::Upgrade(cast.victims.iter().copied().filter(|other| *other != host).collect())))
     }
 
     /// Checks that the machines that take writes still do when a host is lost.
@@ -223,7 +234,6 @@ impl Operations {
                 self.hosts.kill(copy)?;
             }
             Some(Rest::Upgrade(hosts)) => {
-                self.hosts.engine.set(self.hosts.engine.get() + 1);
                 for host in hosts {
                     operator.until_healthy().await?;
                     self.hosts.restart(host).await?;
@@ -239,7 +249,10 @@ impl Operations {
             let name = format!("guest-{}", self.stage.now().as_millis());
             let created = operator.run(&format!("token create {name} --role write")).await?;
             let token = created["token"].as_str().context("no token")?.to_owned();
-            self.clients.guest.replace(Some(Rc::new(Guest { name, token, revoked: Cell::default() })));
+            // All hosts learn of it.
+            self.stage.pause(500..501).await;
+            let (may_be_revoked, revoked) = Default::default();
+            self.clients.guest.replace(Some(Rc::new(Guest { name, token, may_be_revoked, revoked })));
         }
         Ok(())
     }
