@@ -143,7 +143,12 @@ impl Connection {
         }
         let mut message = format!("cannot reach any host: {}", tried.join("; "));
         if !is_advised {
-            message.push_str("\n  what to do: start a cluster with `telegraft dev`, or name a host with --host ADDR or TELEGRAFT_HOST");
+            message.push_str(match addresses {
+                [only] if only == DEFAULT_HOST => {
+                    "\n  what to do: start a cluster with `telegraft dev`, or name a host with --host ADDR or TELEGRAFT_HOST"
+                }
+                _ => "\n  what to do: start a host that is down, or name another one with --host ADDR or TELEGRAFT_HOST",
+            });
         }
         Err(Failure::new(Kind::Unreachable, message))
     }

@@ -79,7 +79,7 @@ struct Global {
     /// Print JSON, for scripts
     #[arg(long, global = true)]
     json: bool,
-    /// How long to wait for a reply [default: 5s; longer where modules are uploaded, compiled or removed]
+    /// How long to wait for a reply [default: 5s; longer for sql, and where modules are uploaded, compiled or removed]
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
     timeout: Option<Duration>,
     #[command(flatten)]
