@@ -37,6 +37,27 @@ impl internal::command::Body {
     pub fn is_call_or_alarm(&self) -> bool {
         matches!(self, Self::Call(_) | Self::FireAlarm(_))
     }
+
+    /// Whether a client asks for this, by the machine's name. Hosts propose all other commands by themselves.
+    #[must_use]
+    pub fn is_by_name(&self) -> bool {
+        match self {
+            Self::Call(_)
+            | Self::ModuleChunk(_)
+            | Self::Activate(_)
+            | Self::SetLimits(_)
+            | Self::Rollback(_)
+            | Self::Remove(_)
+            | Self::ChangeAlarms(_)
+            | Self::SetEvents(_) => true,
+            Self::EndReuse(_)
+            | Self::Checkpoint(_)
+            | Self::DigestReport(_)
+            | Self::SetEngine(_)
+            | Self::FireAlarm(_)
+            | Self::Seal(_) => false,
+        }
+    }
 }
 
 impl internal::MachineRecord {

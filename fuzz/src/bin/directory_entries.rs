@@ -49,8 +49,8 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
             let restored = if founder == 0 { String::new() } else { u.arbitrary()? };
             Body::CreateMachine(CreateMachine { name, replicas, founder, restored, down: u.arbitrary()? })
         }
-        7 => Body::DropMachine(DropMachine { name: name(u)? }),
-        8 => Body::RenameMachine(RenameMachine { name: name(u)?, to: name(u)?, replace: u.arbitrary()? }),
+        7 => Body::DropMachine(DropMachine { name: name(u)?, sealed: None }),
+        8 => Body::RenameMachine(RenameMachine { name: name(u)?, to: name(u)?, replace: u.arbitrary()?, sealed: None }),
         9 | 10 => {
             let (from, to) = (u.int_in_range(0..=MODULE.len())?, u.int_in_range(0..=MODULE.len())?);
             let data = Bytes::from_static(MODULE.get(from..to).unwrap_or_default());

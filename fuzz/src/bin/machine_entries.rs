@@ -39,6 +39,7 @@ impl<'a> Arbitrary<'a> for Data {
             caller: if u.ratio(1, 4)? { Some(caller(u)?) } else { None },
             body: Some(body(u)?),
             expires_index: 0,
+            epoch: 0,
             skipped: u.ratio(1, 16)?,
         };
         Ok(Data(command.encode_to_vec().into()))

@@ -67,8 +67,10 @@ impl Created {
         stderr_line("dropping the benchmark's machines");
         let bar = progress(count.into(), "machines dropped");
         let drop_one = async |name| {
-            let dropped =
-                connection.machines().drop(connection.request_within(DropMachine { name }, CREATION_LIMIT)).await;
+            let dropped = connection
+                .machines()
+                .drop(connection.request_within(DropMachine { name, force: false }, CREATION_LIMIT))
+                .await;
             bar.inc(1);
             match dropped {
                 Err(status) if status.code() != Code::NotFound => {

@@ -101,6 +101,9 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
         Body::StoreModule(_)
         | Body::RemoveModule(_)
         | Body::ReportWebhooks(_)
+        | Body::ReportVoters(_)
+        | Body::BeginSealing(_)
+        | Body::EndSealing(_)
         | Body::BeginAction(_)
         | Body::EndAction(_) => return None,
     };

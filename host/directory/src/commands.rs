@@ -4,16 +4,17 @@ use bytes::Bytes;
 use prost::Message as _;
 use telegraft_ports::{Code, Digest, Outcome, Rejection};
 use telegraft_proto::internal::{
-    AdmitHost, BalanceReplicas, BalancedReplicas, CreateMachine, DirectoryCommand, DropMachine, FoundCluster,
+    AdmitHost, BalanceReplicas, BalancedReplicas, CreateMachine, DirectoryCommand, DropMachine, Fences, FoundCluster,
     HostRecord, HostState, MachineRecord, RemoveModule, RenameMachine, SetHostState, StoreModule,
-    directory_command::Body,
+    begin_sealing::Change, directory_command::Body,
 };
 use telegraft_raft::NodeId;
 
 use crate::{
     certificates::name_to_record,
+    copies,
     placement::{balance, place_all, place_new, place_one},
-    resumption,
+    resumption, sealing,
     state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, State, StoredModule},
     webhooks,
 };
@@ -55,8 +56,20 @@ pub(crate) fn apply(state: &mut State, command: DirectoryCommand) -> Option<Outc
         Body::AdmitHost(AdmitHost { host }) => admit(state, host.unwrap_or_default()),
         Body::SetHostState(set) => set_host_state(state, &set),
         Body::CreateMachine(create) => create_machine(state, create),
-        Body::DropMachine(DropMachine { name }) => drop_machine(state, &name),
+        Body::DropMachine(dropped) => drop_machine(state, &dropped),
         Body::RenameMachine(rename) => rename_machine(state, rename),
+        Body::BeginSealing(begin) => {
+            let needed = match begin.change? {
+                Change::Drop(dropped) => check_drop(state, &dropped),
+                Change::Rename(rename) => check_rename(state, &rename),
+            };
+            needed.map(|(_, needed)| sealing::begin(state, &needed))
+        }
+        Body::EndSealing(sealed) => sealing::end(state, &sealed),
+        Body::ReportVoters(report) => {
+            copies::report(state, &report);
+            Ok(Bytes::new())
+        }
         Body::ResumeMachine(order) => resumption::resume(state, order),
         Body::StoreModule(chunk) => store_module(state, &chunk),
         Body::RemoveModule(remove) => remove_module(state, &remove),
@@ -259,38 +272,55 @@ fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
     place_new(state, group, &down);
     let Some(placed) = state.machines.get(&group) else { return Ok(Bytes::new()) };
     let first_voters = if founder == 0 { placed.voters.clone() } else { vec![founder] };
-    let machine = MachineRecord { first_voters, ..MachineRecord::clone(placed) };
+    let awaits_copies = !placed.voters_so_far.is_empty();
+    let machine = MachineRecord { first_voters, awaits_copies, ..MachineRecord::clone(placed) };
     let reply = machine.encode_to_vec();
     state.put_machine(machine);
     Ok(reply.into())
 }
 
-fn drop_machine(state: &mut State, name: &str) -> Outcome {
-    let group = find(state, name)?;
+/// The group of the machine that is to be dropped, and the fence that it needs.
+fn check_drop(state: &State, dropped: &DropMachine) -> Result<(u64, Fences), Rejection> {
+    let group = find(state, &dropped.name)?;
     if is_main(state, group) {
         return refuse(
             Code::FailedPrecondition,
             format!("every cluster has a machine {MAIN_NAME}: it can be replaced by another one, but not dropped"),
         );
     }
+    Ok((group, sealing::needed(state, &[&dropped.name])))
+}
+
+fn drop_machine(state: &mut State, dropped: &DropMachine) -> Outcome {
+    let (group, needed) = check_drop(state, dropped)?;
+    sealing::finish(state, dropped.sealed.as_ref(), &needed)?;
     state.drop_machine(group);
     Ok(Bytes::new())
 }
 
-fn rename_machine(state: &mut State, rename: RenameMachine) -> Outcome {
-    let RenameMachine { name, to, replace } = rename;
-    let group = find(state, &name)?;
-    check_name(&to)?;
+/// The group of the machine that is to be renamed, and the fences that are needed: first that of the machine which it replaces.
+fn check_rename(state: &State, rename: &RenameMachine) -> Result<(u64, Fences), Rejection> {
+    let RenameMachine { name, to, replace, .. } = rename;
+    let group = find(state, name)?;
+    check_name(to)?;
     if is_main(state, group) {
         return refuse(
             Code::FailedPrecondition,
             format!("every cluster has a machine {MAIN_NAME}: it can be replaced by another one, but not renamed"),
         );
     }
-    match state.machine(&to).map(|machine| machine.group) {
-        Some(old) if replace && old != group => state.drop_machine(old),
-        Some(_) => return refuse(Code::AlreadyExists, format!("the machine {to} already exists")),
-        None => {}
+    if state.machine(to).is_some_and(|old| !replace || old.group == group) {
+        return refuse(Code::AlreadyExists, format!("the machine {to} already exists"));
+    }
+    Ok((group, sealing::needed(state, &[to, name])))
+}
+
+fn rename_machine(state: &mut State, rename: RenameMachine) -> Outcome {
+    let (group, needed) = check_rename(state, &rename)?;
+    let RenameMachine { to, sealed, .. } = rename;
+    sealing::finish(state, sealed.as_ref(), &needed)?;
+    if let Some(old) = state.machine(&to).map(|machine| machine.group) {
+        state.drop_machine(old);
     }
     let machine = state.machines.get(&group).map(|machine| MachineRecord::clone(machine)).unwrap_or_default();
     let replicas = if to == MAIN_NAME { DIRECTORY_REPLICAS } else { machine.replicas };

@@ -34,7 +34,7 @@ pub enum RefusedChange {
     #[error(
         "{name} has no majority without host {id}, so no other host is certain to have all of its data: start host {id} \
          with its data folder{}",
-        if *.may_drop { ", or drop the machine if its data is permanently lost" } else { "" }
+        if *.may_drop { ", or drop the machine with --force if its data is permanently lost" } else { "" }
     )]
     NoMajorityWithout { id: NodeId, name: String, may_drop: bool },
     /// After the drain, too few voters would be up. Host `down` is one that is not.

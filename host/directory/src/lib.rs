@@ -15,6 +15,8 @@
 //! | `access` | tokens, the grants of certificates, custom roles, and signers |
 //! | `webhooks` | webhooks, and how their positions move |
 //! | `resumption` | the orders by which a halted machine continues |
+//! | `sealing` | the intent to take a name away from a machine, and the epochs of names |
+//! | `copies` | the voters that a restored machine has so far |
 //! | `audit`, `actions` | the audit log, and what it records of each command |
 //! | `modules` | the files with the modules' bytes |
 //! | `checksum` | the checksum of the SQLite file |
@@ -33,6 +35,7 @@ mod audit;
 mod certificates;
 mod checksum;
 mod commands;
+mod copies;
 mod hosts;
 mod machine;
 mod members;
@@ -40,6 +43,7 @@ mod modules;
 mod placement;
 mod resumption;
 mod roles;
+mod sealing;
 mod state;
 mod webhooks;
 
@@ -47,11 +51,13 @@ pub use access::{Access, GRANTS_MAX, kind_name};
 pub use actions::limits_detail;
 pub use audit::{AUDIT_RECORDS_MAX, AuditLog, DONE};
 pub use commands::{FEATURE_LEVEL, MACHINES_MAX, VOTERS_LEVEL, bad_name};
+pub use copies::after_report;
 pub use hosts::{Duty, GroupMembers, NotMember, RefusedChange, Stored};
 pub use machine::{Directory, command, command_by};
 pub use members::{Leader, Members, Step, first_leader};
 pub use modules::ModuleFiles;
 pub use resumption::RESUMPTION_LEVEL;
 pub use roles::{ADMIN_ROLE, BUILT_IN_ROLES, Grant, Permission};
+pub use sealing::SEALING_LEVEL;
 pub use state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, State, StoredModule, has_replica, is_everywhere};
 pub use webhooks::{WEBHOOK_OPTIONS_LEVEL, lag_us, old_secret, request_bytes};

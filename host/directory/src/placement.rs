@@ -6,7 +6,10 @@ use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 use telegraft_proto::internal::{HostRecord, HostState, MachineRecord};
 use telegraft_raft::NodeId;
 
-use crate::state::{State, has_replica, is_everywhere};
+use crate::{
+    copies,
+    state::{State, has_replica, is_everywhere},
+};
 
 /// Recomputes the placement of all machines after a change of the hosts.
 pub(crate) fn place_all(state: &mut State) {
@@ -70,7 +73,8 @@ fn place(state: &mut State, group: u64, votes: &mut BTreeMap<NodeId, usize>, dow
     };
     let learners: Vec<NodeId> = state.present().filter(follows).map(|host| host.id).collect();
     if machine.voters != voters || machine.learners != learners {
-        let machine = MachineRecord { voters, learners, ..MachineRecord::clone(machine) };
+        let voters_so_far = copies::voters_so_far(state, machine, voters.len());
+        let machine = MachineRecord { voters, learners, voters_so_far, ..MachineRecord::clone(machine) };
         state.put_machine(machine);
     }
 }

@@ -16,6 +16,7 @@ use crate::{
     modules::catalog::{self, ActiveRow},
     state::{
         active::ActiveModule,
+        fence,
         limits::{self, Limits},
         live::Live,
         schema,
@@ -39,7 +40,7 @@ pub(crate) fn load(
         }
         None => None,
     };
-    let committed = Volatile { meta, active, limits, live: Live::read(conn)? };
+    let committed = Volatile { meta, active, limits, live: Live::read(conn)?, fence: fence::read(conn)? };
     let (restored_from, halted) = (restored_from(conn)?, checkpoints::halted(conn)?.map(Halt::from));
     Ok(Loaded { committed, sessions, restored_from, halted })
 }

@@ -314,6 +314,8 @@ pub enum Cause {
     TooManyNames { max: u64 },
     #[error("this write has crashed the hosts, so an operator had it recorded as failed: do not send it again")]
     Skipped,
+    #[error("the machine is being renamed, replaced or dropped, or has been: try again")]
+    Sealed,
 }
 
 fn activations(number: u64) -> &'static str {
@@ -367,6 +369,7 @@ impl Cause {
             | Self::BadOutput(BadOutput::Payload { .. } | BadOutput::TooMany { .. }) => Code::ResourceExhausted,
             Self::QueryCanceled
             | Self::Skipped
+            | Self::Sealed
             | Self::BadOutput(_)
             | Self::Trapped { .. }
             | Self::RowIdMax
@@ -450,6 +453,7 @@ impl Cause {
             Self::TooManyModules { .. } => "TOO_MANY_MODULES",
             Self::TooManyNames { .. } => "TOO_MANY_NAMES",
             Self::Skipped => "SKIPPED",
+            Self::Sealed => "SEALED",
         }
     }
 

@@ -176,7 +176,8 @@ fn examples_after(cause: &Cause) -> Vec<Cause> {
         Cause::BadOutput(_) => vec![Cause::TooManyModules { max: 1_000 }],
         Cause::TooManyModules { .. } => vec![Cause::TooManyNames { max: 1_000 }],
         Cause::TooManyNames { .. } => vec![Cause::Skipped],
-        Cause::Skipped => Vec::new(),
+        Cause::Skipped => vec![Cause::Sealed],
+        Cause::Sealed => Vec::new(),
     }
 }
 

@@ -32,7 +32,7 @@ use crate::{
         state::HostState,
     },
     leadership::balance,
-    machines::{Logs, Machines, directory_data, directory_log, engines, follow},
+    machines::{Logs, Machines, copies, directory_data, directory_log, engines, follow, sealing},
     membership::{
         hosts::Hosts,
         joining::{become_member, check_folder, keep, own_address, record},
@@ -233,6 +233,8 @@ impl Host {
         let hosts = Hosts::new(host.clone(), directory.clone());
         spawn_task("machines", faults.clone(), follow::follow_directory(machines.clone()));
         spawn_task("confirmations", faults.clone(), machines.clone().confirm_directory());
+        spawn_task("intents", faults.clone(), sealing::undo_abandoned(host.clone(), directory.clone()));
+        spawn_task("copies", faults.clone(), copies::report_voters(machines.clone(), directory.clone()));
         spawn_task("leaders", faults.clone(), balance::spread(machines.clone()));
         spawn_task("snapshots", faults.clone(), take::keep_logs_short(machines.clone()));
         spawn_task("damaged table", faults.clone(), machines.clone().check_logs_after_damage());

@@ -167,7 +167,7 @@ pub enum Cause {
     OtherOrigin,
     /// A subscriber has let its events wait for too long.
     SubscriberTooSlow,
-    /// A subscription must begin again, because its module, its machine's name or its caller's roles have changed.
+    /// A call or a subscription must begin again, because its module, its machine's name or its caller's roles have changed.
     Resume,
     /// A bug in Telegraft.
     Defect,
@@ -351,6 +351,12 @@ impl Refusal {
     /// Creates the refusal of a call to a halted machine. `why` is the reason for the halt.
     pub fn halted(why: &str) -> Self {
         Self::new(Cause::Halted, format!("this host has halted its machine; ask another host. {why}"))
+    }
+
+    /// Creates the refusal of a call that has met its machine's fence.
+    pub fn sealed() -> Self {
+        let cause = telegraft_ports::Cause::Sealed;
+        Self::new(Cause::Resume, cause.to_string()).because(cause.name())
     }
 
     /// Creates the refusal of a read that failed on this host.

@@ -3,6 +3,7 @@
 
 mod crashes;
 mod differing;
+mod names;
 mod outcomes;
 mod queries;
 mod removal;

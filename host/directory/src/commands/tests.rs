@@ -109,11 +109,21 @@ fn machines_have_names_and_groups_of_their_own() {
         assert_eq!(create(&mut state, name, replicas).unwrap_err().code(), Code::InvalidArgument, "{name}");
     }
     let rename = |state: &mut State, name: &str, to: &str| {
-        run(state, Body::RenameMachine(RenameMachine { name: name.to_owned(), to: to.to_owned(), replace: false }))
+        run(
+            state,
+            Body::RenameMachine(RenameMachine {
+                name: name.to_owned(),
+                to: to.to_owned(),
+                replace: false,
+                sealed: None,
+            }),
+        )
     };
     rename(&mut state, "orders/2026", "orders").unwrap();
     assert_eq!(refused(rename(&mut state, "orders", "main")).0, Code::AlreadyExists);
-    let drop = |state: &mut State, name: &str| run(state, Body::DropMachine(DropMachine { name: name.to_owned() }));
+    let drop = |state: &mut State, name: &str| {
+        run(state, Body::DropMachine(DropMachine { name: name.to_owned(), sealed: None }))
+    };
     assert_eq!(refused(drop(&mut state, "oders")).1, "there is no machine oders; did you mean orders?");
     drop(&mut state, "orders").unwrap();
     assert_eq!(create(&mut state, "orders", 1).unwrap().group, 3, "a group is never used again");
@@ -132,7 +142,15 @@ fn a_machine_can_take_the_place_of_another_one_and_of_main() {
         run(&mut state, Body::CreateMachine(create)).unwrap();
     }
     let replace = |state: &mut State, name: &str, to: &str| {
-        run(state, Body::RenameMachine(RenameMachine { name: name.to_owned(), to: to.to_owned(), replace: true }))
+        run(
+            state,
+            Body::RenameMachine(RenameMachine {
+                name: name.to_owned(),
+                to: to.to_owned(),
+                replace: true,
+                sealed: None,
+            }),
+        )
     };
     assert_eq!(refused(replace(&mut state, "copy", "copy")).0, Code::AlreadyExists, "it is not dropped");
     replace(&mut state, "copy", "orders").unwrap();
@@ -186,4 +204,51 @@ fn a_drain_that_would_leave_a_group_without_a_majority_is_refused_with_the_numbe
         message.contains("the directory would have 2 voters, of which 2 must be up (now 1): start host 3"),
         "{message}"
     );
+}
+
+/// A cluster with the machines `a` and `b`, whose groups are 2 and 3.
+fn with_two_machines() -> State {
+    let mut state = new_cluster();
+    for name in ["a", "b"] {
+        run(&mut state, Body::CreateMachine(CreateMachine { name: name.into(), ..CreateMachine::default() })).unwrap();
+    }
+    state
+}
+
+/// Records the intent of a renaming, and returns the command that finishes it.
+fn begin_renaming(state: &mut State, name: &str, to: &str, replace: bool) -> Result<RenameMachine, Rejection> {
+    let rename = RenameMachine { name: name.into(), to: to.into(), replace, sealed: None };
+    let begin = telegraft_proto::internal::BeginSealing { change: Some(Change::Rename(rename.clone())) };
+    let sealed = Fences::decode(run(state, Body::BeginSealing(begin))?).unwrap();
+    Ok(RenameMachine { sealed: Some(sealed), ..rename })
+}
+
+#[test]
+fn each_renaming_has_an_epoch_of_its_own_also_back_to_an_earlier_name() {
+    let mut state = with_two_machines();
+    let before = state.clone();
+    assert!(begin_renaming(&mut state, "a", "b", false).is_err() && state == before, "nothing is sealed in vain");
+    for (name, to, epoch) in [("a", "c", 1), ("c", "a", 2)] {
+        let rename = begin_renaming(&mut state, name, to, false).unwrap();
+        assert!(state.machine(name).is_some_and(|machine| machine.sealing && machine.epoch == epoch - 1));
+        run(&mut state, Body::RenameMachine(rename)).unwrap();
+        assert!(state.machine(to).is_some_and(|machine| !machine.sealing && machine.epoch == epoch));
+    }
+}
+
+#[test]
+fn a_change_is_refused_unless_its_fences_still_hold() {
+    let mut state = with_two_machines();
+    let undone = begin_renaming(&mut state, "a", "b", true).unwrap();
+    let sealed = undone.sealed.clone().unwrap();
+    assert_eq!(sealed.fences.iter().map(|fence| fence.group).collect::<Vec<_>>(), [3, 2]);
+    run(&mut state, Body::EndSealing(sealed.clone())).unwrap();
+    assert!(state.machines.values().all(|machine| !machine.sealing));
+    assert_eq!(refused(run(&mut state, Body::RenameMachine(undone))).0, Code::Aborted);
+
+    let replacing = begin_renaming(&mut state, "a", "c", true).unwrap();
+    run(&mut state, Body::EndSealing(sealed)).unwrap();
+    assert!(state.machines[&2].sealing, "the end of an earlier intent has come late");
+    run(&mut state, Body::CreateMachine(CreateMachine { name: "c".into(), ..CreateMachine::default() })).unwrap();
+    assert_eq!(refused(run(&mut state, Body::RenameMachine(replacing))).0, Code::Aborted, "c is not sealed");
 }

@@ -74,6 +74,7 @@ fn body_hash(body: &Body) -> CallHash {
         Body::FireAlarm(_) => call_hash(&[b"fire"]),
         Body::ChangeAlarms(change) => call_hash(&[b"alarms", &change.encode_to_vec()]),
         Body::SetEvents(set) => call_hash(&[b"events", &set.encode_to_vec()]),
+        Body::Seal(seal) => call_hash(&[b"seal", &seal.encode_to_vec()]),
         Body::EndReuse(end) => call_hash(&[b"end reuse", &end.encode_to_vec()]),
         Body::Checkpoint(checkpoint) => call_hash(&[b"checkpoint", &checkpoint.encode_to_vec()]),
         Body::DigestReport(report) => call_hash(&[b"report", &report.encode_to_vec()]),

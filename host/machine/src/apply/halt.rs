@@ -72,6 +72,7 @@ impl Core {
             | Body::EndReuse(_)
             | Body::FireAlarm(_)
             | Body::ChangeAlarms(_)
+            | Body::Seal(_)
             | Body::SetEvents(_) => Ok(self.lacks_engine(now)),
         }
     }

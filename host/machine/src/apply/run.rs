@@ -58,6 +58,10 @@ impl SqliteMachine {
         {
             return Ok(Applied::Done(answer));
         }
+        // The session does not remember this: the request may come again by the machine's present name.
+        if command.epoch < batch.now().fence && body.is_by_name() {
+            return Ok(Applied::refused(Cause::Sealed));
+        }
         if let Body::Call(_) = body {
             batch.count_command();
         }
@@ -121,6 +125,7 @@ impl SqliteMachine {
             Body::FireAlarm(_) => self.core.fire_alarm(batch),
             Body::ChangeAlarms(change) => self.core.change_alarms(batch, change),
             Body::SetEvents(set) => self.core.set_events(batch, set),
+            Body::Seal(seal) => self.core.seal(batch, seal.epoch).map(|()| Bytes::new()).map_err(Ended::Fault),
         };
         let result = result.and_then(|reply| self.check_references().map(|()| reply));
         match result.and_then(|reply| Ok((reply, self.core.take_outputs(batch)?))) {

@@ -24,6 +24,8 @@ pub(crate) struct Volatile {
     /// `None` if no entry has set limits yet.
     pub limits: Option<Limits>,
     pub live: Live,
+    /// See [`crate::state::fence`].
+    pub fence: u64,
 }
 
 impl Volatile {

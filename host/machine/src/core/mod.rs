@@ -36,7 +36,7 @@ use crate::{
     state::{
         active::ActiveModule,
         connections::Connections,
-        history,
+        fence, history,
         limits::Limits,
         live::{
             AlarmSummary,
@@ -141,6 +141,7 @@ impl Core {
         published: Arc<Published>,
         connections: Arc<Connections>,
     ) -> Core {
+        published.raise_fence(loaded.committed.fence);
         Core {
             compiler,
             options,
@@ -165,6 +166,7 @@ impl Core {
     /// Continues with a database that replaces the old one, and publishes it.
     pub(crate) fn replace_database(&mut self, database: Database, loaded: Loaded) -> Result<(), MachineFault> {
         self.open = Open::new(database);
+        self.published.raise_fence(loaded.committed.fence);
         self.loaded = loaded;
         self.publish_alarms()?;
         let committed = &self.loaded.committed;
@@ -425,6 +427,16 @@ impl Core {
         self.execute("RELEASE _telegraft_entry")?;
         self.database_mut()?.after_undo()?;
         Ok(true)
+    }
+
+    /// Raises the fence. Readers learn of that before the commit, so none of them sees a later state with the old fence.
+    pub(crate) fn seal(&self, batch: &mut Batch, epoch: u64) -> Result<(), MachineFault> {
+        if epoch > batch.now.fence {
+            fence::write(self.conn()?, epoch)?;
+            batch.now.fence = epoch;
+            self.published.raise_fence(epoch);
+        }
+        Ok(())
     }
 
     /// The earlier answer to the same request, if it is still remembered at the entry `at`.

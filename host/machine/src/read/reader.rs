@@ -77,6 +77,13 @@ impl MachineReader {
         self.inner.published.generation()
     }
 
+    /// The lowest epoch with which a call by the machine's name may be answered. It is at least that of every state which a
+    /// finished read has seen. Cheap.
+    #[must_use]
+    pub fn fence(&self) -> u64 {
+        self.inner.published.fence()
+    }
+
     /// The records of all complete modules, in the order in which they were completed.
     ///
     /// # Errors

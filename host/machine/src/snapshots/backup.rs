@@ -38,7 +38,7 @@ use crate::{
     read::reader::MachineReader,
     state::{
         detail::Part,
-        history, limits,
+        fence, history, limits,
         record::ModuleRecord,
         schema::{self, DATABASE_FILE},
     },
@@ -393,6 +393,7 @@ fn found_database(folder: &Path, info: &BackupInfo, founder: NodeId, index: Inde
     // The new machine's log begins after this entry.
     let conf_state = ConfState { voters: vec![founder], ..ConfState::default() };
     mark(conn, &SnapshotMeta { conf_state, index, term: 1 })?;
+    fence::remove(conn)?;
     // All replicas begin with this state, so this engine continues it. The old hosts' reports mean nothing here.
     conn.execute("UPDATE _telegraft_modules SET engine = ?1 WHERE engine <> ''", [engine_name()])
         .and_then(|_| conn.execute("UPDATE _telegraft_meta SET applied = ?1 WHERE applied < ?1", [index as i64]))

@@ -3,6 +3,7 @@
 pub(crate) mod active;
 pub(crate) mod connections;
 pub(crate) mod detail;
+pub(crate) mod fence;
 pub(crate) mod history;
 pub(crate) mod limits;
 pub(crate) mod live;

@@ -34,6 +34,7 @@ impl fmt::Debug for Listening {
 pub(crate) struct Published {
     applied: AtomicU64,
     generation: AtomicU64,
+    fence: AtomicU64,
     verified: AtomicU64,
     unsettled: AtomicU64,
     time_us: AtomicU64,
@@ -70,6 +71,14 @@ impl Published {
 
     pub(crate) fn generation(&self) -> u64 {
         self.generation.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn fence(&self) -> u64 {
+        self.fence.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn raise_fence(&self, epoch: u64) {
+        self.fence.fetch_max(epoch, Ordering::AcqRel);
     }
 
     pub(crate) fn verified(&self) -> Index {

@@ -17,6 +17,7 @@
 //! | `_telegraft_reports` | a replica's report of a checkpoint |
 //! | `_telegraft_halted` | why this replica is halted (one row, or none): a host's own matter, so not part of the digest |
 //! | `_telegraft_restored` | the snapshot that this state was restored from (one row, or none): a host's own matter, so not part of the digest ([`crate::load`]) |
+//! | `_telegraft_fence` | the lowest epoch of calls (one row); created by the first seal ([`super::fence`]) |
 //! | `_telegraft_live` | the one row with the settings of events, and the totals of events and alarms; like the next two, created when it is first needed ([`super::live`]) |
 //! | `_telegraft_events` | the events of an entry, by its index |
 //! | `_telegraft_alarms` | an alarm that has not fired |
@@ -212,6 +213,15 @@ pub(crate) fn has_live_tables(conn: &Connection) -> rusqlite::Result<bool> {
     conn.prepare_cached(sql)?.query_row([], |row| row.get(0))
 }
 
+/// The table for the fence.
+pub(crate) const FENCE_TABLE: &str =
+    "CREATE TABLE _telegraft_fence(id INTEGER PRIMARY KEY CHECK (id = 1), epoch INTEGER NOT NULL) STRICT";
+
+/// Whether the database has the [`FENCE_TABLE`].
+pub(crate) fn has_fence_table(conn: &Connection) -> rusqlite::Result<bool> {
+    conn.query_row("SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE name = '_telegraft_fence')", [], |row| row.get(0))
+}
+
 /// The values that change with every batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Meta {
@@ -387,6 +397,9 @@ pub(crate) fn has_own_tables(conn: &Connection) -> rusqlite::Result<bool> {
     create_tables(&new)?;
     if has_live_tables(conn)? {
         new.execute_batch(LIVE_TABLES)?;
+    }
+    if has_fence_table(conn)? {
+        new.execute_batch(FENCE_TABLE)?;
     }
     Ok(own(conn)? == own(&new)?)
 }

@@ -124,6 +124,7 @@ fn set_limits(machine: &mut SqliteMachine, limits: crate::state::limits::Limits)
 
 fn apply_one(machine: &mut SqliteMachine, command: &Command) -> Result<Outcome, TrialError> {
     let index = machine.applied_index() + 1;
+    let command = Command { epoch: machine.core().committed().fence, ..command.clone() };
     let entry = Entry { term: 1, index, kind: EntryKind::Normal, data: command.encode_to_vec().into() };
     let mut outcomes = machine.apply(&[entry])?;
     outcomes.pop().ok_or_else(|| halted(machine))

@@ -179,7 +179,8 @@ impl SideBySide {
     /// concerns uploads, removals, changes of the module, and checkpoints with their reports.
     fn for_new(&mut self, entry: &Entry, body: &Option<Body>) -> Entry {
         let is_of_alarms = matches!(body, Some(Body::FireAlarm(_) | Body::ChangeAlarms(_)));
-        if is_of_alarms || matches!(body, Some(Body::Call(_) | Body::SetLimits(_) | Body::EndReuse(_))) {
+        if is_of_alarms || matches!(body, Some(Body::Call(_) | Body::SetLimits(_) | Body::EndReuse(_) | Body::Seal(_)))
+        {
             return entry.clone();
         }
         self.left_out += u64::from(entry.kind == EntryKind::Normal && !entry.data.is_empty());

@@ -38,7 +38,7 @@ pub fn place(data_dir: &Path, record: &MachineRecord, folder: &Path) -> anyhow::
     anyhow::ensure!(
         folder.join("machine.db").exists(),
         "the state from which the machine {name} is restored is gone. Drop it, and restore the backup again: \
-         telegraft machine drop {name}"
+         telegraft machine drop {name} --force"
     );
     Ok(())
 }

@@ -95,10 +95,12 @@ impl Hub {
     pub fn open(stored: Arc<Stored>) -> Arc<Self> {
         let hub = Arc::new(Self { stored, state: Mutex::new(State { reserved: 1, ..State::default() }) });
         let (listening, mut state) = (Arc::downgrade(&hub), hub.lock());
-        hub.stored.reader.listen(Some(Box::new(move |range| {
-            if let Some(hub) = listening.upgrade() {
-                hub.hear(range);
-            }
+        let fence = hub.stored.reader.fence();
+        hub.stored.reader.listen(Some(Box::new(move |range| match listening.upgrade() {
+            Some(hub) if hub.stored.reader.fence() == fence => hub.hear(range),
+            // Permissions are for names.
+            Some(hub) => hub.close(ended(Cause::Resume, "the machine is being renamed, replaced or dropped")),
+            None => {}
         })));
         // A batch that ends at this moment may be missed. The next one shows the gap, or `look_for_gap` does.
         state.through = hub.stored.applied();

@@ -4,6 +4,8 @@
 //! | file | owns |
 //! |---|---|
 //! | `follow`, `elsewhere` | starts and stops as the directory changes; machines that have no replica here |
+//! | `named`, `sealing` | a machine that a call has found by its name; how a machine loses its name |
+//! | `copies` | the voters that restored machines have so far |
 //! | `rebuild`, `resume`, `orders`, `engines` | replicas that start again: after damage, by an operator's order, with another engine |
 //! | `directory_data`, `directory_log` | the directory's file and log |
 //! | `confirm`, `withheld`, `frozen` | a directory that is current, too old, or quarantined |
@@ -11,16 +13,19 @@
 
 mod applied_log;
 mod confirm;
+pub mod copies;
 pub mod directory_data;
 pub mod directory_log;
 mod elsewhere;
 pub mod engines;
 pub mod follow;
 mod frozen;
+pub mod named;
 mod orders;
 pub mod overview;
 pub mod rebuild;
 pub mod resume;
+pub mod sealing;
 mod withheld;
 
 use std::{
@@ -461,29 +466,8 @@ impl Machines {
         telegraft_machine::check_folder(&self.compiler, &*self.modules, folder)
     }
 
-    /// Like [`Self::named_for_calls`], for a caller that uses the machine's reader itself: it sees the writes that this host
-    /// has applied.
-    ///
-    /// # Errors
-    ///
-    /// Fails if no machine has this name, or if it cannot be started on this host.
-    pub async fn named(&self, name: &str) -> Result<Arc<Machine>, Refusal> {
-        let machine = self.named_for_calls(name).await?;
-        machine.group.refresh().await;
-        Ok(machine)
-    }
-
-    /// The machine with this name; an empty name stands for `main`. After a start of the host, waits until the machine
-    /// runs here.
-    ///
-    /// # Errors
-    ///
-    /// Fails if no machine has this name, or if it cannot be started on this host.
-    pub async fn named_for_calls(&self, name: &str) -> Result<Arc<Machine>, Refusal> {
-        let state = self.directory_with(name).await;
-        let Some(record) = state.machine(name) else {
-            return Err(Box::pin(self.refuse_unknown(name)).await);
-        };
+    /// The machine of a record. After a start of the host, waits until it runs here.
+    async fn of_record(&self, record: &MachineRecord) -> Result<Arc<Machine>, Refusal> {
         if !has_replica(record, self.shared.host.id()) && self.replica(record.group).is_none() {
             return Err(self.refuse_elsewhere(record));
         }
@@ -495,7 +479,7 @@ impl Machines {
             };
             return Err(Refusal::new(Cause::Stopping, message));
         };
-        running.machine.ok_or_else(|| self.shared.host.unknown_machine(name))
+        running.machine.ok_or_else(|| self.shared.host.unknown_machine(&record.name))
     }
 
     /// The replica of a group. After a start of the host, waits until it runs.

@@ -194,7 +194,7 @@ impl Reads {
 
     /// Runs one read with the given consistency. Returns the log index at which it was read, and the answer. A host
     /// whose machine has halted refuses all reads, and so does a host that most others refuse. While the machine waits for a
-    /// change of the engine, another host answers.
+    /// change of the engine, another host answers, and checks the `epoch` of the machine's name.
     ///
     /// # Errors
     ///
@@ -202,15 +202,23 @@ impl Reads {
     pub async fn read(
         &self,
         Call { method, payload }: Call,
-        caller: Option<Caller>,
+        (caller, epoch): (Option<Caller>, u64),
         consistency: Consistency,
         min_index: Index,
         deadline: Instant,
     ) -> Result<(Index, Bytes), Refusal> {
         if self.group.waits_for().is_some() {
             let consistency = consistency.into();
-            let asked =
-                ReadRequest { group: self.group.id, method, payload, consistency, min_index, timeout_ms: 0, caller };
+            let asked = ReadRequest {
+                group: self.group.id,
+                method,
+                payload,
+                consistency,
+                min_index,
+                timeout_ms: 0,
+                caller,
+                epoch,
+            };
             return Box::pin(remote_reads::read(&self.host, &self.group, asked, deadline)).await;
         }
         let (machine, name) = (self.machine.clone(), method.clone());

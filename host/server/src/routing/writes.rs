@@ -12,7 +12,7 @@ use prost::Message as _;
 use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_machine::engine_name;
 use telegraft_node::{Input, WriteOutcome};
-use telegraft_ports::WaitsFor;
+use telegraft_ports::{Cause as Rejected, WaitsFor};
 use telegraft_proto::internal::{
     Activate, Command, DirectoryCommand, Rollback, SetEngine, command::Body, directory_command::Body as Change,
 };
@@ -322,6 +322,9 @@ impl Writes {
     /// Converts the node's outcome of a write.
     fn outcome(&self, outcome: WriteOutcome) -> Attempt {
         match outcome {
+            WriteOutcome::Applied { outcome: Err(rejection), .. } if rejection.cause == Rejected::Sealed => {
+                Attempt::Answered(Err(Refusal::sealed()))
+            }
             WriteOutcome::Applied { index, outcome } => {
                 Attempt::Answered(outcome.map(|reply| (index, reply)).map_err(|rejection| {
                     // The client's next read must see what made the machine reject the write, or what the write has done.

@@ -50,7 +50,7 @@ impl Cluster {
                 Some(plain(Body::CreateMachine(CreateMachine { name, replicas, ..CreateMachine::default() })))
             }
             Happening::Drop(which) => pick(state.machines.values().filter(|record| !is_everywhere(record)), which)
-                .map(|record| plain(Body::DropMachine(DropMachine { name: record.name.clone() }))),
+                .map(|record| plain(Body::DropMachine(DropMachine { name: record.name.clone(), sealed: None }))),
             Happening::Balance => Some(plain(Body::BalanceReplicas(BalanceReplicas {}))),
         };
         self.orders.extend(command.map(|command| Order { command, next_try: self.now, call: None }));
@@ -134,7 +134,7 @@ impl Cluster {
         };
         let record =
             self.committed.machines.values().find(|record| !is_everywhere(record) && never_works(&record.group))?;
-        Some(plain(Body::DropMachine(DropMachine { name: record.name.clone() })))
+        Some(plain(Body::DropMachine(DropMachine { name: record.name.clone(), sealed: None })))
     }
 
     /// The members of all groups, if each has a leader that can confirm them.

@@ -117,6 +117,10 @@ pub struct RestoreArgs {
     /// Do not ask for confirmation
     #[arg(long, requires = "replace")]
     yes: bool,
+    /// Replace the machine even if it has no majority or is halted. Hosts that are cut off may then still acknowledge writes to
+    /// it, which are lost
+    #[arg(long, requires = "replace")]
+    force: bool,
 }
 
 /// Makes a backup, or shows or checks one.
@@ -204,7 +208,8 @@ async fn restore_all(target: &Target, backup: &Backup, args: &RestoreArgs, outpu
     }
     let wanted = info.machines.iter().filter(|machine| args.replace || !exists(machine));
     let again = if args.replace { "--all --replace" } else { "--all" };
-    let restored = restore_each(&connection, backup, wanted.map(|machine| (machine, exists(machine))).collect()).await;
+    let restored =
+        restore_each(&connection, backup, wanted.map(|machine| (machine, exists(machine))).collect(), args.force).await;
     let restored = restored.map_err(|(failure, _)| failure.after(&to_continue(backup, again)))?;
     let (replaced, kept) = if args.replace { (both, Vec::new()) } else { (Vec::new(), both) };
     if output.json {
@@ -239,12 +244,13 @@ pub async fn fill(connection: Result<Connection, Failure>, backup: &Backup) -> R
         failure.after(&format!("the cluster was created, but lacks data. {}", to_continue(backup, how)))
     };
     let Contents::Cluster(info) = &backup.contents else {
-        let restored = async { put(&connection?, backup.content_of(None).await?, (MAIN_NAME, REPLICAS), true).await };
+        let restored =
+            async { put(&connection?, backup.content_of(None).await?, (MAIN_NAME, REPLICAS), true, false).await };
         return restored.await.map(|_| 1).map_err(|failure| failed(failure, "--into main --replace"));
     };
     let connection = connection.map_err(|failure| failed(failure, "--all --replace"))?;
     let wanted = info.machines.iter().map(|machine| (machine, machine.name == MAIN_NAME)).collect();
-    match restore_each(&connection, backup, wanted).await {
+    match restore_each(&connection, backup, wanted, false).await {
         Ok(restored) => Ok(restored.len()),
         Err((failure, MAIN_NAME)) => Err(failed(failure, "--all --replace")),
         Err((failure, _)) => Err(failed(failure, "--all")),
@@ -261,12 +267,13 @@ async fn restore_each<'a>(
     connection: &Connection,
     backup: &Backup,
     mut machines: Vec<(&'a SavedMachine, bool)>,
+    force: bool,
 ) -> Result<Vec<MachineInfo>, (Failure, &'a str)> {
     machines.sort_by_key(|(machine, _)| machine.name != MAIN_NAME);
     let (mut restored, all) = (Vec::new(), counted(machines.len() as u64, "machine"));
     for (machine, replace) in machines {
         let wanted = (&*machine.name, replicas_in(machine));
-        match async { put(connection, backup.content_of(Some(machine)).await?, wanted, replace).await }.await {
+        match async { put(connection, backup.content_of(Some(machine)).await?, wanted, replace, force).await }.await {
             Ok(machine) => restored.push(machine),
             Err(failure) => {
                 let done = format!("{} of {all} were restored before {}", restored.len(), plain(&machine.name));
@@ -341,7 +348,7 @@ async fn create(
     (into, args): (&str, &RestoreArgs),
 ) -> Result<MachineInfo, Failure> {
     let replicas = args.replicas.or(saved.map(replicas_in)).unwrap_or(REPLICAS);
-    put(connection, backup.content_of(saved).await?, (into, replicas), args.replace).await
+    put(connection, backup.content_of(saved).await?, (into, replicas), args.replace, args.force).await
 }
 
 /// Creates a machine from its backup. One that replaces another has a name of its own until it is complete.
@@ -350,6 +357,7 @@ async fn put(
     content: Content,
     (name, replicas): (&str, u32),
     replace: bool,
+    force: bool,
 ) -> Result<MachineInfo, Failure> {
     if !replace {
         return send(connection, content, (name, replicas), None).await;
@@ -362,7 +370,7 @@ async fn put(
         )));
     }
     let restored = send(connection, content, (&new, replicas), Some(name)).await?;
-    lifecycle::replace(connection, &restored.name, name).await.map_err(|failure| {
+    lifecycle::replace(connection, &restored.name, name, force).await.map_err(|failure| {
         failure.after(&format!(
             "the backup was restored as {new}. If that machine still exists, continue with `telegraft machine rename {new} \
              {name} --replace`, or drop it"
@@ -399,5 +407,5 @@ async fn send(
     });
     let parts = parts.chain(last);
     let restored = operation.run(connection.machines().restore(connection.request_within(parts, TIMEOUT))).await;
-    not_read.get().map_or(restored, |why| Err(unusable(why)))
+    lifecycle::until_copied(connection, not_read.get().map_or(restored, |why| Err(unusable(why)))?).await
 }

@@ -36,6 +36,8 @@ use tonic::Code;
 pub const COPY_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Interval at which to look whether data has been copied.
 const COPY_INTERVAL: Duration = Duration::from_millis(200);
+/// How long the host may fail to answer meanwhile.
+const SILENCE_MAX: Duration = Duration::from_secs(15);
 /// Interval at which progress is printed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -76,6 +78,10 @@ pub struct RenameArgs {
     /// Do not ask for confirmation
     #[arg(long, requires = "replace")]
     yes: bool,
+    /// Continue even if a machine that loses its name has no majority or is halted. Hosts that are cut off may then still serve
+    /// it by that name, and writes that they acknowledge are lost if it is replaced
+    #[arg(long)]
+    force: bool,
 }
 
 /// `telegraft machine drop`
@@ -86,6 +92,10 @@ pub struct DropArgs {
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
+    /// Drop it even if it has no majority or is halted. Hosts that are cut off may then still acknowledge writes to it, which
+    /// are lost
+    #[arg(long)]
+    force: bool,
 }
 
 /// `telegraft machine rebuild`
@@ -169,11 +179,17 @@ pub async fn rename(target: &Target, args: &RenameArgs, output: Output) -> Resul
     }
     let connection = target.connect().await?;
     if args.replace {
-        return print(&[replace(&connection, &args.name, &args.to).await?], output);
+        return print(&[replace(&connection, &args.name, &args.to, args.force).await?], output);
     }
-    let request = connection.request(RenameMachine { name: args.name.clone(), to: args.to.clone(), replace: false });
+    let request = connection.request(RenameMachine {
+        name: args.name.clone(),
+        to: args.to.clone(),
+        replace: false,
+        force: args.force,
+    });
     let operation = Operation::new("renaming the machine", "machine list");
-    print(&[operation.run(connection.machines().rename(request)).await?], output)
+    let renamed = operation.wait(connection.machines().rename(request)).await;
+    print(&[after_warning(renamed.map_err(|status| operation.failure(&status))?)], output)
 }
 
 /// Has the user confirm that a machine is replaced by another one.
@@ -187,22 +203,23 @@ pub fn confirm_replacement(name: &str) -> Result<(), Failure> {
 
 /// Gives the machine `name` the place of the machine `to`, as soon as a majority of its voters have its data. Names
 /// the webhooks that this removes.
-pub async fn replace(connection: &Connection, name: &str, to: &str) -> Result<MachineInfo, Failure> {
+pub async fn replace(connection: &Connection, name: &str, to: &str, force: bool) -> Result<MachineInfo, Failure> {
     // Not every caller may list them.
     let webhooks = connection.webhooks().list(connection.request(ListWebhooks {})).await;
     let webhooks = webhooks.map(|listed| listed.into_inner().webhooks).unwrap_or_default();
-    let replaced = take_place(connection, name, to).await?;
+    let replaced = take_place(connection, name, to, force).await?;
     for Webhook { name, url, .. } in webhooks.iter().filter(|webhook| webhook.machine == to) {
         stderr_line(format_args!("the webhook {name} to {url} was removed with the old {to}: create it again"));
     }
     Ok(replaced)
 }
 
-async fn take_place(connection: &Connection, name: &str, to: &str) -> Result<MachineInfo, Failure> {
+async fn take_place(connection: &Connection, name: &str, to: &str, force: bool) -> Result<MachineInfo, Failure> {
     let (begun, group) = (Instant::now(), find(connection, name).await?.map(|machine| machine.group));
     let (mut reported, mut in_doubt) = (begun, None);
     loop {
-        let request = connection.request(RenameMachine { name: name.to_owned(), to: to.to_owned(), replace: true });
+        let request =
+            connection.request(RenameMachine { name: name.to_owned(), to: to.to_owned(), replace: true, force });
         let status = match connection.machines().rename(request).await {
             Ok(renamed) => return Ok(after_warning(renamed)),
             Err(status) => status,
@@ -225,6 +242,36 @@ async fn take_place(connection: &Connection, name: &str, to: &str) -> Result<Mac
         }
         tokio::time::sleep(COPY_INTERVAL).await;
     }
+}
+
+/// Waits until a restored machine has been copied to its voters, so that it takes writes. Returns it as it is then.
+pub async fn until_copied(connection: &Connection, mut machine: MachineInfo) -> Result<MachineInfo, Failure> {
+    let (begun, name) = (Instant::now(), machine.name.clone());
+    let (mut reported, mut answered) = (begun, begun);
+    while machine.awaits_copies {
+        let has = format!("the data of {name} is on {} of {} hosts", machine.voters.len(), machine.replicas);
+        if begun.elapsed() >= connection.timeout.or(COPY_TIMEOUT) {
+            return Err(Failure::refused(format!(
+                "{has}, and the cluster keeps copying it. The machine exists, and takes writes when that is done: see \
+                 `telegraft status --machine {name}`"
+            )));
+        }
+        if reported.elapsed() >= REPORT_INTERVAL {
+            reported = Instant::now();
+            stderr_line(format_args!("waiting: {has}, and is being copied to the others"));
+        }
+        tokio::time::sleep(COPY_INTERVAL).await;
+        match find(connection, &name).await {
+            Ok(Some(now)) if now.group == machine.group => (machine, answered) = (now, Instant::now()),
+            Ok(_) => {
+                let message = format!("{name} was restored, but is not listed: see `telegraft machine list`");
+                return Err(Failure::refused(message));
+            }
+            Err(_) if answered.elapsed() < SILENCE_MAX => {}
+            Err(failure) => return Err(failure.after(&format!("the machine was restored, and {has}"))),
+        }
+    }
+    Ok(machine)
 }
 
 /// Prints the warning of a reply, if it has one, and returns its message.
@@ -291,7 +338,7 @@ pub async fn drop(target: &Target, args: &DropArgs, output: Output) -> Result<()
         return Err(Failure::refused(format!("{name} was not dropped: type its name, or give --yes")));
     }
     let connection = target.connect().await?;
-    let request = connection.request(DropMachine { name: name.clone() });
+    let request = connection.request(DropMachine { name: name.clone(), force: args.force });
     let operation = Operation::new("dropping the machine", "machine list");
     let dropped = operation.wait(connection.machines().drop(request)).await;
     after_warning(dropped.map_err(|status| operation.failure(&status))?);
@@ -362,6 +409,6 @@ pub fn print(machines: &[MachineInfo], output: Output) -> Result<(), Failure> {
 }
 
 /// A machine for programs. `replicas` is the number that was asked for; `main` has none, since it is on all hosts.
-pub fn json_of(MachineInfo { name, group, replicas, voters }: &MachineInfo) -> Value {
+pub fn json_of(MachineInfo { name, group, replicas, voters, .. }: &MachineInfo) -> Value {
     json!({ "name": name, "group": group, "replicas": (name != MAIN_NAME).then_some(replicas), "voters": voters })
 }

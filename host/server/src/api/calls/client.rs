@@ -2,7 +2,7 @@
 
 use std::{
     ops::Deref,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::atomic::Ordering::Relaxed,
     time::{Duration, Instant},
 };
 
@@ -16,7 +16,7 @@ use tonic::Code;
 
 use crate::{
     admission::memory::Weight,
-    machines::Machine,
+    machines::named::Named,
     refusal::{CAUSE_KEY, Cause, INDEX_KEY, ORIGIN_KEY, Refusal},
     routing::reads::until_linearizable,
     telemetry::calls::{Kind, Recording},
@@ -30,12 +30,12 @@ const METHOD_BYTES_MAX: usize = 256;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The calls of one machine.
-pub struct Calls(pub Arc<Machine>);
+pub struct Calls(pub Named);
 
 impl Deref for Calls {
-    type Target = Machine;
+    type Target = Named;
 
-    fn deref(&self) -> &Machine {
+    fn deref(&self) -> &Named {
         &self.0
     }
 }
@@ -78,7 +78,7 @@ impl Calls {
             body: Some(Body::Call(Call { method: call.method, payload: call.payload })),
             ..Command::default()
         };
-        let answer = recording.span.around(self.writes.submit(command, deadline)).await;
+        let answer = recording.span.around(self.submit(command, deadline)).await;
         admitted.end(&answer);
         let (index, payload) = recording.end(answer)?;
         Ok(CallReply { payload, index, origin: self.origin.clone() })
@@ -125,6 +125,7 @@ impl Calls {
             found => return found,
         }
         self.catch_up(timeout).await?;
+        self.check_name()?;
         look()
     }
 
@@ -211,7 +212,8 @@ impl Calls {
         let admitted = is_queued.then(admit).transpose()?;
         let recording = Recording::begin(&self.host, self.group.id, Kind::Read, &call.method);
         let asked = Call { method: call.method, payload: call.payload };
-        let answer = self.reads.read(asked, caller, consistency, call.min_index, deadline).await;
+        let answer = self.reads.read(asked, (caller, self.epoch), consistency, call.min_index, deadline).await;
+        let answer = self.check_name().and(answer);
         if let Some(admitted) = admitted {
             admitted.end(&answer);
         }

@@ -83,6 +83,7 @@ impl NativeService {
             let end = timeout.and_then(|time| Instant::now().checked_add(time));
             let call = OfMethod { method, request: request.into_inner(), after: None, caller };
             let (subscriber, form) = Box::pin(call.subscribe(&calls, timeout, weight)).await?;
+            calls.check_name()?;
             return Ok(respond(host, subscriber, form, end));
         }
         let (consistency, min_index, origin) =
@@ -90,7 +91,12 @@ impl NativeService {
         let (machine, origin) = (machine.to_owned(), origin.to_owned());
         // A read that waits for an index may not be in the queue.
         if consistency != Consistency::AtLeast {
-            early::keep(&calls.0, (&method, is_query), account_of(request.extensions())?, request.metadata().as_ref());
+            early::keep(
+                &calls.machine,
+                (&method, is_query),
+                account_of(request.extensions())?,
+                request.metadata().as_ref(),
+            );
         }
         let reply = if is_query {
             let call = ReadCall {

@@ -111,7 +111,10 @@ impl Monitor for MonitorService {
     async fn entries(&self, request: Request<GetEntries>) -> Result<Response<LogEntries>, Status> {
         Who::of(request.extensions()).permit(&self.cluster.host, Permission::Sql, &request.get_ref().machine)?;
         let GetEntries { machine, before, limit } = request.into_inner();
-        Ok(Response::new(entries::read(self.machines.named(&machine).await?, before, limit).await?))
+        let named = self.machines.named(&machine).await?;
+        let entries = entries::read(named.machine.clone(), before, limit).await?;
+        named.check_name()?;
+        Ok(Response::new(entries))
     }
 
     async fn samples(&self, request: Request<GetSamples>) -> Result<Response<HostSamples>, Status> {

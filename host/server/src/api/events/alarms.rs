@@ -82,7 +82,7 @@ impl Alarms for AlarmsService {
             Action { who: &who, name: if cancel { "alarm.cancel" } else { "alarm.retry" }, machine: &machine, detail };
         let command = Command { body: Some(Body::ChangeAlarms(ChangeAlarms { name, cancel })), ..Command::default() };
         let deadline = calls.writes.deadline(timeout);
-        let submitted = calls.writes.submit(command, deadline);
+        let submitted = calls.submit(command, deadline);
         let (index, reply) = action.audited((host, &self.directory), timeout, submitted).await?;
         let changed = ChangedAlarm::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
         // So that this host's next list shows the change.

@@ -66,6 +66,7 @@ impl Events for EventsService {
         } else {
             OfMethod { method, request, after, caller }.subscribe(&calls, timeout, weight).await?.0
         };
+        calls.check_name()?;
         Ok(respond::<()>(host, subscriber, Form::Events, end).map(|()| tokio_stream::iter(Vec::new())))
     }
 
@@ -88,8 +89,7 @@ impl Events for EventsService {
         check_settings(&set, &settings(&calls, Consistency::Linearizable, 0, deadline).await?.tables)?;
         check_tables(&calls, &set.add_tables, deadline).await?;
         let action = Action { who: &who, name: "machine.events", machine: &machine, detail: detail(&set) };
-        let submitted =
-            calls.writes.submit(Command { body: Some(Body::SetEvents(set)), ..Command::default() }, deadline);
+        let submitted = calls.submit(Command { body: Some(Body::SetEvents(set)), ..Command::default() }, deadline);
         let (index, _) = action.audited((host, &self.directory), timeout, submitted).await?;
         let in_force = settings(&calls, Consistency::AtLeast, index, deadline).await;
         Ok(Response::new(in_force.map_err(|refusal| refusal.with_applied(Applied::Yes))?))
@@ -176,6 +176,7 @@ async fn settings(
     let query = Box::new(move |_: &_| reader.live().map(Some));
     let (index, live): (_, Live) =
         calls.reads.run("events".to_owned(), query, consistency, min_index, deadline).await?;
+    calls.check_name()?;
     Ok(EventSettings {
         events_bytes: live.window.bytes,
         events_age_us: live.window.age_us,

@@ -38,6 +38,7 @@ impl Webhooks for WebhooksService {
         let (url, shown_url) = urls(&url)?;
         let machine = self.machines.named_for_calls(&machine).await?;
         let Position { index, number } = first_position(&machine, &after, timeout).await?;
+        machine.check_name()?;
         let (group, progress) = (machine.group.id, Some(WebhookProgress { index, number, ..Default::default() }));
         let origin = self.access.host.origin(group);
         let record = WebhookRecord {

@@ -100,6 +100,7 @@ fn describe(body: &Body) -> (&'static str, String) {
         }
         Body::FireAlarm(_) => ("alarm", String::new()),
         Body::ChangeAlarms(change) => ("alarm-change", change.name.clone()),
+        Body::Seal(seal) => ("seal", format!("epoch {}", seal.epoch)),
         Body::SetEvents(_) => ("event-settings", String::new()),
     }
 }

@@ -22,8 +22,8 @@ use telegraft_machine::{HistoryPart, HistoryRecord, Limits};
 use telegraft_proto::{
     WARNING_METADATA,
     internal::{
-        self, Command, CreateMachine, DropMachine, MachineRecord, RenameMachine, StandIn, command::Body,
-        directory_command::Body as Change,
+        self, Command, CreateMachine, DropMachine, MachineRecord, RenameMachine, StandIn,
+        begin_sealing::Change as Unnaming, command::Body, directory_command::Body as Change,
     },
     v1::{
         self, BackupMachine, Consistency, DetailPart, DroppedMachine, GetDefaultLimits, GetHistory, GetLimits,
@@ -45,8 +45,11 @@ use crate::{
     access::who::{Scope, Who},
     host::state::PeerState,
     machines::{
-        Machines, rebuild,
+        Machines,
+        named::until_record,
+        rebuild,
         resume::{self, Way},
+        sealing,
     },
     refusal::{Applied, Cause, Refusal},
     replica::Replica,
@@ -69,6 +72,8 @@ const PAGE: usize = 100;
 const PAGE_MAX: usize = 1_000;
 /// How long a creation waits for the new machine's first leader. The machine exists without one too.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
+/// How long a restoration waits until the machine takes writes, if the client can follow that in the list.
+const COPIES_PATIENCE: Duration = Duration::from_secs(5);
 /// Time without a message after which a host that is still connected gets no replicas of new machines.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
@@ -84,24 +89,65 @@ pub struct MachinesService {
 impl MachinesService {
     /// Has the directory change a machine. Returns the machine's record; it is empty if the reply has none.
     async fn change(&self, who: &Who, body: Change, timeout: Option<Duration>) -> Result<MachineRecord, Refusal> {
-        // The name that must exist, and the one that must not.
-        let (old, new) = match &body {
-            Change::CreateMachine(create) => (String::new(), create.name.clone()),
-            Change::DropMachine(dropped) => (dropped.name.clone(), String::new()),
-            Change::RenameMachine(rename) => (rename.name.clone(), rename.to.clone()),
-            _ => Default::default(),
-        };
-        let command = command_by(who.actor(), body);
+        let command = command_by(who.actor(), body.clone());
         match self.directory.submit(command, self.directory.deadline(timeout)).await {
             Ok((_, reply)) => MachineRecord::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e)),
-            Err(refusal) => Err(match refusal.cause.code() {
-                Code::NotFound if !old.is_empty() => self.missing(who, refusal, &old, timeout).await,
-                Code::AlreadyExists => match self.changer(who, &new, timeout).await {
-                    Some(changer) => Refusal { message: format!("{}: {changer}", refusal.message), ..refusal },
-                    None => refusal,
-                },
-                _ => refusal,
-            }),
+            Err(refusal) => Err(self.explain(who, refusal, &body, timeout).await),
+        }
+    }
+
+    /// Drops or renames a machine, after those that lose their names are sealed. Returns the result of [`Self::change`], and
+    /// warnings for people.
+    async fn unname(
+        &self,
+        who: Who,
+        (change, force): (Unnaming, bool),
+        timeout: Option<Duration>,
+    ) -> Result<(MachineRecord, Option<String>), Refusal> {
+        let dropped = match &change {
+            Unnaming::Drop(dropped) => Some(dropped.name.clone()),
+            Unnaming::Rename(rename) => (rename.replace && rename.to != rename.name).then(|| rename.to.clone()),
+        };
+        let command = |change, sealed| match change {
+            Unnaming::Drop(dropped) => Change::DropMachine(DropMachine { sealed, ..dropped }),
+            Unnaming::Rename(rename) => Change::RenameMachine(RenameMachine { sealed, ..rename }),
+        };
+        let service = self.clone();
+        // If the client leaves, this ends all the same: a sealed machine serves nobody.
+        let work = async move {
+            let sealed = match service.machines.seal(change.clone(), force, service.directory.deadline(timeout)).await {
+                Ok(sealed) => sealed,
+                Err(refusal) => return Err(service.explain(&who, refusal, &command(change, None), timeout).await),
+            };
+            let changed = service.change(&who, command(change, sealed.fences.clone()), timeout).await;
+            if let Some(sealed) = sealed.fences.filter(|_| changed.as_ref().is_err_and(|e| e.applied == Applied::No)) {
+                tokio::spawn(async move { sealing::undo(&service.directory, sealed.fences).await });
+            }
+            Ok((changed?, sealed.warning))
+        };
+        let unnamed =
+            async { tokio::spawn(work).await.map_err(|e| Refusal::defect("the change panicked").caused_by(e))? };
+        let ((record, forced), unarchived) =
+            self.machines.check_archive_after(unnamed, dropped.as_deref(), timeout).await?;
+        Ok((record, forced.into_iter().chain(unarchived).reduce(|one, other| format!("{one}; {other}"))))
+    }
+
+    /// Adds to the directory's refusal of a change who has got there first.
+    async fn explain(&self, who: &Who, refusal: Refusal, change: &Change, timeout: Option<Duration>) -> Refusal {
+        // The name that must exist, and the one that must not.
+        let (old, new) = match change {
+            Change::CreateMachine(create) => ("", &*create.name),
+            Change::DropMachine(dropped) => (&*dropped.name, ""),
+            Change::RenameMachine(rename) => (&*rename.name, &*rename.to),
+            _ => Default::default(),
+        };
+        match refusal.cause.code() {
+            Code::NotFound if !old.is_empty() => self.missing(who, refusal, old, timeout).await,
+            Code::AlreadyExists => match self.changer(who, new, timeout).await {
+                Some(changer) => Refusal { message: format!("{}: {changer}", refusal.message), ..refusal },
+                None => refusal,
+            },
+            _ => refusal,
         }
     }
 
@@ -188,8 +234,9 @@ fn with_warning<T>(message: T, warning: Option<String>) -> Response<T> {
 }
 
 fn info(record: &MachineRecord) -> MachineInfo {
-    let MachineRecord { name, group, replicas, voters, .. } = record.clone();
-    MachineInfo { name, group, replicas, voters }
+    let MachineRecord { name, group, replicas, voters, voters_so_far, awaits_copies, .. } = record.clone();
+    let voters = if voters_so_far.is_empty() { voters } else { voters_so_far };
+    MachineInfo { name, group, replicas, voters, awaits_copies }
 }
 
 #[tonic::async_trait]
@@ -215,7 +262,8 @@ impl MachinesApi for MachinesService {
             return Ok(created);
         }
         // Read this first, so that nothing is created if the other machine does not exist.
-        let template = if from.is_empty() { None } else { Some(Template::of(&*self.machines.named(&from).await?)?) };
+        let template =
+            if from.is_empty() { None } else { Some(Template::of(&self.machines.named(&from).await?.machine)?) };
         let create = CreateMachine { name, replicas, down: self.hosts_down(), ..CreateMachine::default() };
         let created = self.change(&who, Change::CreateMachine(create), timeout).await?;
         self.until_known(created.group, timeout).await;
@@ -260,24 +308,23 @@ impl MachinesApi for MachinesService {
     async fn drop(&self, request: Request<v1::DropMachine>) -> Result<Response<DroppedMachine>, Status> {
         let timeout = timeout(request.metadata());
         let who = self.permit(&request, Permission::Machines, &request.get_ref().name)?;
-        let name = request.into_inner().name;
-        let drop = self.change(&who, Change::DropMachine(DropMachine { name: name.clone() }), timeout);
-        let (_, unarchived) = self.machines.check_archive_after(drop, Some(&name), timeout).await?;
-        Ok(with_warning(DroppedMachine {}, unarchived))
+        let v1::DropMachine { name, force } = request.into_inner();
+        let (_, warning) =
+            self.unname(who, (Unnaming::Drop(DropMachine { name, sealed: None }), force), timeout).await?;
+        Ok(with_warning(DroppedMachine {}, warning))
     }
 
     async fn rename(&self, request: Request<v1::RenameMachine>) -> Result<Response<MachineInfo>, Status> {
         let timeout = timeout(request.metadata());
         let who = self.permit(&request, Permission::Machines, &request.get_ref().name)?;
         self.permit(&request, Permission::Machines, &request.get_ref().to)?;
-        let v1::RenameMachine { name, to, replace } = request.into_inner();
+        let v1::RenameMachine { name, to, replace, force } = request.into_inner();
         if replace {
             replacing::check(&self.machines, &name).await?;
         }
-        let replaced = (replace && to != name).then(|| to.clone());
-        let rename = self.change(&who, Change::RenameMachine(RenameMachine { name, to, replace }), timeout);
-        let (renamed, unarchived) = self.machines.check_archive_after(rename, replaced.as_deref(), timeout).await?;
-        Ok(with_warning(info(&renamed), unarchived))
+        let rename = Unnaming::Rename(RenameMachine { name, to, replace, sealed: None });
+        let (renamed, warning) = self.unname(who, (rename, force), timeout).await?;
+        Ok(with_warning(info(&renamed), warning))
     }
 
     async fn limits(&self, request: Request<GetLimits>) -> Result<Response<MachineLimits>, Status> {
@@ -299,7 +346,7 @@ impl MachinesApi for MachinesService {
         let set = template::setting(&calls, asked, deadline).await?;
         let command = Command { body: Some(Body::SetLimits(set)), ..Command::default() };
         let action = Action { who: &who, name: "machine.limits", machine: &machine, detail: limits_detail(&asked) };
-        let submitted = calls.writes.submit(command, deadline);
+        let submitted = calls.submit(command, deadline);
         let (index, reply) = action.audited((&calls.host, &self.directory), timeout, submitted).await?;
         let in_force = internal::Limits::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
         calls.wait_for(index, deadline).await;
@@ -355,8 +402,9 @@ impl MachinesApi for MachinesService {
             }
         }
         let slot = self.machines.trial_room().enter().await?;
+        machine.check_name()?;
         let name = machine.host.machine_name(machine.group.id);
-        Ok(Response::new(backup::send(machine, name, slot)))
+        Ok(Response::new(backup::send(machine.machine, name, slot)))
     }
 
     async fn restore(&self, request: Request<Streaming<RestoreMachine>>) -> Result<Response<MachineInfo>, Status> {
@@ -391,7 +439,7 @@ impl MachinesApi for MachinesService {
         self.permit(&request, Permission::Machines, &request.get_ref().machine)?;
         let machine = self.machines.named(&request.get_ref().machine).await?;
         let (begun, host_id) = (Instant::now(), machine.host.id());
-        let (info, existed) = take::take_now(&self.machines, machine).await?;
+        let (info, existed) = take::take_now(&self.machines, machine.machine).await?;
         let bytes = info.files.iter().map(|file| file.bytes).sum();
         let duration_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
         Ok(Response::new(TakenSnapshot { host_id, index: info.index, bytes, duration_ms, existed }))
@@ -463,7 +511,10 @@ impl MachinesService {
         let created = created?;
         // It begins as a group of one, which elects itself.
         self.until_it_runs(&created, timeout, |replica| replica.group.leader() != 0).await;
-        Ok(created)
+        let patience = if who.may(host, Permission::Inspect, &created.name) { COPIES_PATIENCE } else { COPY_TIME_MAX };
+        let patience = timeout.map_or(patience, |timeout| patience.min(timeout / 4));
+        until_record(host, created.group, patience, |record| !record.awaits_copies).await;
+        Ok(host.directory.current().machines.get(&created.group).map_or(created, |now| MachineRecord::clone(now)))
     }
 }
 

@@ -1,6 +1,6 @@
 //! SQL statements of people, which read a machine's data.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use telegraft_machine::{MachineReader, SelectError, Selected, sql_value};
 use telegraft_ports::{Cancellation, MachineFault};
@@ -10,7 +10,7 @@ use tokio::sync::Mutex;
 
 use crate::{
     api::calls::client::Calls,
-    machines::Machine,
+    machines::named::Named,
     refusal::{Cause, Refusal, STATEMENT_DENIED, STATEMENT_INVALID},
 };
 
@@ -24,7 +24,7 @@ type Answer = (Index, Result<SelectedRows, SelectError>);
 /// Returns the refusal to send to the client.
 pub async fn select(
     turn: &Mutex<()>,
-    machine: Arc<Machine>,
+    machine: Named,
     asked: SelectRows,
     timeout: Option<Duration>,
 ) -> Result<SelectedRows, Refusal> {
@@ -51,6 +51,7 @@ pub async fn select(
     } else {
         return Err(Refusal::bad_call("`at_index` says which state to read, so it needs no `consistency`"));
     };
+    machine.check_name()?;
     Ok(SelectedRows { index, ..selected.map_err(refused)? })
 }
 

@@ -104,7 +104,7 @@ impl Template {
             let set = SetLimits { limits: Some(self.limits.into()) };
             let command = Command { body: Some(Body::SetLimits(set)), ..Command::default() };
             let deadline = calls.writes.deadline(timeout);
-            let (index, _) = calls.writes.submit(command, deadline).await?;
+            let (index, _) = calls.submit(command, deadline).await?;
             calls.wait_for(index, deadline).await;
         }
         let Some((record, reader)) = self.module else { return Ok(()) };

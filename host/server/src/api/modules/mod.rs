@@ -167,8 +167,7 @@ impl Modules for ModulesService {
         let discards = if discard_since_activation { ", discarding writes if necessary" } else { "" };
         let detail = format!("to {}{discards}", of.label(to)?);
         let action = Action { who: &who, name: "module.rollback", machine: &machine, detail };
-        let (index, reply) =
-            action.audited((&of.host, &self.directory), timeout, of.writes.submit(command, deadline)).await?;
+        let (index, reply) = action.audited((&of.host, &self.directory), timeout, of.submit(command, deadline)).await?;
         let mut done = RolledBack::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
         of.wait_for(index, deadline).await;
         done.module = of.records()?.into_iter().find(|record| record.digest == to).map(|record| of.info(&record));
@@ -345,7 +344,7 @@ impl Calls {
         }
         let stored = Body::ModuleChunk(ModuleChunk { stored: true, ..head.clone() });
         let command = Command { body: Some(stored), ..Command::default() };
-        Ok(self.writes.submit(command, self.writes.deadline(timeout)).await?.0)
+        Ok(self.submit(command, self.writes.deadline(timeout)).await?.0)
     }
 
     /// Activates a module when all hosts have compiled it. A machine without limits gets `limits`. Returns the activation's index.
@@ -365,7 +364,7 @@ impl Calls {
         };
         let command = Command { body: Some(Body::Activate(activate)), ..Command::default() };
         let deadline = self.writes.deadline(timeout);
-        let (index, _) = self.writes.submit(command, deadline).await?;
+        let (index, _) = self.submit(command, deadline).await?;
         // The answer comes from the leader. Wait until this host has applied the activation too, so that it can
         // describe the module.
         self.wait_for(index, deadline).await;
@@ -424,7 +423,7 @@ impl Calls {
     /// Has the machine remove modules, and waits until this host has removed them too.
     async fn submit_removal(&self, remove: Remove, deadline: Instant) -> Result<RemovedModules, Refusal> {
         let command = Command { body: Some(Body::Remove(remove)), ..Command::default() };
-        let (index, reply) = self.writes.submit(command, deadline).await?;
+        let (index, reply) = self.submit(command, deadline).await?;
         let removed = RemovedModules::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
         self.wait_for(index, deadline).await;
         Ok(RemovedModules { index, ..removed })

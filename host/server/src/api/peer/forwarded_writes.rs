@@ -135,6 +135,7 @@ fn command_of(host: &HostState, from: NodeId, request: ForwardRequest) -> Result
             | Body::EndReuse(_)
             | Body::Remove(_)
             | Body::ChangeAlarms(_)
+            | Body::Seal(_)
             | Body::SetEvents(_),
         ) => true,
         // Only a leader proposes these.

@@ -225,7 +225,8 @@ impl Peer for PeerService {
     async fn read(&self, request: Request<ReadRequest>) -> Result<Response<ReadReply>, Status> {
         identify(request.metadata(), &self.host)?;
         let _charge = account_of(request.extensions())?.charge(CALL_BYTES + request.get_ref().payload.len() as u64)?;
-        let ReadRequest { group, method, payload, consistency, min_index, timeout_ms, caller } = request.into_inner();
+        let ReadRequest { group, method, payload, consistency, min_index, timeout_ms, caller, epoch } =
+            request.into_inner();
         let missing = || Refusal::new(Cause::Halted, "the machine does not run on this host");
         let machine = self.machines.of_group(group).ok_or_else(missing)?;
         if let Some(why) = machine.group.halted() {
@@ -234,8 +235,9 @@ impl Peer for PeerService {
         let consistency = Consistency::try_from(consistency)
             .map_err(|e| Refusal::bad_call("`consistency` cannot be read").caused_by(e))?;
         let deadline = machine.writes.deadline(Some(Duration::from_millis(timeout_ms)));
-        let (index, payload) =
-            machine.reads.read(Call { method, payload }, caller, consistency, min_index, deadline).await?;
+        let answer =
+            machine.reads.read(Call { method, payload }, (caller, epoch), consistency, min_index, deadline).await;
+        let (index, payload) = machine.check_epoch(epoch).and(answer)?;
         Ok(Response::new(ReadReply { index, payload }))
     }
 
