@@ -398,3 +398,43 @@ async fn an_operator_who_is_too_late_is_told_who_has_changed_the_machine() -> Re
     told("machine drop new --yes", "has dropped it").await?;
     cluster.passed()
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replacement_and_the_status_succeed_only_when_the_new_host_votes() -> Result<()> {
+    let mut cluster = Cluster::start().await?;
+    run(&cluster, 1, &["machine", "create", "orders", "--module", &key_value_module(&cluster)?]).await?.json()?;
+    put(&cluster, 1, "orders", "before").await?;
+    cluster.kill(3)?;
+    cluster.host(3)?.wipe()?;
+    let replace = async |cluster: &Cluster| run(cluster, 1, &["cluster", "replace", "3"]).await?.json();
+    let begun = until("host 3 to be replaced", PATIENCE, async || replace(&cluster).await).await?;
+    ensure!(begun["left_to_do"].to_string().contains("no new host has joined"), "{begun}");
+    for id in [1, 2] {
+        let status = run(&cluster, id, &["status"]).await?;
+        ensure!(status.code == 1 && status.stdout.contains("host 3 was replaced"), "{status:?}");
+    }
+    cluster.host_mut(3)?.start()?;
+    until("the replacement to be complete", PATIENCE, async || {
+        replace(&cluster).await?["left_to_do"].is_null().then_some(()).context("not yet")
+    })
+    .await?;
+    cluster.kill(2)?;
+    until("a write without host 2", PATIENCE, async || put(&cluster, 1, "orders", "after").await).await?;
+    cluster.start_host(2).await?;
+    until("a healthy cluster", PATIENCE, async || run(&cluster, 3, &["status"]).await?.json()).await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_drained_host_may_be_stopped_and_votes_when_it_is_resumed() -> Result<()> {
+    let mut cluster = Cluster::start().await?;
+    run(&cluster, 1, &["cluster", "drain", "3"]).await?.json()?;
+    cluster.kill(3)?;
+    for id in [1, 2] {
+        until("a healthy cluster", PATIENCE, async || run(&cluster, id, &["status"]).await?.json()).await?;
+    }
+    cluster.host_mut(3)?.start()?;
+    run(&cluster, 1, &["cluster", "resume", "3"]).await?.json()?;
+    ensure!(cluster.machine(1).await?.voters == [1, 2, 3]);
+    cluster.passed()
+}

@@ -41,9 +41,12 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
             Body::FoundCluster(FoundCluster { cluster_id: u.arbitrary()?, name: name(u)?, hosts, founder: id(u)? })
         }
         1..=3 => Body::AdmitHost(AdmitHost { host: if u.ratio(15, 16)? { Some(host(u)?) } else { None } }),
-        4 => {
-            Body::SetHostState(SetHostState { host_id: id(u)?, state: u.int_in_range(0..=5)?, active: u.arbitrary()? })
-        }
+        4 => Body::SetHostState(SetHostState {
+            host_id: id(u)?,
+            state: u.int_in_range(0..=5)?,
+            active: u.arbitrary()?,
+            replaces: u.arbitrary()?,
+        }),
         5..=6 => {
             let (name, replicas, founder) = (name(u)?, u.int_in_range(0..=6)?, id(u)?);
             let restored = if founder == 0 { String::new() } else { u.arbitrary()? };
@@ -123,6 +126,7 @@ fn host(u: &mut Unstructured<'_>) -> Result<HostRecord> {
         level: u.int_in_range(9..=FEATURE_LEVEL)?,
         zone: u.choose(&["", "x", "y"])?.to_string(),
         certificate_name: u.choose(&["", "m", "n"])?.to_string(),
+        is_vacant: false,
     })
 }
 

@@ -13,7 +13,7 @@ use telegraft_raft::NodeId;
 use crate::{
     certificates::name_to_record,
     copies,
-    placement::{balance, place_all, place_new, place_one},
+    placement::{balance, place_all, place_new, place_one, voters_of},
     resumption, sealing,
     state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, State, StoredModule},
     webhooks,
@@ -25,6 +25,8 @@ use crate::{
 pub const FEATURE_LEVEL: u32 = 10;
 /// The feature level from which on a checkpoint names the voters, so that the reports of learners do not count.
 pub const VOTERS_LEVEL: u32 = 10;
+/// The feature level from which on a replaced host leaves a vacancy.
+pub const VACANCY_LEVEL: u32 = 10;
 
 /// Maximum number of voters of the directory's own group.
 const DIRECTORY_REPLICAS: u32 = 5;
@@ -165,6 +167,8 @@ fn admit(state: &mut State, host: HostRecord) -> Outcome {
     let reply = record.encode_to_vec();
     state.put_host(record);
     if now != before {
+        let filled = state.vacancies().next();
+        filled.into_iter().for_each(|id| end_vacancy(state, id));
         place_all(state);
     }
     state.level = state.level.max(state.lowest_level());
@@ -231,11 +235,27 @@ fn set_host_state(state: &mut State, set: &SetHostState) -> Outcome {
         state
             .changed_since(id, &set.active)
             .map_or(Ok(()), |other| refuse(Code::Aborted, state.changed_by_another(other)))?;
-        let host = HostRecord { state: to.into(), ..HostRecord::clone(host) };
+        let is_vacant = set.replaces && from != HostState::Invited && needs_every_host(state);
+        let host = HostRecord { state: to.into(), is_vacant, ..HostRecord::clone(host) };
         state.put_host(host);
         place_all(state);
+    } else if !set.replaces {
+        end_vacancy(state, id);
     }
     Ok(Bytes::new())
+}
+
+/// Whether the directory would have fewer voters with one host less, or already has for lack of a host.
+fn needs_every_host(state: &State) -> bool {
+    let hosts = state.present().filter(|host| host.state() != HostState::Invited).count();
+    let voters = |hosts| voters_of(DIRECTORY_REPLICAS as usize, hosts);
+    voters(hosts.saturating_sub(1)) < voters(hosts) || state.vacancies().next().is_some()
+}
+
+fn end_vacancy(state: &mut State, id: NodeId) {
+    if let Some(host) = state.hosts.get(&id).filter(|host| host.is_vacant) {
+        state.put_host(HostRecord { is_vacant: false, ..HostRecord::clone(host) });
+    }
 }
 
 fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {

@@ -106,6 +106,17 @@ impl GroupMembers {
     pub fn has_vote(&self, id: NodeId) -> bool {
         self.members.voters.contains(&id) || self.members.voters_outgoing.contains(&id)
     }
+
+    /// Whether the group lacks a member that its `record` wants. A replica that only moves between two hosts does not count,
+    /// unless all hosts have the machine.
+    #[must_use]
+    pub fn is_short(&self, record: &MachineRecord) -> bool {
+        let ConfState { voters, voters_outgoing, .. } = &self.members;
+        let has_all = || {
+            record.voters.iter().all(|id| voters.contains(id)) && record.learners.iter().all(|id| self.has_replica(*id))
+        };
+        !voters_outgoing.is_empty() || voters.len() < record.voters.len() || is_everywhere(record) && !has_all()
+    }
 }
 
 impl State {

@@ -129,7 +129,7 @@ fn spreads(state: &State, voters: &[NodeId], (from, to): (NodeId, NodeId)) -> bo
 
 /// Number of voters for a number of hosts. It is odd, because an even number tolerates no more failures than the odd
 /// one below it. The exception is two: with two hosts, both vote, so that acknowledged writes are on two disks.
-fn voters_of(replicas: usize, hosts: usize) -> usize {
+pub(crate) fn voters_of(replicas: usize, hosts: usize) -> usize {
     match replicas.max(1).min(hosts) {
         2 => 2,
         even if even % 2 == 0 => even - 1,

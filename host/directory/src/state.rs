@@ -110,6 +110,11 @@ impl State {
         self.hosts.values().filter(|host| host.state() != HostState::Removed)
     }
 
+    /// The hosts that were replaced, and whose votes are missing until a new host joins.
+    pub fn vacancies(&self) -> impl Iterator<Item = NodeId> {
+        self.hosts.values().filter(|host| host.is_vacant && host.state() == HostState::Removed).map(|host| host.id)
+    }
+
     /// The lowest feature level of a member. An invited host may still come with an older version; then it is refused.
     #[must_use]
     pub fn lowest_level(&self) -> u32 {

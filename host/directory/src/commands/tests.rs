@@ -38,7 +38,7 @@ fn join(state: &mut State, host: HostRecord) -> Result<NodeId, (Code, String)> {
 }
 
 fn set(state: &mut State, host_id: NodeId, to: HostState) -> Outcome {
-    run(state, Body::SetHostState(SetHostState { host_id, state: to.into(), active: Vec::new() }))
+    run(state, Body::SetHostState(SetHostState { host_id, state: to.into(), ..SetHostState::default() }))
 }
 
 #[test]
@@ -180,7 +180,8 @@ fn of_two_operators_the_second_is_told_who_was_first() {
     (2..=4).for_each(|id| assert_eq!(join(&mut state, host(id, &format!("f{id}"), id as u16 * 10)), Ok(id)));
     let mut change = |principal: &str, host_id, to: HostState, active: &[NodeId]| {
         let actor = Some(telegraft_proto::internal::Actor { principal: principal.to_owned(), ..Default::default() });
-        let body = Body::SetHostState(SetHostState { host_id, state: to.into(), active: active.to_vec() });
+        let body =
+            Body::SetHostState(SetHostState { host_id, state: to.into(), active: active.to_vec(), replaces: false });
         let data = crate::command_by(actor, body).encode_to_vec().into();
         let entry = telegraft_raft::Entry { term: 1, index: 1, kind: telegraft_raft::EntryKind::Normal, data };
         state.apply(&entry).unwrap()
@@ -251,4 +252,24 @@ fn a_change_is_refused_unless_its_fences_still_hold() {
     assert!(state.machines[&2].sealing, "the end of an earlier intent has come late");
     run(&mut state, Body::CreateMachine(CreateMachine { name: "c".into(), ..CreateMachine::default() })).unwrap();
     assert_eq!(refused(run(&mut state, Body::RenameMachine(replacing))).0, Code::Aborted, "c is not sealed");
+}
+
+#[test]
+fn a_replaced_host_whose_vote_is_missing_leaves_a_vacancy_until_a_host_joins_or_it_is_removed() {
+    let mut state = new_cluster();
+    let add = |state: &mut State, id: u16| join(state, host(id.into(), &format!("f{id}"), id * 10)).unwrap();
+    let replace = |state: &mut State, host_id| {
+        let set = SetHostState { host_id, state: HostState::Removed.into(), active: Vec::new(), replaces: true };
+        run(state, Body::SetHostState(set)).unwrap();
+        state.vacancies().collect::<Vec<_>>()
+    };
+    assert_eq!([2, 3, 4].map(|id| add(&mut state, id)), [2, 3, 4]);
+    assert!(replace(&mut state, 4).is_empty(), "three hosts still vote");
+    assert_eq!((replace(&mut state, 3), replace(&mut state, 3)), (vec![3], vec![3]));
+    add(&mut state, 2);
+    assert_eq!(state.vacancies().count(), 1, "a member is no new host");
+    add(&mut state, 5);
+    assert_eq!(replace(&mut state, 2), [2]);
+    set(&mut state, 2, HostState::Removed).unwrap();
+    assert_eq!(state.vacancies().count(), 0);
 }

@@ -22,6 +22,7 @@ use super::{
     confirmations::Confirmations,
     directory::DirectoryCopy,
     identity::{Id, Membership},
+    outsiders::Outsiders,
     space::Space,
 };
 use crate::{
@@ -188,6 +189,8 @@ pub struct HostState {
     pub confirmations: Arc<Confirmations>,
     /// The other hosts. Only `transport::peers::roster` changes them.
     pub peers: RwLock<Arc<Peers>>,
+    /// The processes that call this host, and are no members.
+    pub outsiders: Outsiders,
     /// The host's ports and their connections.
     pub ports: Arc<Ports>,
     /// What the subscribers of events hold.
@@ -243,6 +246,7 @@ impl HostState {
             started: Instant::now(),
             directory: DirectoryCopy::default(),
             peers: RwLock::default(),
+            outsiders: Outsiders::default(),
             ports,
             space: Space::default(),
             clock: HostClock::default(),

@@ -8,7 +8,7 @@ use std::{
 };
 
 use prost::Message as _;
-use telegraft_directory::{GroupMembers, State, command, command_by};
+use telegraft_directory::{GroupMembers, State, VACANCY_LEVEL, command, command_by};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{
     Actor, AdmitHost, BalanceReplicas, BalancedReplicas, HostRecord, HostState as Standing, JoinReply, JoinRequest,
@@ -51,8 +51,18 @@ pub enum Change {
 pub struct Left {
     /// Number of groups in which the host still votes.
     pub votes: usize,
-    /// The other hosts of these groups that are down.
+    /// Number of groups that lack a member.
+    pub short: usize,
+    /// The other hosts of all these groups that are down.
     pub down: BTreeSet<NodeId>,
+    /// Whether a new host has yet to join.
+    pub awaits_host: bool,
+}
+
+impl Left {
+    fn is_nothing(&self) -> bool {
+        self.votes == 0 && self.short == 0 && !self.awaits_host
+    }
 }
 
 /// Adds, drains and removes hosts. Cheap to clone.
@@ -90,6 +100,8 @@ impl Hosts {
         deadline: Instant,
     ) -> Result<JoinReply, Refusal> {
         let JoinRequest { host, timing: theirs } = request;
+        let host = host.unwrap_or_default();
+        self.host.outsiders.applies(&host.folder_id, &host.client_address);
         let ours = timing(&self.host.settings);
         if theirs != ours {
             let message = format!(
@@ -102,7 +114,7 @@ impl Hosts {
             return Err(Refusal::new(Cause::Stopping, "it is a member and is still starting"));
         }
         let certificate_name = certificate_name.unwrap_or_default().to_owned();
-        let host = HostRecord { certificate_name, ..host.unwrap_or_default() };
+        let host = HostRecord { certificate_name, ..host };
         let is_known = state.present().any(|known| known.folder_id == host.folder_id);
         if !is_known && state.present().count() >= HOSTS_MAX {
             return Err(Refusal::new(Cause::NotChanged, format!("a cluster has at most {HOSTS_MAX} hosts")));
@@ -182,8 +194,8 @@ impl Hosts {
         HostRecord::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e))
     }
 
-    /// Changes a host's part in the cluster. A host is not removed while it has votes: it drains, and the request must be
-    /// repeated, with `continues` set. `known` are the groups' members as this host knows them; `current` fetches the current ones.
+    /// Changes a host's part in the cluster. While something is left, the request must be repeated with `continues` set: a host is
+    /// not removed while it has votes. `known` are the groups' members as this host knows them; `current` fetches the current ones.
     ///
     /// # Errors
     ///
@@ -196,6 +208,12 @@ impl Hosts {
         deadline: Instant,
     ) -> Result<Left, Refusal> {
         let (to, checked) = match change {
+            Change::Resume if continues => {
+                let left = self.progress(known, current, |groups| self.left_to_resume(groups)).await?;
+                let state = self.host.directory.current();
+                let is_active = state.active().any(|host| host.id == id);
+                return if is_active { Ok(left) } else { Err(not_changed(state.changed_by_another(id))) };
+            }
             Change::Resume => (Standing::Active, None),
             Change::Replace => return self.replace((id, continues), known, current, deadline).await,
             Change::Drain | Change::Remove => {
@@ -208,10 +226,10 @@ impl Hosts {
                 (if change == Change::Drain { Standing::Draining } else { Standing::Removed }, Some(checked))
             }
         };
-        self.set(id, to, checked.as_deref(), deadline).await.map(|()| Left::default())
+        self.set((id, to, false), checked.as_deref(), deadline).await.map(|()| Left::default())
     }
 
-    /// Removes a host whose data is lost, unless it is removed already. Returns the groups in which it is still a voter.
+    /// Removes a host whose data is lost, unless it is removed already. Returns what is left until others have its place.
     async fn replace<F: Future<Output = Result<Vec<GroupMembers>, Refusal>>>(
         &self,
         (id, continues): (NodeId, bool),
@@ -220,19 +238,28 @@ impl Hosts {
         deadline: Instant,
     ) -> Result<Left, Refusal> {
         if continues {
-            let left = self.left_lately(id, known);
-            return Ok(if let Some(left) = left { left } else { self.left(id, &self.confirm(current()).await?) });
+            return self.progress(known, current, |groups| self.left_to_replace(id, groups)).await;
         }
         // If there is no majority, only this host's own knowledge can explain the refusal.
         self.check_lost(id, known)?;
         let groups = self.confirm(current()).await?;
         let checked = self.host.directory.current();
         self.check_lost(id, &groups)?;
-        self.set(id, Standing::Removed, Some(&checked), deadline).await?;
-        // Only then does this host know where the replicas are to be.
-        let mut directory = self.host.directory.subscribe();
-        let _ = tokio::time::timeout_at(deadline.into(), directory.wait_for(|state| state.host(id).is_none())).await;
-        Ok(self.left(id, &groups))
+        self.set((id, Standing::Removed, checked.level >= VACANCY_LEVEL), Some(&checked), deadline).await?;
+        Ok(self.left_to_replace(id, &groups))
+    }
+
+    /// What is `left` of a change that has begun. Only the groups' current members can show that nothing is.
+    async fn progress<F: Future<Output = Result<Vec<GroupMembers>, Refusal>>>(
+        &self,
+        known: &[GroupMembers],
+        current: impl Fn() -> F,
+        left: impl Fn(&[GroupMembers]) -> Left,
+    ) -> Result<Left, Refusal> {
+        match self.lately(left(known)) {
+            Some(left) => Ok(left),
+            None => Ok(left(&self.confirm(current()).await?)),
+        }
     }
 
     /// Starts draining a host, unless it is draining already. Returns what is left, and the directory's state in which it was draining.
@@ -248,14 +275,14 @@ impl Hosts {
         if !continues {
             // If there is no majority, only this host's own knowledge can explain the refusal.
             state.check_drain(id, |id| self.is_up(id)).map_err(|why| not_changed(why.to_string()))?;
-        } else if let Some(left) = self.left_lately(id, known).filter(|_| !is_active(&state)) {
+        } else if let Some(left) = self.lately(self.left(id, known)).filter(|_| !is_active(&state)) {
             return Ok((left, state));
         }
         let mut groups = self.confirm(current()).await?;
         let mut state = self.host.directory.current();
         if is_active(&state) && !continues {
             state.check_drain(id, |id| self.is_up(id)).map_err(|why| not_changed(why.to_string()))?;
-            self.set(id, Standing::Draining, Some(&state), deadline).await?;
+            self.set((id, Standing::Draining, false), Some(&state), deadline).await?;
             // From here on the host gets no new votes.
             groups = current().await?;
             state = self.host.directory.current();
@@ -276,9 +303,9 @@ impl Hosts {
 
     /// What is left as far as this host knows, if something is, and all groups were asked a moment ago. Asking them again and again
     /// would keep them awake.
-    fn left_lately(&self, id: NodeId, known: &[GroupMembers]) -> Option<Left> {
+    fn lately(&self, known: Left) -> Option<Left> {
         let is_recent = self.confirmed().is_some_and(|at| at.elapsed() < CONFIRMATION_LASTS);
-        Some(self.left(id, known)).filter(|left| is_recent && left.votes > 0)
+        Some(known).filter(|left| is_recent && !left.is_nothing())
     }
 
     fn confirmed(&self) -> MutexGuard<'_, Option<Instant>> {
@@ -292,6 +319,28 @@ impl Hosts {
             left.down.extend(state.machines.get(&group.group).into_iter().flat_map(|record| &record.voters));
         }
         left.down.retain(|other| !self.is_up(*other));
+        left
+    }
+
+    fn left_to_resume(&self, groups: &[GroupMembers]) -> Left {
+        self.with_short(Left::default(), &self.host.directory.current(), groups)
+    }
+
+    fn left_to_replace(&self, id: NodeId, groups: &[GroupMembers]) -> Left {
+        // In one state, the new host is either awaited, or wanted by groups.
+        let state = self.host.directory.current();
+        let awaits_host =
+            state.vacancies().any(|vacant| vacant == id) || !self.host.outsiders.applicants(&state).is_empty();
+        self.with_short(Left { awaits_host, ..self.left(id, groups) }, &state, groups)
+    }
+
+    /// Adds the groups that lack a member.
+    fn with_short(&self, mut left: Left, state: &State, groups: &[GroupMembers]) -> Left {
+        let short = |group: &GroupMembers| state.machines.get(&group.group).filter(|record| group.is_short(record));
+        for record in groups.iter().filter_map(short) {
+            left.short += 1;
+            left.down.extend(record.voters.iter().filter(|id| !self.is_up(**id)));
+        }
         left
     }
 
@@ -332,7 +381,7 @@ impl Hosts {
         let changes =
             std::iter::once((self.host.id(), Standing::Active)).chain(lost.iter().map(|id| (*id, Standing::Removed)));
         for (id, to) in changes {
-            while let Err(refusal) = self.set(id, to, None, Instant::now() + KNOWN_TIMEOUT).await {
+            while let Err(refusal) = self.set((id, to, false), None, Instant::now() + KNOWN_TIMEOUT).await {
                 tracing::warn!(refusal = %chain(&refusal), host = id, "the recovery is not complete yet");
                 tokio::time::sleep(KNOWN_PAUSE).await;
             }
@@ -341,11 +390,20 @@ impl Hosts {
     }
 
     /// Sets a host's state, also if this host's copy of the directory has it already: that copy may be outdated. Fails if another
-    /// operator has changed hosts since the state in which the request was `checked`.
-    async fn set(&self, id: NodeId, to: Standing, checked: Option<&State>, deadline: Instant) -> Result<(), Refusal> {
+    /// operator has changed hosts since the state in which the request was `checked`. With `replaces`, a new host is to follow.
+    async fn set(
+        &self,
+        (id, to, replaces): (NodeId, Standing, bool),
+        checked: Option<&State>,
+        deadline: Instant,
+    ) -> Result<(), Refusal> {
         let active = checked.map(State::active_ids).unwrap_or_default();
-        let set = Body::SetHostState(SetHostState { host_id: id, state: to.into(), active });
-        self.directory.submit(command_by(self.actor.clone(), set), deadline).await.map(drop)
+        let set = Body::SetHostState(SetHostState { host_id: id, state: to.into(), active, replaces });
+        let (index, _) = self.directory.submit(command_by(self.actor.clone(), set), deadline).await?;
+        // Only then does this host know where the replicas are to be.
+        let mut directory = self.host.directory.subscribe();
+        let _ = tokio::time::timeout_at(deadline.into(), directory.wait_for(|state| state.index >= index)).await;
+        Ok(())
     }
 
     fn is_up(&self, id: NodeId) -> bool {

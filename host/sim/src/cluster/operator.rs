@@ -103,7 +103,12 @@ impl Cluster {
                 let groups = self.members_now()?;
                 let is_draining = state.host(id).is_some_and(|host| host.state() == HostState::Draining);
                 let checked = |to: HostState| {
-                    Body::SetHostState(SetHostState { host_id: id, state: to.into(), active: state.active_ids() })
+                    Body::SetHostState(SetHostState {
+                        host_id: id,
+                        state: to.into(),
+                        active: state.active_ids(),
+                        replaces: false,
+                    })
                 };
                 match command {
                     Command::Remove(_) if is_draining => {

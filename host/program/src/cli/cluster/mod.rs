@@ -5,6 +5,7 @@ mod recover;
 pub mod repair;
 
 use std::{
+    cell::RefCell,
     path::PathBuf,
     time::{Duration, Instant},
 };
@@ -39,6 +40,8 @@ use crate::cli::backup::{
 const STEP_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a host may take to start after it has created a cluster.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a replacement waits for a host that may be starting.
+const HOST_PATIENCE: Duration = Duration::from_secs(5);
 /// Interval at which progress is printed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -62,7 +65,7 @@ folders first.")]
     Hosts,
     /// Move the votes and the leadership of a host to others; it stays a member
     Drain(HostArgs),
-    /// Let a drained host vote and lead again
+    /// Let a drained host vote and lead again; returns when it has its votes
     Resume(HostArgs),
     /// Drain a host, and remove it from the cluster permanently
     #[command(after_help = "\
@@ -74,8 +77,8 @@ Example:
   telegraft serve --join HOST:7401                    start host 2 with an empty data folder: it is refused
   telegraft cluster replace 2                         now it joins, under a new id, and copies its data
 
-A majority of the hosts must be up without it. The command ends when other hosts have its votes; if there are too few hosts, \
-the new one gets its replicas after that.")]
+A majority of the hosts must be up without it. The command ends when other hosts or the new one have its votes. If a \
+host that is needed for that does not run, it says what is left to do; `telegraft status` exits with 0 when that is done.")]
     Replace(HostArgs),
     /// Spread the machines evenly over the hosts, after hosts have joined
     #[command(after_help = "\
@@ -188,28 +191,63 @@ async fn until_it_serves(target: &Target) -> Result<Connection, Failure> {
     }
 }
 
-/// Changes a host's part in the cluster. If the host is to leave, waits until others have replaced it.
-pub async fn carry_out(connection: &Connection, id: u64, change: Change, output: Output) -> Result<(), Failure> {
-    let step = async |continues| {
+/// Changes a host's part in the cluster, and waits until the votes have moved. A replacement that needs a further step of the
+/// operator ends after `patience`, and returns what is left to do.
+pub async fn carry_out(
+    connection: &Connection,
+    (id, change): (u64, Change),
+    patience: Duration,
+    output: Output,
+) -> Result<Option<String>, Failure> {
+    // What the replacement waits for, and since when.
+    let waited = RefCell::new((None, Instant::now()));
+    let step = async |continues: bool| {
         let request = connection.request(ChangeHost { host_id: id, change: change.into(), continues });
-        let ChangedHost { votes_left, waits_for } = client(connection).change_host(request).await?.into_inner();
-        let down =
-            waits_for.iter().map(|other| format!("; waiting for host {other}, which is down")).collect::<String>();
-        let left =
-            (votes_left > 0).then(|| format!("host {id} still votes in {}{down}", counted(votes_left.into(), "group")));
-        // The other host may have to be replaced too.
-        if let Some(left) = left.as_ref().filter(|_| change == Change::Replace && !waits_for.is_empty()) {
-            stderr_line(format_args!("warning: {left}. The cluster completes the change by itself when it can"));
+        let reply = client(connection).change_host(request).await?.into_inner();
+        let (to_do, mut waited) = (left_to_do(id, &reply).filter(|_| change == Change::Replace), waited.borrow_mut());
+        if waited.0 != to_do {
+            *waited = (to_do, Instant::now());
+        }
+        if waited.0.is_some() && waited.1.elapsed() >= patience {
             return Ok(None);
         }
-        Ok(left)
+        let is_unknown = change == Change::Resume && !continues;
+        Ok(progress(id, &reply).or_else(|| is_unknown.then(|| format!("host {id} is resumed"))))
     };
-    until_done(connection, &format!("changing host {id}"), step, output).await
+    until_done(connection, &format!("changing host {id}"), step, output).await?;
+    Ok(waited.into_inner().0)
+}
+
+/// Describes what is left of a change; `None` if nothing is.
+fn progress(id: u64, reply: &ChangedHost) -> Option<String> {
+    let groups = |count: u32| counted(count.into(), "group");
+    let votes = (reply.votes_left > 0).then(|| format!("host {id} still votes in {}", groups(reply.votes_left)));
+    let short = (reply.groups_short > 0).then(|| format!("a replica is catching up in {}", groups(reply.groups_short)));
+    let new = reply.awaits_host.then(|| "waiting for a new host to join".to_owned());
+    let down = reply.waits_for.iter().map(|other| format!("waiting for host {other}, which is down"));
+    let all: Vec<String> = votes.or(short).into_iter().chain(new).chain(down).collect();
+    (!all.is_empty()).then(|| all.join("; "))
+}
+
+/// What the operator must do for a replacement to continue. That may be to replace another host too.
+fn left_to_do(id: u64, reply: &ChangedHost) -> Option<String> {
+    match reply.waits_for.first() {
+        Some(other) => Some(format!("host {other} is down: start it, or replace it too")),
+        None => (reply.awaits_host && reply.votes_left == 0).then(|| {
+            format!("no new host has joined in the place of host {id}: start one with an empty data folder and --join")
+        }),
+    }
 }
 
 /// Like [`carry_out`], and prints the result.
 async fn change(connection: &Connection, id: u64, change: Change, output: Output) -> Result<(), Failure> {
-    carry_out(connection, id, change, output).await?;
+    let left = carry_out(connection, (id, change), HOST_PATIENCE, output).await?;
+    if let Some(left) = &left {
+        stderr_line(format_args!(
+            "warning: the replacement is not complete, because {left}. The cluster then completes it by itself. Stop no other \
+             host until `telegraft status` exits with 0"
+        ));
+    }
     let may_vote = |host: &&HostInfo| matches!(host.state(), HostState::Active | HostState::Joining);
     let active = |hosts: Vec<HostInfo>| hosts.iter().filter(may_vote).count();
     if matches!(change, Change::Drain | Change::Remove)
@@ -224,11 +262,12 @@ async fn change(connection: &Connection, id: u64, change: Change, output: Output
     let (word, text) = match change {
         Change::Drain => ("drained", "has no votes any more: it can be stopped for as long as necessary"),
         Change::Resume => ("active", "may vote and lead again"),
+        Change::Replace if left.is_none() => ("removed", "is no longer a member, and other hosts have its votes"),
         Change::Replace => ("removed", "is no longer a member: a host that joins with its address takes its place"),
         Change::Remove | Change::Unspecified => ("removed", "is no longer a member: stop it"),
     };
     if output.json {
-        return output.json(&json!({ "host_id": id, "state": word }));
+        return output.json(&json!({ "host_id": id, "state": word, "left_to_do": left }));
     }
     output.line(&format!("host {id} {text}"));
     Ok(())

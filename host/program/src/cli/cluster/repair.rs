@@ -1,5 +1,7 @@
 //! `telegraft host repair`: rebuilds the halted replicas of a running host, or replaces a stopped host whose log is damaged.
 
+use std::time::Duration;
+
 use clap::{Args, Subcommand};
 use serde_json::json;
 use telegraft_cli_base::{
@@ -106,7 +108,8 @@ async fn replace(target: &Target, args: &RepairArgs, output: Output) -> Result<(
     let hosts = hosts(&connection).await?;
     // An earlier attempt may have removed it.
     if hosts.iter().any(|host| host.host_id == id) {
-        carry_out(&connection, id, Change::Replace, output).await?;
+        // The new host cannot have been started yet.
+        carry_out(&connection, (id, Change::Replace), Duration::ZERO, output).await?;
     }
     let aside = old.set_aside().map_err(failed)?;
     let join = hosts.iter().find(|host| host.host_id == status.host_id).map_or("", |host| &host.peer_address);

@@ -1,6 +1,11 @@
 //! `telegraft status`: shows all hosts of the cluster, and whether the cluster is healthy.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod members;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
 
 use clap::Args;
 use comfy_table::Cell;
@@ -22,6 +27,11 @@ const LAG_NOTABLE: u64 = 1_000;
 /// Maximum number of other machines with problems that are named.
 const OTHERS_NAMED: usize = 3;
 
+/// How long the hosts are asked again while only members are missing, and after which pause. A machine that was created a moment ago
+/// is no problem.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
+const SETTLE_PAUSE: Duration = Duration::from_millis(200);
+
 /// `telegraft status`
 #[derive(Args, Debug)]
 #[command(after_help = "\
@@ -29,7 +39,10 @@ Columns:
   commit    newest log entry that is known to be committed
   applied   newest entry that the host has applied
   lag       committed entries that the host has yet to apply
-  verified  newest log entry at which replicas were compared and the host agreed with a majority")]
+  verified  newest log entry at which replicas were compared and the host agreed with a majority
+
+Exits with 0 if every host that should serve does, every replica that should vote does, and there is no other problem. A drained \
+host may be stopped.")]
 pub struct StatusArgs {
     /// Hosts to ask, separated by commas; the others are found through them [default: --host]
     #[arg(long, value_name = "ADDR,…", value_delimiter = ',')]
@@ -56,6 +69,11 @@ impl Seen {
     }
 }
 
+/// The replies of the hosts that have answered.
+fn answers(seen: &[Seen]) -> Vec<&HostStatus> {
+    seen.iter().filter_map(|one| one.answer.as_ref().ok()).collect()
+}
+
 /// The order of machines: `main` first, then by name.
 fn order(name: &str) -> (bool, &str) {
     (name != MAIN_NAME, name)
@@ -63,7 +81,30 @@ fn order(name: &str) -> (bool, &str) {
 
 /// Asks the given hosts and their peers, and prints their replies.
 pub async fn run(target: &Target, args: &StatusArgs, output: Output) -> Result<(), Failure> {
-    let Target { hosts, timeout, machine } = target;
+    let machine = if target.machine.is_empty() { MAIN_NAME } else { &target.machine };
+    let begun = Instant::now();
+    let (seen, verdict) = loop {
+        let seen = ask_all(target, args).await?;
+        let verdict = Verdict::of(&seen, machine);
+        if verdict.exit.is_none() || verdict.troubles.len() > verdict.passing || begun.elapsed() >= SETTLE_TIME {
+            break (seen, verdict);
+        }
+        tokio::time::sleep(SETTLE_PAUSE).await;
+    };
+    if output.json {
+        output.json(&as_json(&seen, &verdict))?
+    } else {
+        print(&seen, &verdict, args.digest, output)
+    }
+    match verdict.exit {
+        None => Ok(()),
+        Some(kind) => Err(Failure::silent(kind)),
+    }
+}
+
+/// Asks the given hosts, and all others that they know.
+async fn ask_all(target: &Target, args: &StatusArgs) -> Result<Vec<Seen>, Failure> {
+    let Target { hosts, timeout, .. } = target;
     let named = if args.hosts.is_empty() { hosts } else { &args.hosts };
     let mut known: BTreeMap<u64, String> = BTreeMap::new();
     let mut asked: BTreeSet<String> = BTreeSet::new();
@@ -85,13 +126,14 @@ pub async fn run(target: &Target, args: &StatusArgs, output: Output) -> Result<(
             }
             seen.push(one);
         }
-        for status in seen.iter().filter_map(|one| one.answer.as_ref().ok()) {
+        for status in answers(&seen) {
+            let listed = status.hosts.iter().map(|host| (host.host_id, &host.client_address));
             let peers = status.machines.iter().flat_map(|machine| &machine.peers);
-            for peer in peers.map(|peer| (peer.host_id, peer)).collect::<BTreeMap<_, _>>().into_values() {
-                // A host that was removed from the cluster has no address, but may still be a member of a group.
-                let has_address = !peer.client_address.is_empty();
-                if has_address && !known.contains_key(&peer.host_id) && !asked.contains(&peer.client_address) {
-                    waiting.push(peer.client_address.clone());
+            // A host that was removed from the cluster has no address, but may still be a member of a group.
+            let others = listed.chain(peers.map(|peer| (peer.host_id, &peer.client_address)));
+            for (id, address) in others.filter(|(_, address)| !address.is_empty()).collect::<BTreeMap<_, _>>() {
+                if !known.contains_key(&id) && !asked.contains(address) {
+                    waiting.push(address.clone());
                 }
             }
         }
@@ -100,16 +142,7 @@ pub async fn run(target: &Target, args: &StatusArgs, output: Output) -> Result<(
     if let Some(denial) = denial.filter(|_| seen.iter().all(|one| one.answer.is_err())) {
         return Err(denial);
     }
-    let verdict = Verdict::of(&seen, if machine.is_empty() { MAIN_NAME } else { machine });
-    if output.json {
-        output.json(&as_json(&seen, &verdict))?
-    } else {
-        print(&seen, &verdict, args.digest, output)
-    }
-    match verdict.exit {
-        None => Ok(()),
-        Some(kind) => Err(Failure::silent(kind)),
-    }
+    Ok(seen)
 }
 
 /// Asks one host. Also returns its refusal if the caller's credentials do not suffice.
@@ -132,6 +165,10 @@ async fn ask(address: String, timeout: Timeout, digest: bool) -> (Seen, Option<F
 struct Verdict {
     /// Descriptions of the problems.
     troubles: Vec<String>,
+    /// How many of them are about missing members, and may pass by themselves.
+    passing: usize,
+    /// The ids of the drained hosts, by their addresses.
+    drained: BTreeMap<String, u64>,
     /// Descriptions of what an operator should know, although it is not a problem by itself.
     notes: Vec<String>,
     /// The kind of failure; `None` if there is no problem.
@@ -169,8 +206,15 @@ impl Verdict {
             let names: Vec<String> = clusters.iter().map(|(id, name)| format!("{name} ({id})")).collect();
             self.troubles.push(format!("these hosts belong to different clusters: {}", names.join(", ")));
         }
+        let answers = answers(seen);
+        let hosts = members::best_informed(&answers).into_iter().flat_map(|status| &status.hosts);
+        let drained = hosts.filter(|host| members::is_drained(host));
+        self.drained = drained.map(|host| (host.client_address.clone(), host.host_id)).collect();
         for one in seen {
             match &one.answer {
+                Err(_) if self.drained.contains_key(&one.address) => {
+                    self.notes.push(format!("host {} is drained, and does not answer", self.drained[&one.address]));
+                }
                 Err(why) => self.troubles.push(format!("{} cannot be reached: {why}", one.address)),
                 Ok(status) if !status.waiting.is_empty() => {
                     self.troubles.push(format!("{}: {}", one.address, status.waiting));
@@ -181,6 +225,12 @@ impl Verdict {
                 }
             }
         }
+        self.add_passing(members::missing_hosts(&answers));
+    }
+
+    fn add_passing(&mut self, troubles: Vec<String>) {
+        self.passing += troubles.len();
+        self.troubles.extend(troubles);
     }
 
     fn look_at_machine(&mut self, seen: &[Seen], name: &str) {
@@ -205,6 +255,7 @@ impl Verdict {
         }
         self.compare_digests(&machines);
         self.compare_effects(&machines);
+        self.add_passing(members::missing_votes(&answers(seen), &machines));
         let engines: BTreeSet<&str> = machines.iter().map(|(_, machine)| machine.engine.as_str()).collect();
         if engines.len() > 1 {
             let names: Vec<&str> = engines.into_iter().collect();
@@ -239,9 +290,11 @@ impl Verdict {
 
     /// Names the other machines that have problems.
     fn look_at_others(&mut self, seen: &[Seen]) {
+        let mut may_pass = true;
         let in_trouble = |name: &&str| {
             let mut other = Self::default();
             other.look_at_machine(seen, name);
+            may_pass &= other.troubles.len() == other.passing;
             other.troubles.iter().any(|trouble| !self.troubles.contains(trouble))
         };
         let all: BTreeSet<&str> = names(seen).filter(|name| *name != self.machine).collect();
@@ -254,6 +307,7 @@ impl Verdict {
         };
         self.troubles
             .push(format!("other machines have problems: {named}{more}; see `telegraft status --machine {first}`"));
+        self.passing += usize::from(may_pass);
         // One reason for each is enough to act on.
         for name in others.iter().take(OTHERS_NAMED) {
             let mut replicas = seen.iter().filter_map(|one| one.machine(name));
@@ -391,9 +445,10 @@ fn row(one: &Seen, verdict: &Verdict, output: Output) -> Vec<Cell> {
     let empty = || Cell::new("");
     let status = match &one.answer {
         Err(_) => {
-            let mut row = vec![Cell::new("?"), Cell::new(&one.address)];
+            let drained = verdict.drained.get(&one.address);
+            let mut row = vec![drained.map_or_else(|| Cell::new("?"), |id| number(*id)), Cell::new(&one.address)];
             row.extend((0..7).map(|_| empty()));
-            row.push(output.bad("unreachable"));
+            row.push(if drained.is_some() { Cell::new("drained") } else { output.bad("unreachable") });
             return row;
         }
         Ok(status) => status,
@@ -483,7 +538,7 @@ fn machine_json(machine: &MachineStatus, commit: u64) -> Value {
         "halted": (!machine.halted.is_empty()).then_some(&machine.halted),
         "changes_engine": machine.changes_engine, "effect_digest": machine.effect_digest,
         "verified_index": machine.verified_index, "engine": machine.engine, "alarms": machine.alarms,
-        "troubles": machine.troubles,
+        "troubles": machine.troubles, "voters": machine.voters, "wanted_voters": machine.wanted_voters,
     })
 }
 

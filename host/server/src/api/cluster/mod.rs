@@ -7,9 +7,12 @@ pub mod access;
 pub mod audit;
 pub mod monitor;
 
-use std::sync::{Arc, atomic::Ordering::Relaxed};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
 
-use telegraft_directory::{DIRECTORY_GROUP, GroupMembers, MAIN_NAME, Permission, is_everywhere};
+use telegraft_directory::{DIRECTORY_GROUP, GroupMembers, MAIN_NAME, Permission, State, is_everywhere};
 use telegraft_ports::FaultKind;
 use telegraft_proto::{
     internal::HostState as Standing,
@@ -66,7 +69,14 @@ impl Cluster for ClusterService {
         // One may have started just now.
         machines.retain(|machine| failed.iter().all(|failed| failed.machine != machine.machine));
         machines.extend(failed);
-        Ok(Response::new(self.host_status(&who, machines)))
+        let directory = host.directory.current();
+        Ok(Response::new(HostStatus {
+            hosts: self.host_infos(&directory),
+            directory_index: directory.index,
+            vacancies: directory.vacancies().collect(),
+            applicants: host.outsiders.applicants(&directory),
+            ..self.host_status(&who, machines)
+        }))
     }
 
     async fn transfer_leader(
@@ -94,7 +104,47 @@ impl Cluster for ClusterService {
     }
 
     async fn hosts(&self, _: Request<ListHosts>) -> Result<Response<HostList>, Status> {
-        let (directory, groups) = (self.host.directory.current(), self.machines.members());
+        Ok(Response::new(HostList { hosts: self.host_infos(&self.host.directory.current()) }))
+    }
+
+    async fn change_host(&self, request: Request<ChangeHost>) -> Result<Response<ChangedHost>, Status> {
+        let deadline = deadline(&self.host.settings, timeout(request.metadata()));
+        let hosts = self.hosts.by(Who::of(request.extensions()).actor());
+        let ChangeHost { host_id, change, continues } = request.into_inner();
+        let change = match WireChange::try_from(change) {
+            Ok(WireChange::Drain) => Change::Drain,
+            Ok(WireChange::Resume) => Change::Resume,
+            Ok(WireChange::Remove) => Change::Remove,
+            Ok(WireChange::Replace) => Change::Replace,
+            Ok(WireChange::Unspecified) | Err(_) => {
+                return Err(Refusal::bad_call(
+                    "`change` is missing or unknown: set it to drain, resume, remove or replace",
+                )
+                .into());
+            }
+        };
+        let current = || {
+            let machines = self.machines.clone();
+            async move { machines.members_now(deadline).await }
+        };
+        let left = hosts.change((host_id, change, continues), &self.machines.members(), current, deadline).await?;
+        let [votes_left, groups_short] = [left.votes, left.short].map(|count| u32::try_from(count).unwrap_or(u32::MAX));
+        let (waits_for, awaits_host) = (left.down.into_iter().collect(), left.awaits_host);
+        Ok(Response::new(ChangedHost { votes_left, waits_for, groups_short, awaits_host }))
+    }
+
+    async fn balance(&self, request: Request<BalanceMachines>) -> Result<Response<BalancedMachines>, Status> {
+        let deadline = deadline(&self.host.settings, timeout(request.metadata()));
+        let hosts = self.hosts.by(Who::of(request.extensions()).actor());
+        let moving = hosts.balance(&self.machines.members_now(deadline).await?, deadline).await?;
+        Ok(Response::new(BalancedMachines { moving }))
+    }
+}
+
+impl ClusterService {
+    /// The hosts of the cluster, as this one knows them.
+    fn host_infos(&self, directory: &State) -> Vec<HostInfo> {
+        let groups = self.machines.members();
         let count = |is: &dyn Fn(&GroupMembers) -> bool| {
             u32::try_from(groups.iter().filter(|group| is(group)).count()).unwrap_or(u32::MAX)
         };
@@ -127,43 +177,9 @@ impl Cluster for ClusterService {
                 votes: count(&|group| group.members.voters.contains(&id)),
             }
         });
-        Ok(Response::new(HostList { hosts: hosts.collect() }))
+        hosts.collect()
     }
 
-    async fn change_host(&self, request: Request<ChangeHost>) -> Result<Response<ChangedHost>, Status> {
-        let deadline = deadline(&self.host.settings, timeout(request.metadata()));
-        let hosts = self.hosts.by(Who::of(request.extensions()).actor());
-        let ChangeHost { host_id, change, continues } = request.into_inner();
-        let change = match WireChange::try_from(change) {
-            Ok(WireChange::Drain) => Change::Drain,
-            Ok(WireChange::Resume) => Change::Resume,
-            Ok(WireChange::Remove) => Change::Remove,
-            Ok(WireChange::Replace) => Change::Replace,
-            Ok(WireChange::Unspecified) | Err(_) => {
-                return Err(Refusal::bad_call(
-                    "`change` is missing or unknown: set it to drain, resume, remove or replace",
-                )
-                .into());
-            }
-        };
-        let current = || {
-            let machines = self.machines.clone();
-            async move { machines.members_now(deadline).await }
-        };
-        let left = hosts.change((host_id, change, continues), &self.machines.members(), current, deadline).await?;
-        let (votes_left, waits_for) = (u32::try_from(left.votes).unwrap_or(u32::MAX), left.down.into_iter().collect());
-        Ok(Response::new(ChangedHost { votes_left, waits_for }))
-    }
-
-    async fn balance(&self, request: Request<BalanceMachines>) -> Result<Response<BalancedMachines>, Status> {
-        let deadline = deadline(&self.host.settings, timeout(request.metadata()));
-        let hosts = self.hosts.by(Who::of(request.extensions()).actor());
-        let moving = hosts.balance(&self.machines.members_now(deadline).await?, deadline).await?;
-        Ok(Response::new(BalancedMachines { moving }))
-    }
-}
-
-impl ClusterService {
     /// The status of this host, as `who` may see it.
     pub fn host_status(&self, who: &Who, machines: Vec<MachineStatus>) -> HostStatus {
         let host = &self.host;
@@ -185,6 +201,7 @@ impl ClusterService {
                 true => alarms(host).into_iter().chain(not_started).chain(self.machines.out_of_reach()).collect(),
                 false => Vec::new(),
             },
+            ..HostStatus::default()
         }
     }
 
@@ -206,7 +223,11 @@ impl ClusterService {
         };
         let others = members.voters.iter().chain(&members.learners).filter(|id| **id != self.host.id());
         let match_index = |id| if leadership.role == Role::Leader { group.match_index(id) } else { 0 };
+        let voters: BTreeSet<NodeId> = members.voters.iter().chain(&members.voters_outgoing).copied().collect();
+        let record = self.host.directory.current().machines.get(&group.id).cloned();
         MachineStatus {
+            voters: voters.into_iter().collect(),
+            wanted_voters: record.map(|record| record.voters.clone()).unwrap_or_default(),
             machine: self.host.machine_name(group.id),
             role: role.into(),
             leader_id: leadership.leader,

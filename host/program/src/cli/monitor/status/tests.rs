@@ -206,3 +206,35 @@ fn a_row_has_a_cell_for_each_heading() {
     assert_eq!(row(&host(1, Role::Leader, 3, 4), &verdict, output)[6].content(), "6");
     assert_eq!(row(&unreachable("b:1"), &verdict, output)[9].content(), "unreachable");
 }
+
+#[test]
+fn every_replica_that_should_vote_must_run_and_vote() {
+    let troubles = |voters: &[u64], second: Seen| {
+        let leader = with(host(1, Role::Leader, 3, 10), |machine| {
+            (machine.voters, machine.wanted_voters) = (voters.to_vec(), vec![1, 2]);
+        });
+        let verdict = Verdict::of(&[leader, second], MAIN_NAME);
+        assert_eq!(verdict.passing, verdict.troubles.len());
+        verdict.troubles.join("; ")
+    };
+    assert_eq!(troubles(&[1, 2], host(2, Role::Follower, 3, 10)), "");
+    assert!(troubles(&[1], host(2, Role::Learner, 3, 10)).starts_with("host 2 does not vote for main yet"));
+    assert!(troubles(&[1, 2, 3], host(2, Role::Follower, 3, 10)).starts_with("host 3 has yet to give up its vote"));
+    let mut starting = host(2, Role::Follower, 3, 10);
+    starting.answer.as_mut().unwrap().machines.clear();
+    assert!(troubles(&[1, 2], starting).starts_with("host 2 has not started"));
+}
+
+#[test]
+fn only_a_drained_host_without_votes_may_be_stopped() {
+    use telegraft_proto::v1::{HostInfo, HostState};
+    let exit = |state: HostState, votes| {
+        let mut first = host(1, Role::Leader, 3, 10);
+        let second =
+            HostInfo { host_id: 2, client_address: "b:1".into(), state: state.into(), votes, ..HostInfo::default() };
+        first.answer.as_mut().unwrap().hosts = vec![second];
+        Verdict::of(&[first, unreachable("b:1")], MAIN_NAME).exit
+    };
+    assert_eq!(exit(HostState::Draining, 0), None);
+    assert_eq!([exit(HostState::Draining, 1), exit(HostState::Active, 0)], [Some(Kind::Refused); 2]);
+}

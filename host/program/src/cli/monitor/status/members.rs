@@ -1,0 +1,75 @@
+//! Which hosts should serve and which replicas should vote, and whether they do. Hosts of release 021b4586 do not say who should,
+//! so nothing is concluded from their replies.
+
+use telegraft_proto::v1::{HostInfo, HostState, HostStatus, MachineStatus, Role};
+
+/// The reply of the host that knows the cluster best. It is the same whichever host was asked first.
+pub fn best_informed<'a>(answers: &[&'a HostStatus]) -> Option<&'a HostStatus> {
+    let informed = answers.iter().copied().filter(|status| !status.hosts.is_empty());
+    informed.max_by_key(|status| (status.directory_index, status.host_id))
+}
+
+/// Whether a host may be stopped: it was drained, and has no votes left.
+pub fn is_drained(host: &HostInfo) -> bool {
+    host.state() == HostState::Draining && host.votes == 0
+}
+
+/// Describes the hosts that should be members with their votes, and are not.
+pub fn missing_hosts(answers: &[&HostStatus]) -> Vec<String> {
+    let Some(best) = best_informed(answers) else { return Vec::new() };
+    let of_host = |host: &HostInfo| {
+        let (id, address) = (host.host_id, &host.client_address);
+        let answering = answers.iter().find(|status| status.client_address == *address).map(|status| status.host_id);
+        let has_answered = answers.iter().any(|status| status.host_id == id);
+        match (host.state(), answering) {
+            (HostState::Invited, _) => {
+                Some(format!("host {id} has not joined yet: start it, or run `telegraft cluster remove {id}`"))
+            }
+            (HostState::Joining, _) => Some(format!("host {id} is still joining: stop no other host until it has")),
+            _ if has_answered || is_drained(host) => None,
+            _ if address.is_empty() => Some(format!("host {id} has not reported its address yet: start it")),
+            (_, Some(other @ 1..)) => Some(format!("host {other} answers at {address}, in the place of host {id}")),
+            // It cannot be reached, or says why it waits.
+            _ => None,
+        }
+    };
+    let vacancies = best.vacancies.iter().map(|id| {
+        format!(
+            "host {id} was replaced, and no new host has joined yet: start one with an empty data folder and --join. To stay \
+             with fewer hosts, run `telegraft cluster remove {id}`"
+        )
+    });
+    let mut applicants: Vec<&String> = answers.iter().flat_map(|status| &status.applicants).collect();
+    applicants.retain(|address| answers.iter().all(|status| status.client_address != **address));
+    applicants.sort_unstable();
+    applicants.dedup();
+    let applicants = applicants
+        .into_iter()
+        .map(|address| format!("a host at {address} waits to join: `telegraft status --host {address}` says why"));
+    best.hosts.iter().filter_map(of_host).chain(vacancies).chain(applicants).collect()
+}
+
+/// Describes the hosts that should vote for a machine and do not, and those that should not. `replicas` are the machine's on the
+/// hosts of `answers`.
+pub fn missing_votes(answers: &[&HostStatus], replicas: &[(u64, &MachineStatus)]) -> Vec<String> {
+    let informed = replicas.iter().filter(|(_, replica)| !replica.wanted_voters.is_empty());
+    let best = informed.max_by_key(|(id, one)| (one.term, one.role() == Role::Leader, one.commit_index, *id));
+    let Some((best_id, best)) = best else { return Vec::new() };
+    let name = &best.machine;
+    let of_wanted = |id: &u64| {
+        let replica = replicas.iter().find(|(host, _)| host == id).map(|(_, replica)| replica);
+        if !best.voters.contains(id) || replica.is_some_and(|replica| replica.role() == Role::Learner) {
+            return Some(format!("host {id} does not vote for {name} yet: stop no other host until it has the data"));
+        }
+        // A host that does not answer, or that waits, is a problem by itself.
+        answers.iter().find(|status| status.host_id == *id && status.waiting.is_empty())?;
+        if replica.is_none() {
+            return Some(format!("host {id} has not started its replica of {name} yet"));
+        }
+        let is_cut_off = best.role() == Role::Leader && best.peers.iter().any(|it| it.host_id == *id && !it.connected);
+        is_cut_off.then(|| format!("host {id} is not connected to host {best_id}, which leads"))
+    };
+    let leaving = best.voters.iter().filter(|id| !best.wanted_voters.contains(id));
+    let leaving = leaving.map(|id| format!("host {id} has yet to give up its vote for {name}"));
+    best.wanted_voters.iter().filter_map(of_wanted).chain(leaving).collect()
+}
