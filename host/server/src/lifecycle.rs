@@ -34,6 +34,7 @@ use crate::{
     leadership::balance,
     machines::{Logs, Machines, copies, directory_data, directory_log, engines, follow, sealing},
     membership::{
+        duplicates,
         hosts::Hosts,
         joining::{become_member, check_folder, keep, own_address, record},
         members,
@@ -157,18 +158,28 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
         Some(identity) if identity.member.is_some() => Some(identity),
         known => become_member(&settings, &mut waiting, &ports.peer, (known, &mut lock), stop.clone()).await?,
     };
-    let Some(Identity { member: Some(member), folder_id, has_log, recovery, .. }) = identity else { return Ok(()) };
+    let Some((member, identity)) = identity.and_then(|known| Some((known.member.clone()?, known))) else {
+        return Ok(());
+    };
     check_folder(&settings, &member)?;
-    if recovery.as_ref().is_some_and(|recovery| !recovery.is_prepared) {
+    if identity.recovery.as_ref().is_some_and(|recovery| !recovery.is_prepared) {
         bail!("`telegraft cluster recover` was interrupted on this host: run it again");
     }
-    waiting.is_member(&member).await;
+    waiting.is_member(&member);
 
     let (faults, mut fault_inbox) = mpsc::unbounded_channel();
     let address = own_address(&settings, member.host_id)?;
-    let host = HostState::new(settings, folder_id, member, address, ports);
-    let host = Host::start(host, authenticator, has_log, faults)?;
-    if let Some(recovery) = recovery {
+    let host = HostState::new(settings, identity.folder_id, member, address, ports);
+    if let Some(original) = duplicates::find_original(&host, &identity).await? {
+        tokio::select! {
+            () = stop.wait() => {}
+            () = duplicates::stay_out(&host, &original, &waiting.why) => {}
+        }
+        return Ok(());
+    }
+    waiting.leave_peer_port().await;
+    let host = Host::start(host, authenticator, &identity, faults)?;
+    if let Some(recovery) = identity.recovery {
         host.finish_recovery(recovery);
     }
     let peers = Incoming::new(sockets.peer, host.services.host.ports.peer.clone(), listen::FIRST_BYTE);
@@ -196,12 +207,11 @@ struct Host {
 }
 
 impl Host {
-    /// Starts everything but the servers. Must be called within the runtime. `has_log` says whether the host has had a
-    /// log before.
+    /// Starts everything but the servers. Must be called within the runtime.
     fn start(
         host: Arc<HostState>,
         authenticator: Arc<Authenticator>,
-        has_log: bool,
+        identity: &Identity,
         faults: Faults,
     ) -> anyhow::Result<Self> {
         let settings = &host.settings;
@@ -215,14 +225,16 @@ impl Host {
             process: Some(process),
         })?;
         start_telemetry(&host, &faults)?;
-        let (logs, writer) = open_log(&host, has_log)?;
+        let (logs, writer) = open_log(&host, identity.has_log)?;
         let (log, log_thread) = LogThread::start(writer, faults.clone())?;
         let groups = Groups::default();
         let pools = Pools::start(&host, &faults)?;
         spawn_task("idle machines", faults.clone(), pools.open.clone().close_idle());
         spawn_task("records", faults.clone(), members::watch_directory(host.clone(), groups.clone()));
         spawn_task("condition", faults.clone(), condition::watch(host.clone()));
-        let roster = Roster::start(host.clone(), groups.clone(), faults.clone());
+        spawn_task("duplicate", faults.clone(), duplicates::stop_when_refused(host.clone(), faults.clone()));
+        let lost = identity.recovery.as_ref().map_or(&[][..], |recovery| &recovery.lost_hosts);
+        let roster = Roster::start(host.clone(), groups.clone(), faults.clone(), lost);
         let forward = Forward::new(host.clone(), faults.clone());
         let shared = Shared { host: host.clone(), groups, log, pools, forward, faults: faults.clone(), crashes };
         let machines = Machines::start(shared, logs, compiler.clone())?;

@@ -33,6 +33,9 @@ pub const INDEX_KEY: &str = "index";
 /// Key of the machine's origin in the metadata of an `ErrorInfo`, for [`Cause::OtherOrigin`].
 pub const ORIGIN_KEY: &str = "origin";
 
+/// Key in the metadata of [`Cause::NoMember`] if the caller is certainly the duplicate of a member. Its value is that one's address.
+pub const ORIGINAL_KEY: &str = "original";
+
 /// Key of the oldest position after which a stream can begin, in the metadata of [`Cause::PositionTooOld`].
 pub const OLDEST_KEY: &str = "oldest";
 

@@ -92,7 +92,7 @@ async fn only_the_certificate_of_a_member_speaks_as_that_member() -> Result<()> 
         let certificate_name = "host-2".to_owned();
         let host =
             HostRecord { folder_id, client_address, peer_address, certificate_name, level: 99, ..Default::default() };
-        let request = JoinRequest { host: Some(host), timing: TIMING.to_owned() };
+        let request = JoinRequest { host: Some(host), timing: TIMING.to_owned(), ..JoinRequest::default() };
         let mut client = PeerClient::new(of_host(3)?);
         until("the refusal", PATIENCE, async || refused(client.join(request.clone()).await, why)).await?;
     }

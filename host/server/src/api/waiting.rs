@@ -79,7 +79,7 @@ pub struct Waiting {
     member: Arc<OnceLock<Membership>>,
     /// The servers for clients and monitoring.
     servers: Servers,
-    /// The server for other hosts; `None` once this host is a member.
+    /// The server for other hosts; `None` once it has left the port.
     peers: Option<Servers>,
 }
 
@@ -177,13 +177,16 @@ impl Waiting {
         Self { why, create_requests: asked, expected, member, servers: Servers { stop, tasks }, peers }
     }
 
-    /// Reports that the host is a member and is starting. It accepts no more requests to create a cluster, and leaves
-    /// the peer port to the servers that follow.
-    pub async fn is_member(&mut self, member: &Membership) {
+    /// Reports that the host is a member and is starting. It accepts no more requests to create a cluster.
+    pub fn is_member(&mut self, member: &Membership) {
         let _ = self.member.set(member.clone());
         self.why.send_replace("this host is a member of its cluster and is starting: try again soon".to_owned());
         self.create_requests.close();
         while self.create_requests.try_recv().is_ok() {}
+    }
+
+    /// Leaves the peer port to the servers that follow.
+    pub async fn leave_peer_port(&mut self) {
         if let Some(peers) = self.peers.take() {
             peers.stop().await;
         }

@@ -93,6 +93,9 @@ pub struct Identity {
     /// Set if the host continues alone because its cluster had lost its majority.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recovery: Option<Recovery>,
+    /// The peer address with which the host has last run. The original of a copied folder may still be there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_address: Option<String>,
 }
 
 /// A recovery of a cluster from this host's data that has not ended.
@@ -132,7 +135,14 @@ pub struct Membership {
 impl Identity {
     /// The identity of a new data folder that belongs to no cluster yet.
     pub fn new() -> Self {
-        Self { format: FORMAT, folder_id: Id::random(), member: None, has_log: false, recovery: None }
+        Self {
+            format: FORMAT,
+            folder_id: Id::random(),
+            member: None,
+            has_log: false,
+            recovery: None,
+            last_address: None,
+        }
     }
 
     /// Reads the file in a data folder. Returns `None` if the folder or the file does not exist.

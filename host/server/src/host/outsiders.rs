@@ -8,17 +8,31 @@ use std::{
 };
 
 use telegraft_directory::State;
+use telegraft_raft::NodeId;
+use tokio::sync::watch;
+
+use crate::refusal::{Cause, ORIGINAL_KEY, Refusal};
 
 /// Maximum number of processes of each kind that are remembered. A few are enough to act on.
 const REMEMBERED_MAX: usize = 16;
 /// How long a host counts as waiting after its request. It asks several times a second.
 const APPLICANT_LASTS: Duration = Duration::from_secs(3);
+/// The longest pause between the calls of one process that runs as another member. It calls several times a second.
+const RIVAL_LASTS: Duration = Duration::from_secs(3);
+/// How long a duplicate is reported after its last call.
+const DUPLICATE_LASTS: Duration = Duration::from_secs(600);
 
 /// The processes that are no members.
 #[derive(Default)]
 pub struct Outsiders {
     /// By the id of the data folder and the client address.
     applicants: Callers<(String, String)>,
+    /// Callers with the id of a member that is connected from elsewhere, by that id and their peer address. It may have moved.
+    rivals: Callers<(NodeId, String)>,
+    /// Those that have run at the same time as the member.
+    duplicates: Callers<(NodeId, String)>,
+    /// The address of the original, once another host has refused this process as a duplicate.
+    pub original: watch::Sender<Option<String>>,
 }
 
 impl Outsiders {
@@ -32,6 +46,31 @@ impl Outsiders {
         let is_new = |folder_id: &str| directory.hosts.values().all(|host| host.folder_id != folder_id);
         let all = self.applicants.within(APPLICANT_LASTS).into_iter();
         all.filter(|((folder_id, _), _)| is_new(folder_id)).map(|((_, address), _)| address).collect()
+    }
+
+    /// Records the call of a process with the id of a member that is connected from another address. Returns for how long it
+    /// has been calling.
+    pub fn rivals(&self, id: NodeId, address: &str) -> Duration {
+        self.rivals.note((id, address.to_owned()), RIVAL_LASTS)
+    }
+
+    /// Records that the process at `address` is a duplicate of the member at `original`. Returns the refusal that keeps it out.
+    pub fn refuse_duplicate(&self, id: NodeId, address: &str, original: &str) -> Refusal {
+        self.duplicates.note((id, address.to_owned()), DUPLICATE_LASTS);
+        let message = format!("host {id} runs at {original}, so this process is a duplicate: stop it");
+        let mut refusal = Refusal::new(Cause::NoMember, message);
+        refusal.metadata.insert(ORIGINAL_KEY.to_owned(), original.to_owned());
+        refusal
+    }
+
+    /// Describes the duplicates that have lately been refused.
+    pub fn duplicates(&self) -> impl Iterator<Item = String> {
+        self.duplicates.within(DUPLICATE_LASTS).into_iter().map(|((id, address), ago)| {
+            format!(
+                "a process at {address} has a copy of the data folder of host {id}, and was refused {} s ago: stop it",
+                ago.as_secs()
+            )
+        })
     }
 }
 

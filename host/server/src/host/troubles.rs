@@ -30,6 +30,7 @@ pub fn alarms(host: &HostState) -> Vec<String> {
         .into_iter()
         .flatten()
         .chain(damage)
+        .chain(host.outsiders.duplicates())
         .chain(host.ports.all().into_iter().filter_map(|port| port.tls()).flat_map(|tls| tls.alarms()))
         .chain(host.settings.exposures())
         .collect()

@@ -99,8 +99,9 @@ impl Hosts {
         certificate_name: Option<&str>,
         deadline: Instant,
     ) -> Result<JoinReply, Refusal> {
-        let JoinRequest { host, timing: theirs } = request;
+        let JoinRequest { host, timing: theirs, cluster_id } = request;
         let host = host.unwrap_or_default();
+        self.check_announcement(&host, &cluster_id)?;
         self.host.outsiders.applies(&host.folder_id, &host.client_address);
         let ours = timing(&self.host.settings);
         if theirs != ours {
@@ -130,6 +131,24 @@ impl Hosts {
             hosts,
             as_of: state.index,
         })
+    }
+
+    /// Refuses the addresses of a copy of a member: one of another cluster by now, or one whose original is up.
+    fn check_announcement(&self, host: &HostRecord, cluster_id: &str) -> Result<(), Refusal> {
+        if !cluster_id.is_empty() && cluster_id != self.host.member.cluster_id.to_string() {
+            return Err(Refusal::new(Cause::WrongCluster, "the caller is a member of another cluster"));
+        }
+        let state = self.host.directory.current();
+        let Some(id) = state.present().find(|known| known.folder_id == host.folder_id).map(|known| known.id) else {
+            return Ok(());
+        };
+        let connected = self.host.peer(id).filter(|peer| peer.connected()).map(|peer| peer.address.peer.clone());
+        match connected.or_else(|| (id == self.host.id()).then(|| self.host.address.peer.clone())) {
+            Some(address) if address != host.peer_address => {
+                Err(Refusal::new(Cause::NoMember, format!("host {id} has this data folder, and runs at {address}")))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Keeps the directory's record of this host up to date, forever. `creation` is the directory's first command; only
@@ -169,9 +188,13 @@ impl Hosts {
     /// Sends this host's record to the other hosts, for the case that the directory's leader cannot reach this host at
     /// its new address.
     async fn announce_through_others(&self, own: &HostRecord) {
-        let settings = &self.host.settings;
-        let request = JoinRequest { host: Some(own.clone()), timing: timing(settings) };
+        let (settings, cluster_id) = (&self.host.settings, self.host.member.cluster_id.to_string());
+        let request = JoinRequest { host: Some(own.clone()), timing: timing(settings), cluster_id };
         let peers = self.host.peers();
+        if peers.is_empty() {
+            // The settings of a recovered host may still name the hosts of its former cluster.
+            return;
+        }
         let connected = peers.values().filter(|(peer, _)| peer.connected()).map(|(peer, _)| &peer.address.peer);
         for address in connected.chain(&settings.join).chain(settings.hosts.iter().map(|host| &host.peer)) {
             if *address != own.peer_address

@@ -94,7 +94,8 @@ pub async fn become_member(
         );
     }
     let folder = known.unwrap_or_else(Identity::new);
-    let request = JoinRequest { host: Some(record(settings, &address, folder.folder_id)), timing: timing(settings) };
+    let host = Some(record(settings, &address, folder.folder_id));
+    let request = JoinRequest { host, timing: timing(settings), cluster_id: String::new() };
     if candidates.is_empty() {
         tracing::warn!("{ALONE}");
     } else {

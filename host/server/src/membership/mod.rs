@@ -7,8 +7,10 @@
 //! | `members`, `moves` | the steps by which a group's members follow the directory; how many replicas move, and how fast |
 //! | `group_members` | the members of any group, also of one that has no replica here |
 //! | `given_up` | the promises of replicas that have left this host |
+//! | `duplicates` | that a copy of a data folder stays out |
 //! | `recovery` | a cluster of one host, after the majority is lost |
 
+pub mod duplicates;
 pub mod given_up;
 pub mod group_members;
 pub mod hosts;

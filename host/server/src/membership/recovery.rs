@@ -31,7 +31,7 @@ use telegraft_raft::{
 use telegraft_wasm::{Compiler, CompilerOptions};
 use tokio::sync::watch;
 
-use super::{given_up, joining::check_folder};
+use super::{duplicates, given_up, joining::check_folder};
 use crate::{
     host::identity::{self, Id, Identity, Membership, Recovery},
     machines::directory_data::REBUILDING,
@@ -120,16 +120,24 @@ impl Survivor {
     }
 
     /// Makes this host the only member of its cluster. If this is interrupted, it must be repeated before the host can start.
+    /// If the data `is_copy`, the original cluster may continue, and is not called.
     ///
     /// # Errors
     ///
-    /// Fails if another host of the cluster can be reached, or if the data cannot be written.
-    pub fn recover(&mut self) -> anyhow::Result<()> {
-        self.refuse_reachable()?;
+    /// Fails if the data is no copy and another host of the cluster can be reached, or if the data cannot be written.
+    pub fn recover(&mut self, is_copy: bool) -> anyhow::Result<()> {
+        if !is_copy {
+            self.refuse_reachable()?;
+        }
         let member = self.identity.member.clone().context("the host is no member")?;
         let member = Membership { cluster_id: Id::random(), hosts: Vec::new(), as_of: 0, ..member };
         let recovery = Recovery { is_prepared: false, lost_hosts: self.lost_hosts.clone() };
-        self.identity = Identity { member: Some(member), recovery: Some(recovery.clone()), ..self.identity.clone() };
+        self.identity = Identity {
+            member: Some(member),
+            recovery: Some(recovery.clone()),
+            last_address: None,
+            ..self.identity.clone()
+        };
         self.identity.write(&self.settings.data_dir)?;
         let mut writes = Vec::new();
         for found in std::iter::once(&self.directory).chain(&self.machines).filter(|found| found.last.is_some()) {
@@ -147,6 +155,7 @@ impl Survivor {
         }
         self.writer.write(&writes)?;
         writes.iter().try_for_each(|write| forks::forget(&self.settings.data_dir, write.group))?;
+        duplicates::forget(&self.settings.data_dir)?;
         self.identity.recovery = Some(Recovery { is_prepared: true, ..recovery });
         self.identity.write(&self.settings.data_dir)
     }
@@ -157,7 +166,8 @@ impl Survivor {
             let addresses = host.peer_address.to_socket_addrs().into_iter().flatten();
             if addresses.into_iter().any(|address| TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).is_ok()) {
                 bail!(
-                    "host {} answers at {}: start this host again, so that both may be a majority; or stop that one permanently first",
+                    "host {} answers at {}: start this host again, so that both may be a majority; or stop that one permanently first. \
+                     If this data folder is a copy, add --copy",
                     host.id,
                     host.peer_address
                 );
@@ -212,6 +222,7 @@ impl OldData {
                     fs::rename(self.data_dir.join(&name), aside.join(&name))?;
                 }
             }
+            duplicates::forget(&self.data_dir)?;
             // Last, because a host with this file and without its log does not start.
             fs::rename(self.data_dir.join(identity::FILE), aside.join(identity::FILE))?;
             [&aside, &self.data_dir].into_iter().try_for_each(|folder| fs::File::open(folder)?.sync_all())

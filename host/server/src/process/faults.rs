@@ -35,6 +35,9 @@ pub enum Fault {
     /// The system's clock cannot be read, so leases cannot be checked.
     #[error("the system's clock cannot be read")]
     Clock(#[source] nix::Error),
+    /// Another process runs as this host. The text says what to do.
+    #[error("{0}")]
+    Duplicate(String),
     /// A thread or a task panicked, which is a bug in Telegraft.
     #[error("the {0} panicked: this is a bug in Telegraft; please report it, with the trace above")]
     Panic(String),

@@ -85,14 +85,16 @@ host that is needed for that does not run, it says what is left to do; `telegraf
 A new host gets `main` and new machines, but no replicas of the others. This command moves some of them to it, while the \
 machines serve. If it is interrupted, moves that have begun continue; run it again for the rest.")]
     Balance,
-    /// Continue with one host if no majority of the hosts can ever start again
+    /// Continue with one host if no majority of the hosts can ever start again, or make a separate cluster of a copied disk
     #[command(after_help = "\
 Example:
   telegraft cluster recover --from-survivors --data-dir /var/lib/telegraft --dry-run    on each stopped host that is left
   telegraft cluster recover --from-survivors --data-dir /var/lib/telegraft              on the one with the newest entries
   telegraft serve --data-dir /var/lib/telegraft
 
-All hosts must be stopped. Without --dry-run, run this on one host only. Writes that only other hosts have are lost. On each \
+  telegraft cluster recover --copy --data-dir /mnt/copy                                 before a copied disk is started
+
+Without --copy, all hosts must be stopped. Without --dry-run, run this on one host only. Writes that only other hosts have are lost. On each \
 other host, move the data folder away and keep it, and start the host with an empty one and --join. Never start it with its \
 old data again.")]
     Recover(RecoverArgs),

@@ -20,6 +20,9 @@ pub struct RecoverArgs {
     /// Continue with the data of this host. This is the default, and the only source: for a backup, see `cluster init --from`
     #[arg(long)]
     from_survivors: bool,
+    /// The data folder is a copy, and the original cluster continues: make a separate cluster that cannot disturb it
+    #[arg(long, conflicts_with = "from_survivors")]
+    copy: bool,
     /// Only show what this host has, and what would be done
     #[arg(long)]
     dry_run: bool,
@@ -45,12 +48,14 @@ pub fn recover(args: &RecoverArgs, output: Output) -> Result<(), Failure> {
         if !args.yes && !confirmed(&question, cluster) {
             return Err(Failure::refused("nothing was changed: type the cluster's name, or give --yes".to_owned()));
         }
-        survivor.recover().map_err(failed)?;
+        survivor.recover(args.copy).map_err(failed)?;
     }
     if output.json {
         return output.json(&as_json(&survivor, !args.dry_run));
     }
-    if !args.dry_run {
+    if !args.dry_run && args.copy {
+        output.line("Done. Start this host with addresses of its own, and without `join` and `hosts`. Start no other copied folder.");
+    } else if !args.dry_run {
         output.line("Done. Start this host. On each other host, move the data folder away and keep it, and start the host with an \
                      empty one and --join: it joins as a new host.");
     }

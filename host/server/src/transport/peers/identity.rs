@@ -47,6 +47,8 @@ const TIMING_KEY: &str = "telegraft-timing";
 const PROTOCOL_KEY: &str = "telegraft-protocol";
 const LEVEL_KEY: &str = "telegraft-level";
 const ENGINE_KEY: &str = "telegraft-engine";
+/// Metadata of a call by which a process that does not serve yet asks whether its host runs already.
+pub const STARTING_KEY: &str = "telegraft-starting";
 
 /// A host that has identified itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -197,6 +199,14 @@ pub fn identify(metadata: &MetadataMap, host: &HostState) -> Result<Caller, Refu
     };
     let number = |key| text(key)?.parse().map_err(|_| refuse(format!("the metadata `{key}` must be a number")));
     let ours = &host.member;
+    if metadata.contains_key(STARTING_KEY) {
+        let is_copy =
+            text(FOLDER_KEY)? == host.folder_id.to_string() && text(CLUSTER_KEY)? == ours.cluster_id.to_string();
+        return Err(match is_copy {
+            true => host.outsiders.refuse_duplicate(host.id(), text(PEER_ADDRESS_KEY)?, &host.address.peer),
+            false => Refusal::new(Cause::NoMember, "this is another host than the caller"),
+        });
+    }
     let theirs = text(CLUSTER_KEY)?;
     if theirs != ours.cluster_id.to_string() {
         let message = format!(

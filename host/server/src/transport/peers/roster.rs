@@ -10,7 +10,7 @@ use telegraft_config::settings::HostAddress;
 use telegraft_directory::{DIRECTORY_GROUP, State};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{ConditionRequest, HostState as Standing, peer_client::PeerClient};
-use telegraft_raft::Index;
+use telegraft_raft::{Index, NodeId};
 use tonic::Request;
 
 use super::{
@@ -34,6 +34,9 @@ use crate::{
 const PEERS_MAX: usize = 128;
 /// Interval at which a host that misses other hosts looks for them.
 const SEEK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a host must still be heard at its address after a call from another one, before that caller is a duplicate. The last
+/// messages of a host that has moved may be late, and may announce a pause.
+const OVERLAP_MIN: Duration = Duration::from_millis(1_500);
 
 /// The list of other hosts. Cheap to clone.
 #[derive(Clone)]
@@ -41,12 +44,15 @@ pub struct Roster {
     host: Arc<HostState>,
     groups: Groups,
     faults: Faults,
+    /// The hosts that a recovery has given up, and that the directory may still list.
+    lost: Arc<[NodeId]>,
 }
 
 impl Roster {
-    /// Starts with the hosts that this one learned of when it joined. Must be called within the runtime.
-    pub fn start(host: Arc<HostState>, groups: Groups, faults: Faults) -> Self {
-        let roster = Self { host, groups, faults };
+    /// Starts with the hosts that this one learned of when it joined. Never calls those that are `lost`. Must be called within
+    /// the runtime.
+    pub fn start(host: Arc<HostState>, groups: Groups, faults: Faults, lost: &[NodeId]) -> Self {
+        let roster = Self { host, groups, faults, lost: lost.into() };
         let member = &roster.host.member;
         member.hosts.iter().for_each(|address| roster.know(address, member.as_of));
         let mut directory = roster.host.directory.subscribe();
@@ -76,6 +82,14 @@ impl Roster {
             && known.connected()
             && known.address != *address
         {
+            let has_overlapped =
+                self.host.silence(&known) + OVERLAP_MIN < self.host.outsiders.rivals(address.id, &address.peer);
+            // Only the directory says which of the two is the member, so that they cannot keep each other out.
+            let directory = self.host.directory.current();
+            let is_recorded = directory.host(address.id).is_some_and(|host| host.peer_address == known.address.peer);
+            if has_overlapped && is_recorded && directory.index >= *as_of {
+                return Err(self.host.outsiders.refuse_duplicate(address.id, &address.peer, &known.address.peer));
+            }
             let message = format!(
                 "host {} is connected from {}, and now also from {}: if it has not just moved, two processes run as this host; \
                  stop one of them",
@@ -129,7 +143,7 @@ impl Roster {
     /// Connects to a host, or to its new address, unless a newer address is known.
     fn know(&self, address: &HostAddress, as_of: Index) {
         // The directory of a migrated cluster has no address of a host until that host has reported it.
-        if address.id == self.host.id() || address.peer.is_empty() {
+        if address.id == self.host.id() || address.peer.is_empty() || self.lost.contains(&address.id) {
             return;
         }
         let mut list = self.host.peers.write().unwrap_or_else(PoisonError::into_inner);
@@ -183,7 +197,7 @@ mod tests {
     async fn the_newest_word_of_an_address_counts() {
         let host = HostState::alone(Settings::default());
         let (faults, _) = mpsc::unbounded_channel();
-        let roster = Roster::start(host.clone(), Groups::default(), faults);
+        let roster = Roster::start(host.clone(), Groups::default(), faults, &[]);
         let heard = |port, as_of| {
             let address = HostAddress { id: 2, client: format!("127.0.0.1:{port}"), peer: "127.0.0.1:1".into() };
             roster.heard_of(&Caller { address, as_of }).unwrap();

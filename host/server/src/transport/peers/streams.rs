@@ -31,7 +31,7 @@ use crate::{
         condition,
         state::{HostState, PeerState},
     },
-    refusal::{Cause, Refusal},
+    refusal::{Cause, ORIGINAL_KEY, Refusal},
     replica::groups::Groups,
     snapshots::fetch::Fetches,
     telemetry::entries,
@@ -160,6 +160,9 @@ impl Sender {
                 refusal.filter(|refusal| matches!(refusal.cause, Cause::NoMember | Cause::WrongCluster))
             {
                 self.peer.refuses(&refusal.message);
+                if let Some(original) = refusal.metadata.get(ORIGINAL_KEY) {
+                    self.host.outsiders.original.send_replace(Some(original.clone()));
+                }
             }
             if let Some(error @ HandshakeError::Refused(_)) = status.source().and_then(HandshakeError::within) {
                 self.peer.refuses(&error.to_string());
