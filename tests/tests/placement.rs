@@ -438,3 +438,65 @@ async fn a_drained_host_may_be_stopped_and_votes_when_it_is_resumed() -> Result<
     ensure!(cluster.machine(1).await?.voters == [1, 2, 3]);
     cluster.passed()
 }
+
+/// Follows the steps of docs/operating/repair/lost-machine-majority.md.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_machine_without_a_majority_continues_from_its_survivor_while_the_others_serve() -> Result<()> {
+    let mut cluster = Cluster::start().await?;
+    run(&cluster, 1, &["machine", "create", "orders", "--module", &key_value_module(&cluster)?]).await?.json()?;
+    join(&mut cluster).await?;
+    join(&mut cluster).await?;
+    until("a healthy cluster", PATIENCE, async || run(&cluster, 1, &["status"]).await?.json()).await?;
+    let recover = ["machine", "recover", "orders", "--yes"];
+    let needless = run(&cluster, 4, &recover).await?;
+    ensure!(needless.code == 1 && needless.stderr.contains("needs no recovery"), "{needless:?}");
+    run(&cluster, 1, &["cluster", "transfer-leader", "--to", "2", "--machine", "orders"]).await?.json()?;
+    // This write needs host 1, which may not learn that it is committed.
+    cluster.kill(3)?;
+    put(&cluster, 2, "orders", "acknowledged").await?;
+    cluster.kill(2)?;
+    let (old, _) = placed(&cluster, "orders").await?;
+    let dry_run = async || run(&cluster, 4, &["machine", "recover", "orders", "--dry-run"]).await?.json();
+    ensure!(until("the survivor", PATIENCE, dry_run).await?["host_id"] == 1);
+    let unconfirmed = run(&cluster, 4, &recover[..3]).await?;
+    ensure!(unconfirmed.code == 1 && unconfirmed.stderr.contains("--yes"), "{unconfirmed:?}");
+    run(&cluster, 4, &recover).await?.json()?;
+    get(&cluster, 5, "orders", "acknowledged", "linearizable").await?;
+    put(&cluster, 1, "orders", "after").await?;
+
+    cluster.start_host(2).await?;
+    cluster.start_host(3).await?;
+    for id in [2, 3] {
+        until("the old replica to go", PATIENCE, async || {
+            ensure!(!data_of(&cluster, id, old)?.exists());
+            get(&cluster, id, "orders", "after", "linearizable").await
+        })
+        .await?;
+    }
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_machine_is_recovered_although_one_of_its_new_voters_is_lost() -> Result<()> {
+    let mut cluster = Cluster::start().await?;
+    let module = key_value_module(&cluster)?;
+    run(&cluster, 1, &["machine", "create", "orders", "--module", &module]).await?.json()?;
+    put(&cluster, 1, "orders", "before").await?;
+    // Host 3 stays a voter of the directory, but loses its replica.
+    let (group, _) = placed(&cluster, "orders").await?;
+    cluster.wait_for_agreement().await?;
+    until("host 1 to have it", PATIENCE, async || get(&cluster, 1, "orders", "before", "local").await).await?;
+    cluster.kill(3)?;
+    let promises = cluster.host(3)?.data_dir().join("given-up");
+    fs::create_dir_all(&promises)?;
+    fs::write(promises.join(group.to_string()), "{")?;
+    cluster.start_host(3).await?;
+    cluster.kill(2)?;
+    let dry_run = async || run(&cluster, 1, &["machine", "recover", "orders", "--dry-run"]).await?.json();
+    until("the survivor", PATIENCE, dry_run).await?;
+    run(&cluster, 1, &["machine", "recover", "orders", "--yes"]).await?.json()?;
+    get(&cluster, 3, "orders", "before", "linearizable").await?;
+    until("host 2 to be replaced", PATIENCE, async || run(&cluster, 1, &["cluster", "replace", "2"]).await?.json())
+        .await?;
+    cluster.passed()
+}

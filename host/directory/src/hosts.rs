@@ -30,13 +30,13 @@ pub enum RefusedChange {
         "to replace host {id}, {needed} of the {voters} voters of {name} must be up (now {up}): start the others first"
     )]
     VotersDown { id: NodeId, name: String, voters: usize, needed: usize, up: usize },
-    /// The other voters are no majority. `may_drop` is whether the group is a machine that can be dropped.
+    /// The other voters are no majority. `may_recover` is whether the group is a machine that can be recovered alone.
     #[error(
         "{name} has no majority without host {id}, so no other host is certain to have all of its data: start host {id} \
          with its data folder{}",
-        if *.may_drop { ", or drop the machine with --force if its data is permanently lost" } else { "" }
+        if *.may_recover { ". If that is permanently lost, continue from the best replica that is left with `telegraft machine recover NAME`" } else { "" }
     )]
-    NoMajorityWithout { id: NodeId, name: String, may_drop: bool },
+    NoMajorityWithout { id: NodeId, name: String, may_recover: bool },
     /// After the drain, too few voters would be up. Host `down` is one that is not.
     #[error(
         "without host {id}, {name} would have {voters} voter{}, of which {needed} must be up (now {up}): start host {down} \
@@ -189,8 +189,8 @@ impl State {
             if voters.len() > needed {
                 return Err(RefusedChange::VotersDown { id, name, voters: voters.len(), needed, up });
             }
-            let may_drop = record.is_some_and(|record| !is_everywhere(record));
-            return Err(RefusedChange::NoMajorityWithout { id, name, may_drop });
+            let may_recover = record.is_some_and(|record| !is_everywhere(record));
+            return Err(RefusedChange::NoMajorityWithout { id, name, may_recover });
         }
         Ok(())
     }

@@ -39,11 +39,14 @@ fn methods() -> Result<Vec<Method>> {
             let mut messages = files.iter().flat_map(|file| &file.message_type);
             let input = messages.find(|message| method.input_type().rsplit('.').next() == Some(message.name()));
             let name = format!("{}/{}", service.name(), method.name());
-            let wanted = if ["Machines/Rebuild", "Machines/Drop", "Machines/Rename"].contains(&&*name) {
-                "name"
-            } else {
-                "machine"
-            };
+            let wanted =
+                if ["Machines/Rebuild", "Machines/Survivor", "Machines/Salvage", "Machines/Drop", "Machines/Rename"]
+                    .contains(&&*name)
+                {
+                    "name"
+                } else {
+                    "machine"
+                };
             if let Some(field) = input.context("no request")?.field.iter().find(|field| field.name() == wanted) {
                 ensure!(field.number() == 1, "{name}");
                 let streams = method.client_streaming() || method.server_streaming();

@@ -6,6 +6,7 @@
 //! - [`Trial::rehearse`]: the newest writes of the log, replayed by the modules that were active and by the new one, on
 //!   two copies of the state before them.
 //! - [`Trial::at`]: reads of an older state, which is rebuilt like that of a rehearsal.
+//! - [`Trial::salvage`]: a backup with the whole log, also the entries that are not known to be committed.
 //! - [`RollForward`]: an older state from a backup and the archived log, without a live machine.
 //!
 //! The live machine is only read. It is copied in one read transaction ([`copy`]), while apply continues. During that

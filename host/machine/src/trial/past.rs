@@ -1,7 +1,7 @@
 //! Older states: a new machine, or one from a snapshot, applies the log up to the wanted index, with the modules that were
-//! active then.
+//! active then. Also the state at the end of a log that no majority can commit any more.
 
-use std::{fs, path::Path};
+use std::{fs, io::Write, path::Path};
 
 use telegraft_ports::{Machine, MachineFault};
 use telegraft_proto::internal::SnapshotInfo;
@@ -15,7 +15,13 @@ use super::{
     window::{read, undamaged},
 };
 use crate::{
-    agree::checkpoints, apply::machine::SqliteMachine, read::reader::MachineReader, snapshots::files::SnapshotFolder,
+    agree::checkpoints,
+    apply::machine::SqliteMachine,
+    read::reader::MachineReader,
+    snapshots::{
+        backup::{BackupInfo, back_up},
+        files::{DamagedKept, SnapshotFolder, copy_state},
+    },
 };
 
 /// Entries per transaction while the state is rebuilt.
@@ -47,6 +53,27 @@ impl Trial<'_> {
             }
         };
         Ok(on(&reader)?)
+    }
+
+    /// Like [`back_up`], after a copy of the live state has applied `log` up to `through`, whether that is committed or not.
+    ///
+    /// # Errors
+    ///
+    /// If the state cannot be copied, an entry cannot be applied, or the backup cannot be written.
+    pub fn salvage(
+        &self,
+        (log, through): (&dyn Storage, Index),
+        left: u64,
+        names: (&str, &str),
+        to: impl Write,
+    ) -> Result<BackupInfo, TrialError> {
+        let folder = TrialFolder::new(self.folder)?;
+        let (state, copy) = (folder.part("state")?, folder.part("copy")?);
+        copy_state(self.live, &state, left, DamagedKept::GiveUp, self.stop)?
+            .ok_or_else(|| MachineFault::new("the machine's state was replaced meanwhile: try again"))?;
+        let (mut machine, reader) = self.begin_at(None, &state)?;
+        advance(&mut machine, log, through, self.stop, &mut |_| ())?;
+        Ok(back_up(&reader, (&copy, left), names, to, self.stop)?)
     }
 
     fn rebuild(

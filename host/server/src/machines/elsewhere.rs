@@ -161,8 +161,9 @@ impl Machines {
         let is_found = |group| others.binary_search_by_key(&group, |one| one.group).is_ok();
         if let Some(record) = elsewhere.iter().find(|record| !is_found(record.group)) {
             let message = format!(
-                "no host knows for certain who has the machine {}: see `telegraft status --machine {}`",
-                record.name, record.name
+                "no host knows for certain who has the machine {0}: see `telegraft status --machine {0}`. If most of its \
+                 voters are permanently lost, run `telegraft machine recover {0}`",
+                record.name
             );
             return Err(Refusal::new(Cause::NoLeader, message));
         }

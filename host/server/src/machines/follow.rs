@@ -19,6 +19,8 @@ use super::Machines;
 const JOBS_MAX: usize = 8;
 /// Pause before the next attempt at jobs that could not be done, and how soon a replica is removed that others replace.
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
+/// How long a host that starts waits for the directory's newest state before it starts its machines. Shorter than calls wait.
+const DIRECTORY_PATIENCE: Duration = Duration::from_millis(1_500);
 
 /// What is to be done with a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,6 +77,11 @@ impl Follower {
     async fn run(mut self) {
         let host = self.machines.shared.host.clone();
         let mut directory = host.directory.subscribe();
+        self.note(host.directory.current());
+        // Hosts that come back together must not revive a machine that was replaced without them.
+        if let Some(replica) = self.machines.replica(DIRECTORY_GROUP).filter(|_| !self.waiting.is_empty()) {
+            let _ = replica.until_current(&host, std::time::Instant::now() + DIRECTORY_PATIENCE).await;
+        }
         loop {
             let now = directory.borrow_and_update().clone();
             self.note(now);

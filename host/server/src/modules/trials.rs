@@ -215,6 +215,27 @@ impl Trials {
         tokio::task::spawn_blocking(run).await.map_err(panicked)?.map_err(refused)
     }
 
+    /// Writes a backup of the machine `name` with its log applied up to `through`, whether that is committed or not.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the client.
+    pub async fn salvage(
+        &self,
+        (name, through): (String, Index),
+        to: impl std::io::Write + Send + 'static,
+        is_gone: impl Fn() -> bool + Send + Sync + 'static,
+    ) -> Result<(), Refusal> {
+        let ((), permit) = self.admit(PAST_COPIES, async { Ok::<_, Refusal>(()) }).await?;
+        let inner = self.inner.clone();
+        let run = move || {
+            let (_permit, host) = (permit, &inner.host);
+            let names = (&*host.member.cluster, &*name);
+            inner.trial(&is_gone).salvage((&*inner.log, through), host.left_by_copies(), names, to).map(drop)
+        };
+        tokio::task::spawn_blocking(run).await.map_err(panicked)?.map_err(refused)
+    }
+
     /// Replays the newest writes with another module, and compares the results. `asked`, which gives the module and
     /// the number of writes, is awaited when the trial has the slot. Each report passes through `render` on the
     /// trial's thread, and then through the returned queue. If the rehearsal ends early, the queue's last item is a

@@ -6,6 +6,7 @@ pub mod contents;
 pub mod file;
 mod points;
 mod replay;
+pub mod salvage;
 mod stream;
 mod write;
 
@@ -362,13 +363,7 @@ async fn put(
     if !replace {
         return send(connection, content, (name, replicas), None).await;
     }
-    let new = format!("{name}.restored");
-    if matches!(lifecycle::find(connection, &new).await, Ok(Some(_))) {
-        return Err(Failure::refused(format!(
-            "the machine {new} already exists, and its name is needed\n  what to do: if an interrupted command has left it, \
-             drop it with `telegraft machine drop {new}`; otherwise rename it"
-        )));
-    }
+    let new = free_name(connection, name).await?;
     let restored = send(connection, content, (&new, replicas), Some(name)).await?;
     lifecycle::replace(connection, &restored.name, name, force).await.map_err(|failure| {
         failure.after(&format!(
@@ -376,6 +371,18 @@ async fn put(
              {name} --replace`, or drop it"
         ))
     })
+}
+
+/// The name that a machine has until it replaces the machine `name`. Fails if it is taken.
+async fn free_name(connection: &Connection, name: &str) -> Result<String, Failure> {
+    let new = format!("{name}.restored");
+    if matches!(lifecycle::find(connection, &new).await, Ok(Some(_))) {
+        return Err(Failure::refused(format!(
+            "the machine {new} already exists, and its name is needed\n  what to do: if an interrupted command has left it, \
+             drop it with `telegraft machine drop {new}`; otherwise rename it"
+        )));
+    }
+    Ok(new)
 }
 
 /// Creates a machine from a backup. Its log continues after that of the machine `replaced`, if that one answers.

@@ -28,6 +28,7 @@ use self::{
     lifecycle::{CreateArgs, DropArgs, ListArgs, RebuildArgs, RenameArgs, SnapshotArgs},
     resume::{ResumeArgs, resume},
 };
+use crate::cli::backup::salvage;
 
 /// `telegraft machine`
 #[derive(Subcommand, Debug)]
@@ -82,6 +83,8 @@ hosts serve the machine meanwhile. A host does this by itself when it finds that
     Rebuild(RebuildArgs),
     /// Continue a machine that crashes of its hosts have halted, or whose engine no host has any more
     Resume(ResumeArgs),
+    /// Continue a machine that has lost its majority for good, from the best replica that is left
+    Recover(salvage::RecoverArgs),
     /// Show what was done to the machine: activations, rollbacks, limits, warnings; newest first
     History(HistoryArgs),
     /// List the alarms that the machine's module has set; retry or cancel them
@@ -217,6 +220,7 @@ pub async fn run(target: &Target, command: &MachineCommand, output: Output) -> R
         MachineCommand::Drop(args) => lifecycle::drop(target, args, output).await,
         MachineCommand::Snapshot(args) => lifecycle::snapshot(target, args, output).await,
         MachineCommand::Resume(args) => resume(target, args, output).await,
+        MachineCommand::Recover(args) => salvage::recover(target, args, output).await,
         MachineCommand::Rebuild(args) => lifecycle::rebuild(target, args, output).await,
         MachineCommand::Events(args) => events::run(target, args, output).await,
         MachineCommand::Limits(args) => limits(target, args, output).await,

@@ -83,7 +83,7 @@ fn need_of_own(method: &str) -> Option<Need> {
         ("Machines", "SetDefaultLimits") => OfCluster(Machines),
         ("Alarms", "List") => OfMachine(Inspect),
         ("Alarms", "Change") => OfMachine(Machines),
-        ("Machines", "Backup") => OfMachine(Backup),
+        ("Machines", "Backup" | "Survivor" | "Salvage") => OfMachine(Backup),
         ("Machines", "Restore") => OfMachine(Restore),
         ("Machines", "Select") => OfMachine(Sql),
         ("Cluster", "Init" | "ChangeHost" | "Balance") => OfCluster(Hosts),

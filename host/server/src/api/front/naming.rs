@@ -33,7 +33,9 @@ const OF_HOSTS: [&str; 2] = ["/telegraft.v1.", "/grpc.health."];
 /// The service whose messages have payloads, and their size limit.
 const WITH_PAYLOADS: &str = "/telegraft.v1.Telegraft/";
 /// The methods that have the name of an existing machine in the field `name`. All others have it in `machine`.
-const BY_NAME: [(&str, Use); 3] = [
+const BY_NAME: [(&str, Use); 5] = [
+    ("/telegraft.v1.Machines/Survivor", Use::Here),
+    ("/telegraft.v1.Machines/Salvage", Use::Here),
     ("/telegraft.v1.Machines/Rebuild", Use::Here),
     ("/telegraft.v1.Machines/Drop", Use::Explicit),
     ("/telegraft.v1.Machines/Rename", Use::Explicit),

@@ -67,6 +67,20 @@ pub fn send(machine: Arc<Machine>, name: String, (folder, slot): (TrialFolder, O
     ReceiverStream::new(queue)
 }
 
+/// Like [`send`], with the machine's log applied up to `through`, whether that is committed or not.
+pub fn send_salvaged(machine: Arc<Machine>, name: String, through: u64) -> Parts {
+    let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
+    let (to, client) =
+        (BufWriter::with_capacity(PART_BYTES, ToClient(parts.clone(), Handle::current())), parts.clone());
+    tokio::spawn(async move {
+        if let Err(refusal) = machine.trials.salvage((name, through), to, move || client.is_closed()).await {
+            // The client may be gone.
+            let _ = parts.send(Err(refusal.into())).await;
+        }
+    });
+    ReceiverStream::new(queue)
+}
+
 /// Writes to a client's stream.
 struct ToClient(mpsc::Sender<Result<BackupPart, Status>>, Handle);
 

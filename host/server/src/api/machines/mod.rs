@@ -2,13 +2,14 @@
 //! shows their history.
 //!
 //! The other files have a machine's `limits`, `backup`, log `entries` and data (`select`), the `template` of a new one, and the
-//! check before `replacing` one.
+//! check before `replacing` one. `survivor` describes a replica without a majority.
 
 mod backup;
 pub mod entries;
 mod limits;
 mod replacing;
 mod select;
+mod survivor;
 pub mod template;
 
 use std::{
@@ -405,6 +406,24 @@ impl MachinesApi for MachinesService {
         machine.check_name()?;
         let name = machine.host.machine_name(machine.group.id);
         Ok(Response::new(backup::send(machine.machine, name, slot)))
+    }
+
+    async fn survivor(&self, request: Request<v1::GetSurvivor>) -> Result<Response<v1::SurvivingReplica>, Status> {
+        self.permit(&request, Permission::Backup, &request.get_ref().name)?;
+        Ok(Response::new(survivor::describe(&self.machines, &request.get_ref().name).await?))
+    }
+
+    type SalvageStream = backup::Parts;
+
+    async fn salvage(&self, request: Request<v1::SalvageMachine>) -> Result<Response<Self::SalvageStream>, Status> {
+        self.permit(&request, Permission::Backup, &request.get_ref().name)?;
+        let v1::SalvageMachine { name, through_index } = request.into_inner();
+        let machine = survivor::find(&self.machines, &name)?;
+        if let Some(why) = survivor::unusable(&machine) {
+            return Err(Refusal::new(Cause::Halted, format!("this host's replica cannot be used: {why}")).into());
+        }
+        let name = machine.host.machine_name(machine.group.id);
+        Ok(Response::new(backup::send_salvaged(machine, name, through_index)))
     }
 
     async fn restore(&self, request: Request<Streaming<RestoreMachine>>) -> Result<Response<MachineInfo>, Status> {

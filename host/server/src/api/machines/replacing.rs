@@ -29,7 +29,12 @@ pub async fn check(machines: &Machines, name: &str) -> Result<(), Refusal> {
     let newest = applied.iter().copied().max().unwrap_or(0);
     // A restored machine begins as a group of one, and the others join it.
     let members = machines.replica(record.group).map(|replica| replica.group.members().voters);
-    let are_members = members.is_none_or(|members| record.voters.iter().all(|id| members.contains(id)));
+    // One that is down may be lost, and its replacement may be waiting for this one.
+    let host = &machines.shared().host;
+    let is_down = |id: &NodeId| host.peer(*id).is_some_and(|peer| !peer.connected());
+    let are_members = members.is_none_or(|members| {
+        members.len() > record.voters.len() / 2 && record.voters.iter().all(|id| members.contains(id) || is_down(id))
+    });
     let have_it = applied.iter().filter(|index| **index > 0 && **index + LAG_MAX >= newest).count();
     if are_members && have_it > record.voters.len() / 2 {
         return Ok(());

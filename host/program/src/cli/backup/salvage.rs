@@ -1,0 +1,223 @@
+//! `telegraft machine recover`: continues a machine that has lost its majority. Its best replica is restored as a new machine,
+//! which replaces the old one. That has another group, so replicas that come back cannot join it or outvote it.
+
+use std::{
+    env,
+    io::{self, Write as _},
+};
+
+use clap::Args;
+use comfy_table::Cell;
+use futures::future::join_all;
+use serde_json::{Value, json};
+use telegraft_cli_base::{
+    cluster::hosts,
+    connect::{Connection, Target},
+    failure::{Failure, in_one_line},
+    output::{Output, grouped, number},
+    streams::stderr_line,
+};
+use telegraft_proto::v1::{GetSurvivor, HostInfo, MachineInfo, SalvageMachine, SurvivingReplica};
+use tempfile::NamedTempFile;
+use tonic::Code;
+
+use super::{cluster::TIMEOUT, file::Backup, free_name, send};
+use crate::cli::machine::lifecycle::{self, confirmed};
+
+/// What a recovery costs.
+const LOSS: &str = "Writes that only the missing replicas have are lost, also if their hosts come back: these then delete them. \
+                    Writes that were never acknowledged may take effect. The machine's webhooks are removed.";
+
+/// `telegraft machine recover`
+#[derive(Args, Debug)]
+#[command(after_help = "\
+Examples:
+  telegraft machine recover orders --dry-run      shows the replicas that are left
+  telegraft machine recover orders
+
+The other machines keep serving. The machine gets a new origin, as after a restore. If most hosts of the cluster are lost, see \
+`telegraft cluster recover` instead.")]
+pub struct RecoverArgs {
+    /// Name of the machine
+    name: String,
+    /// Only show the replicas that are left, and what would be done
+    #[arg(long)]
+    dry_run: bool,
+    /// Leave out the entries that the replica has not applied, if they cannot be. Some of them may have been acknowledged
+    #[arg(long)]
+    applied_only: bool,
+    /// Do not ask for confirmation
+    #[arg(long, conflicts_with = "dry_run")]
+    yes: bool,
+}
+
+/// A replica that is left, and its host.
+type Survivor = (HostInfo, SurvivingReplica);
+
+/// Shows the replicas that are left, and continues with the best one after a confirmation.
+///
+/// # Errors
+///
+/// Fails if the machine has a majority or no usable replica, without a confirmation, or with the cluster's refusal.
+pub async fn recover(target: &Target, args: &RecoverArgs, output: Output) -> Result<(), Failure> {
+    let (name, connection) = (&args.name, Connection { machine: String::new(), ..target.connect().await? });
+    let old = lifecycle::find(&connection, name).await?;
+    let old =
+        old.ok_or_else(|| Failure::refused(format!("there is no machine {name}: see `telegraft machine list`")))?;
+    let survivors = survey(&connection, &old).await?;
+    if !output.json && !survivors.is_empty() {
+        print(&survivors, output);
+    }
+    let best = choose(name, &survivors).map_err(Failure::refused)?;
+    let (id, index) = (best.0.host_id, if args.applied_only { best.1.applied_index } else { best.1.last_index });
+    if !output.json {
+        output.line(&format!("\n{name} would continue from host {id}, at index {}. {LOSS}", grouped(index)));
+    }
+    let mut result =
+        json!({ "host_id": id, "index": index, "survivors": as_json(&survivors), "recovered": !args.dry_run });
+    if !args.dry_run {
+        if !args.yes && !confirmed(&format!("This cannot be undone.\nType the machine's name ({name})"), name) {
+            return Err(Failure::refused("nothing was changed: type the machine's name, or give --yes"));
+        }
+        let new = continue_from(&connection, &old, best, index).await?;
+        result["machines"] = json!([lifecycle::json_of(&new)]);
+        if !output.json {
+            output.line("Done. Now replace each lost host with `telegraft cluster replace ID`.");
+        }
+    }
+    if output.json { output.json(&result) } else { Ok(()) }
+}
+
+/// Asks all hosts for their replicas of a machine. Fails if one that is up does not say: it may have the best.
+async fn survey(connection: &Connection, machine: &MachineInfo) -> Result<Vec<Survivor>, Failure> {
+    let ask = async |host: HostInfo| {
+        let answer = async {
+            let own = Connection::to(&host.client_address, connection.timeout).await?;
+            match own.machines().survivor(own.request(GetSurvivor { name: machine.name.clone() })).await {
+                Ok(replica) if replica.get_ref().group == machine.group => Ok(Some(replica.into_inner())),
+                Ok(_) => Err("it knows another machine by that name".to_owned()),
+                Err(status) if status.code() == Code::NotFound => Ok(None),
+                Err(status) if status.code() == Code::Unimplemented => Err("upgrade it first".to_owned()),
+                Err(status) => Err(in_one_line(&status)),
+            }
+        };
+        match answer.await {
+            Err(why) if host.connected => Err(Failure::refused(format!(
+                "{} was not replaced: host {} is up, but does not say what it has of it: {why}",
+                machine.name, host.host_id
+            ))),
+            answer => Ok(answer.ok().flatten().map(|replica| (host, replica))),
+        }
+    };
+    join_all(hosts(connection).await?.into_iter().map(ask)).await.into_iter().filter_map(Result::transpose).collect()
+}
+
+/// The usable replica with the newest log (Raft paper, §5.4.1), or why the machine must not be recovered.
+fn choose<'a>(name: &str, survivors: &'a [Survivor]) -> Result<&'a Survivor, String> {
+    let usable = || survivors.iter().filter(|(_, replica)| replica.unusable.is_empty());
+    let best = usable().max_by_key(|(_, replica)| (replica.last_term, replica.last_index, replica.applied_index));
+    let are_enough = |voters: &[u64]| {
+        voters.is_empty() || usable().filter(|(host, _)| voters.contains(&host.host_id)).count() > voters.len() / 2
+    };
+    let could_elect =
+        |(_, best): &Survivor| !best.voters.is_empty() && are_enough(&best.voters) && are_enough(&best.former_voters);
+    if survivors.iter().any(|(_, replica)| replica.has_majority) || best.is_some_and(could_elect) {
+        return Err(format!(
+            "{name} was not replaced: a majority of its voters is up, so it needs no recovery. See `telegraft status --machine \
+             {name}`"
+        ));
+    }
+    best.ok_or_else(|| {
+        format!(
+            "no usable replica of {name} is left: start a host that has one, or restore a backup with `telegraft restore FILE \
+             --into {name} --replace --force`"
+        )
+    })
+}
+
+/// Restores a survivor's state at `index` as a new machine, and lets that replace the `old` one.
+async fn continue_from(
+    connection: &Connection,
+    old: &MachineInfo,
+    best: &Survivor,
+    index: u64,
+) -> Result<MachineInfo, Failure> {
+    let (name, new) = (&old.name, free_name(connection, &old.name).await?);
+    let backup = salvage(connection, &best.0, SalvageMachine { name: name.clone(), through_index: index }).await?;
+    send(connection, backup.content_of(None).await?, (&new, old.replicas), None).await?;
+    let replace = async {
+        // The copy may have taken long, and a lost host may have come back meanwhile.
+        let survivors = survey(connection, old).await?;
+        let (now, then) = (&choose(name, &survivors).map_err(Failure::refused)?.1, &best.1);
+        if (now.last_term, now.last_index) != (then.last_term, then.last_index) {
+            return Err(Failure::refused(format!("{name} was not replaced: its best replica has changed meanwhile")));
+        }
+        lifecycle::replace(connection, &new, name, true).await
+    };
+    replace.await.map_err(|failure| {
+        failure.after(&format!("if the machine {new} still exists, drop it before you repeat this command"))
+    })
+}
+
+/// Fetches a survivor's backup into a temporary file.
+async fn salvage(connection: &Connection, host: &HostInfo, request: SalvageMachine) -> Result<Backup, Failure> {
+    let not_written =
+        |e: io::Error| Failure::refused(format!("cannot write the state in {}: {e}", env::temp_dir().display()));
+    let failed = |status| Failure::of_read("copying the replica", &status);
+    let own = Connection::to_any(std::slice::from_ref(&host.client_address), connection.timeout).await?;
+    let mut file = NamedTempFile::new().map_err(not_written)?;
+    stderr_line(format_args!("copying the replica of host {}", host.host_id));
+    let mut parts = own.machines().salvage(own.request_within(request, TIMEOUT)).await.map_err(failed)?.into_inner();
+    while let Some(part) = parts.message().await.map_err(failed)? {
+        file.write_all(&part.data).map_err(not_written)?;
+    }
+    // The open backup outlasts the file's name.
+    Backup::open(file.path(), false).await
+}
+
+fn print(survivors: &[Survivor], output: Output) {
+    let mut table = output.table(&["host", "role", "last term", "last entry", "applied", "state"]);
+    for (host, replica) in survivors {
+        table.add_row([
+            number(host.host_id),
+            Cell::new(if replica.voters.contains(&host.host_id) { "voter" } else { "learner" }),
+            number(replica.last_term),
+            number(replica.last_index),
+            number(replica.applied_index),
+            if replica.unusable.is_empty() { output.good("ok") } else { output.bad(&replica.unusable) },
+        ]);
+    }
+    output.print_table(&table);
+}
+
+fn as_json(survivors: &[Survivor]) -> Vec<Value> {
+    let one = |(host, replica): &Survivor| {
+        json!({
+            "host_id": host.host_id, "votes": replica.voters.contains(&host.host_id), "last_term": replica.last_term,
+            "last_index": replica.last_index, "applied_index": replica.applied_index,
+            "unusable": (!replica.unusable.is_empty()).then_some(&replica.unusable),
+        })
+    };
+    survivors.iter().map(one).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn survivor(host_id: u64, last_term: u64, last_index: u64) -> Survivor {
+        let replica = SurvivingReplica { last_term, last_index, voters: vec![1, 2, 3], ..SurvivingReplica::default() };
+        (HostInfo { host_id, ..HostInfo::default() }, replica)
+    }
+
+    #[test]
+    fn the_newest_usable_log_is_chosen_unless_the_voters_could_elect_a_leader() {
+        let chosen = |survivors: &[Survivor]| choose("m", survivors).map(|(host, _)| host.host_id).ok();
+        assert_eq!(chosen(&[survivor(1, 2, 9), survivor(4, 3, 7)]), Some(4), "a learner with a newer term");
+        assert_eq!(chosen(&[survivor(1, 3, 9), survivor(4, 3, 7)]), Some(1));
+        assert_eq!(chosen(&[survivor(1, 3, 9), survivor(2, 3, 7)]), None);
+        let mut halted = survivor(2, 4, 10);
+        halted.1.unusable = "it has halted".to_owned();
+        assert_eq!((chosen(&[survivor(1, 3, 9), halted.clone()]), chosen(&[halted])), (Some(1), None));
+    }
+}

@@ -1,0 +1,57 @@
+//! This host's own replica of a machine that may have lost its majority: what it has, and whether that can be used.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use telegraft_proto::v1::SurvivingReplica;
+
+use crate::{
+    machines::{Machine, Machines},
+    refusal::{Cause, Refusal},
+};
+
+/// Time in which a majority would answer, even after an election.
+const MAJORITY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The replica of a machine on this host, be it a voter or not. A fence in its log does not matter: no majority can lift it.
+pub fn find(machines: &Machines, name: &str) -> Result<Arc<Machine>, Refusal> {
+    let host = &machines.shared().host;
+    let group = host.directory.current().machine(name).ok_or_else(|| host.unknown_machine(name))?.group;
+    match machines.of_group(group) {
+        Some(machine) => Ok(machine),
+        None if machines.will_run(group) => {
+            Err(Refusal::new(Cause::Stopping, format!("{name} is starting on this host: try again")))
+        }
+        None => Err(Refusal::new(Cause::NoSuchTarget, format!("no replica of {name} runs on this host"))),
+    }
+}
+
+/// Why a replica's data cannot be used; `None` if it can.
+pub fn unusable(machine: &Machine) -> Option<String> {
+    let (group, is_empty) = (&machine.group, machine.log.last_index() == 0);
+    let halted = group.halted().map(|why| format!("it has halted: {why}"));
+    halted.or_else(|| group.unsettled()).or_else(|| is_empty.then(|| "it has no data yet".to_owned()))
+}
+
+/// Describes the replica, after it has tried to reach a majority.
+pub async fn describe(machines: &Machines, name: &str) -> Result<SurvivingReplica, Refusal> {
+    let machine = find(machines, name)?;
+    let has_majority = match machines.replica(machine.group.id) {
+        Some(replica) => replica.until_current(&machine.host, Instant::now() + MAJORITY_TIMEOUT).await.is_ok(),
+        None => false,
+    };
+    let (members, last_index) = (machine.group.members(), machine.log.last_index());
+    let last_term = tokio::task::block_in_place(|| machine.log.term(last_index));
+    Ok(SurvivingReplica {
+        group: machine.group.id,
+        has_majority,
+        last_term: last_term.map_err(|e| Refusal::new(Cause::ReadFailed, "the log cannot be read").caused_by(e))?,
+        last_index,
+        applied_index: machine.group.applied_index(),
+        voters: members.voters,
+        former_voters: members.voters_outgoing,
+        unusable: unusable(&machine).unwrap_or_default(),
+    })
+}
