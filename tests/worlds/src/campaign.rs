@@ -12,10 +12,7 @@ use std::{
 use anyhow::{Result, anyhow, ensure};
 use nix::{
     sched::{CpuSet, sched_getaffinity, sched_setaffinity},
-    sys::{
-        personality::{self, Persona},
-        statvfs::statvfs,
-    },
+    sys::statvfs::statvfs,
     unistd::Pid,
 };
 use telegraft_lockstep::{Progress, Run};
@@ -93,8 +90,6 @@ impl Campaign<'_> {
         let mut only = CpuSet::new();
         only.set(core)?;
         sched_setaffinity(Pid::from_raw(0), &only)?;
-        // Libraries hash addresses. A container may refuse this, and then two runs of a seed may rarely differ.
-        let _ = personality::set(Persona::ADDR_NO_RANDOMIZE);
         while let Some(seed) = self.next_seed() {
             let folder = self.folder.join(seed.to_string());
             let (Progress { turns, digest, now_ns }, failure) = self.world(self.plan, seed, &folder)?;

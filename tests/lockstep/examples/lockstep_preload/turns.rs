@@ -56,6 +56,9 @@ extern "C" fn load() {
         let seed = variable(SEED_VARIABLE).unwrap_or_else(|| panic!("{SEED_VARIABLE} is no number"));
         schedule(|schedule| *schedule = Schedule::new(seed, pid));
         PLACE.set(Some(0));
+        // Libraries hash addresses, so the children get the same ones in each run, unless a container refuses that.
+        // SAFETY: takes no pointer.
+        unsafe { libc::personality(libc::ADDR_NO_RANDOMIZE as _) };
     } else {
         // The parent has lent its turn, and waits for it.
         let (parent, own) = schedule(|schedule| {
