@@ -1,6 +1,10 @@
 //! Tells the directory which voters the restored machines that this host leads have so far.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use imbl::ordmap::DiffItem;
 use telegraft_directory::{State, after_report, command};
@@ -13,23 +17,27 @@ use crate::routing::writes::Writes;
 /// Interval at which the voters are looked at while a machine waits for them with its writes, and while it only lacks some.
 const WAITING_INTERVAL: Duration = Duration::from_millis(25);
 const LACKING_INTERVAL: Duration = Duration::from_secs(1);
+/// Time without progress after which the missing voters count as down. A host may be connected, and unable to run the replica.
+const STALL_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Runs as long as the host, and sleeps while no restored machine lacks voters.
 pub async fn report_voters(machines: Arc<Machines>, directory: Writes) {
     let (mut states, mut known) = (machines.shared.host.directory.subscribe(), Arc::<State>::default());
-    let mut lacking = BTreeSet::new();
+    // By group: when it last made progress toward its voters.
+    let mut lacking = BTreeMap::new();
     loop {
         let now = states.borrow_and_update().clone();
         for change in known.machines.diff(&now.machines) {
             if let DiffItem::Add(group, _) | DiffItem::Update { new: (group, _), .. } = change {
-                lacking.insert(*group);
+                lacking.insert(*group, Instant::now());
             }
         }
         known = now;
-        lacking.retain(|group| known.machines.get(group).is_some_and(|record| !record.voters_so_far.is_empty()));
-        let records: Vec<_> = lacking.iter().filter_map(|group| known.machines.get(group)).collect();
+        lacking.retain(|group, _| known.machines.get(group).is_some_and(|record| !record.voters_so_far.is_empty()));
+        let records: Vec<_> = lacking.keys().filter_map(|group| known.machines.get(group)).collect();
         for record in &records {
-            if let Some(report) = news(&machines, record)
+            if let Some(progressed) = lacking.get_mut(&record.group)
+                && let Some(report) = news(&machines, record, progressed)
                 && let Err(refusal) =
                     directory.submit(command(Body::ReportVoters(report)), directory.deadline(None)).await
             {
@@ -44,11 +52,18 @@ pub async fn report_voters(machines: Arc<Machines>, directory: Writes) {
     }
 }
 
-/// The report about a machine, if this host leads it and the report would change its record.
-fn news(machines: &Machines, record: &MachineRecord) -> Option<ReportVoters> {
-    let members = machines.replica(record.group).filter(|replica| replica.group.leads())?.group.members();
+/// The report about a machine, if this host leads it and the report would change its record. Advances `progressed` while a
+/// missing voter is sent a snapshot, and while this host cannot tell because it does not lead.
+fn news(machines: &Machines, record: &MachineRecord, progressed: &mut Instant) -> Option<ReportVoters> {
+    let Some(replica) = machines.replica(record.group).filter(|replica| replica.group.leads()) else {
+        *progressed = Instant::now();
+        return None;
+    };
+    let members = replica.group.members();
     let is_up = |id: &u64| machines.shared.host.peer(*id).is_some_and(|peer| peer.connected() && !peer.is_full());
-    let others_are_down = !record.voters.iter().any(|id| !members.voters.contains(id) && is_up(id));
+    let awaited = || record.voters.iter().filter(|id| !members.voters.contains(id) && is_up(id));
+    *progressed = awaited().filter_map(|id| replica.group.snapshots.last_sent(*id)).fold(*progressed, Instant::max);
+    let others_are_down = awaited().next().is_none() || progressed.elapsed() > STALL_TIME_MAX;
     let report = ReportVoters { group: record.group, voters: members.voters, others_are_down };
     (members.voters_outgoing.is_empty() && after_report(record, &report).is_some()).then_some(report)
 }

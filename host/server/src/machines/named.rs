@@ -107,6 +107,21 @@ impl Machines {
         if is_sealing || named.check_name().is_err() { Box::pin(self.after_seal(name, named)).await } else { Ok(named) }
     }
 
+    /// Like [`Self::named`], but a quarantined directory never learns of a new epoch, so its names pass every fence: a backup
+    /// is the only way to save a machine that has no other replica.
+    ///
+    /// # Errors
+    ///
+    /// See [`Self::named_for_calls`].
+    pub async fn named_for_backup(&self, name: &str) -> Result<Named, Refusal> {
+        if self.check_directory().is_ok() {
+            return self.named(name).await;
+        }
+        let (named, _) = self.resolve(name).await?;
+        named.group.refresh().await;
+        Ok(Named { epoch: u64::MAX, ..named })
+    }
+
     /// Resolves a name again when the directory has ended the epoch of `old`.
     async fn after_seal(&self, name: &str, old: Named) -> Result<Named, Refusal> {
         let (host, group, fence) = (&self.shared.host, old.group.id, old.reader.fence());

@@ -68,6 +68,11 @@ impl Snapshots {
         self.sent.lock().unwrap_or_else(PoisonError::into_inner).insert(to, (index, Instant::now()));
     }
 
+    /// When a part of a snapshot was last sent to a host that is fetching one.
+    pub fn last_sent(&self, to: NodeId) -> Option<Instant> {
+        self.sent.lock().unwrap_or_else(PoisonError::into_inner).get(&to).map(|(_, at)| *at)
+    }
+
     /// What hosts that are fetching a snapshot need: the indexes of these snapshots, and the index up to which the log is not
     /// needed, if `wanted` would be too high. Such a host needs the snapshot until it is restored, and then the entries after
     /// it. `match_index` returns the newest entry that a host has; `None` if this host does not send it entries.

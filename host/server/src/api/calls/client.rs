@@ -125,7 +125,6 @@ impl Calls {
             found => return found,
         }
         self.catch_up(timeout).await?;
-        self.check_name()?;
         look()
     }
 
@@ -133,13 +132,14 @@ impl Calls {
     ///
     /// # Errors
     ///
-    /// Returns a refusal that clients retry if that cannot be confirmed soon.
+    /// Returns a refusal that clients retry if that cannot be confirmed soon, or if the machine has lost its name.
     pub async fn catch_up(&self, timeout: Option<Duration>) -> Result<(), Refusal> {
         let deadline = self.writes.deadline(timeout).min(Instant::now() + CATCH_UP_TIMEOUT);
         Box::pin(until_linearizable(&self.host, &self.group, &self.node, deadline)).await.map_err(|refusal| {
             let message = "this host has no method or module that fits the call, but may be behind: ask another host";
             Refusal::new(Cause::NotCaughtUp, message).with_leader(&refusal.leader)
-        })
+        })?;
+        self.check_name()
     }
 
     /// Refuses a call to the machine `name` whose index belongs to another log.

@@ -388,7 +388,7 @@ impl MachinesApi for MachinesService {
     async fn backup(&self, request: Request<BackupMachine>) -> Result<Response<Self::BackupStream>, Status> {
         self.permit(&request, Permission::Backup, &request.get_ref().machine)?;
         let timeout = timeout(request.metadata());
-        let machine = self.machines.named(&request.get_ref().machine).await?;
+        let machine = self.machines.named_for_backup(&request.get_ref().machine).await?;
         // If the log of the only voter is damaged, its database is all that can be saved.
         let members = machine.group.members();
         let is_only_voter = members.voters == [machine.host.id()] && members.voters_outgoing.is_empty();
