@@ -16,6 +16,8 @@ use super::clock::since_boot;
 /// How long a call waits for a confirmation. Less than the first attempt of a client library, which then gets a refusal
 /// instead of being left in doubt.
 const PATIENCE: Duration = Duration::from_millis(1_500);
+/// The pause after a confirmation has failed. Then the calls that still wait ask again.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// When a confirmation began, in microseconds of the boot clock; 0 if there was none.
 #[derive(Clone, Copy, Debug)]
@@ -91,8 +93,10 @@ impl Confirmations {
                 && read(Instant::now() + PATIENCE).await
             {
                 self.newest.store(began_us.max(1), SeqCst);
-                self.renewed.notify_waiters();
+            } else {
+                tokio::time::sleep(RETRY_PAUSE).await;
             }
+            self.renewed.notify_waiters();
         }
     }
 }
@@ -112,6 +116,16 @@ mod tests {
             assert_eq!(confirmations.lasts_at(confirmations.newest(), now_us), lasts, "{now_us}");
             assert_eq!(confirmations.wanted.notified().now_or_never().is_some(), is_wanted, "{now_us}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_call_that_waits_asks_again_after_a_failure() {
+        let (confirmations, reads) = (Confirmations::new(Duration::from_secs(10)), AtomicU64::new(0));
+        tokio::select! {
+            () = confirmations.serve(|_| std::future::ready(reads.fetch_add(1, SeqCst) > 0)) => {}
+            confirmed = confirmations.confirm() => assert!(confirmed.is_some()),
+        }
+        assert_eq!(reads.load(SeqCst), 2);
     }
 
     #[test]

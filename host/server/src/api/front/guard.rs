@@ -123,8 +123,8 @@ pub struct Proven {
     directory: Arc<State>,
 }
 
-/// The permit of a subscription that rests on the directory. It is checked before each delivery, so a quiet subscription asks
-/// for no confirmations.
+/// The permit of a subscription that rests on the directory. It is checked before each message. That includes the reports of its
+/// position, so even a quiet subscription asks for a confirmation at each of them.
 pub struct Permit {
     guard: Guard,
     proven: Proven,
@@ -157,7 +157,7 @@ impl Permit {
 pub struct Guard {
     authenticator: Arc<Authenticator>,
     directory: watch::Receiver<Arc<State>>,
-    /// `None` on a host that belongs to no cluster.
+    /// `None` on a host that belongs to no cluster, and for the rescue of one whose directory is quarantined.
     confirmations: Option<Arc<Confirmations>>,
 }
 
@@ -165,6 +165,11 @@ impl Guard {
     /// Creates the guard of a host.
     pub fn new(authenticator: Arc<Authenticator>, host: &HostState) -> Self {
         Self { authenticator, directory: host.directory.subscribe(), confirmations: Some(host.confirmations.clone()) }
+    }
+
+    /// A guard that trusts this host's copy of the directory, however old it is.
+    pub fn without_confirmations(&self) -> Self {
+        Self { confirmations: None, ..self.clone() }
     }
 
     /// Checks a call, and adds [`Who`] has made it to its extensions. Returns what this host has verified, if anything.

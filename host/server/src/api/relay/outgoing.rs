@@ -61,11 +61,15 @@ pub async fn forward<F: Future<Output = Response>>(
     next: impl FnOnce(Request) -> F,
 ) -> Response {
     // Before the guard, which would take a new token for a wrong one, so that its client would not try another host.
-    if let Err(refusal) = machines.check_directory()
-        && !(FOR_RESCUE.contains(&request.uri().path()) || descriptors::is_health(request.uri().path()))
-    {
-        return Status::from(refusal).into_http();
-    }
+    let for_rescue = match machines.check_directory() {
+        Ok(()) => None,
+        // A quarantined directory is never confirmed.
+        Err(_) if FOR_RESCUE.contains(&request.uri().path()) || descriptors::is_health(request.uri().path()) => {
+            Some(guard.without_confirmations())
+        }
+        Err(refusal) => return Status::from(refusal).into_http(),
+    };
+    let guard = for_rescue.as_ref().unwrap_or(guard);
     let proven = match guard.admit(&mut request).await {
         Ok(proven) => proven,
         Err(refusal) => return Status::from(refusal).into_http(),
