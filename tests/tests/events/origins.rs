@@ -41,6 +41,7 @@ async fn a_position_with_its_origin_is_refused_after_a_restore_and_after_a_recov
     let undone = write(&cluster, [emit("t", "undone")]).await?;
     let origin = next(&mut watch(&host, topics(&["t"], "")).await?).await?.origin;
     at(&host, &["restore", &file, "--into", "main", "--replace", "--yes", "--json"]).await?.json()?;
+    refused(watch(&host, topics(&["t"], undone)).await, Code::OutOfRange, "POSITION_TOO_OLD")?;
     let restored = refuses(&cluster, &format!("{undone}@{origin}")).await?;
 
     // A webhook has a position too. Nothing needs to listen at its address.

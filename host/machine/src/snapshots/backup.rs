@@ -39,6 +39,7 @@ use crate::{
     state::{
         detail::Part,
         fence, history, limits,
+        live::Live,
         record::ModuleRecord,
         schema::{self, DATABASE_FILE},
     },
@@ -358,8 +359,8 @@ impl<W: Write> Write for Hashing<W> {
 }
 
 /// Makes the entries of a backup in `folder` the beginning of a new machine, whose only member is the host `founder`.
-/// Its log continues after the backup's index, or after `after` if that is higher. Returns the modules, which the cluster must
-/// get before the machine starts.
+/// Its log continues after the backup's index, or after `after` if that is higher: then its window of events begins there too.
+/// Returns the modules, which the cluster must get before the machine starts.
 ///
 /// # Errors
 ///
@@ -394,6 +395,15 @@ fn found_database(folder: &Path, info: &BackupInfo, founder: NodeId, index: Inde
     let conf_state = ConfState { voters: vec![founder], ..ConfState::default() };
     mark(conn, &SnapshotMeta { conf_state, index, term: 1 })?;
     fence::remove(conn)?;
+    if index > info.index {
+        // A subscriber with a position among the skipped indexes has had events that are undone, and must read the state again.
+        let mut live = Live::read(conn)?;
+        if !live.has_tables {
+            live.create(conn)?;
+        }
+        live.clear_events(conn, index)?;
+        live.write(conn)?;
+    }
     // All replicas begin with this state, so this engine continues it. The old hosts' reports mean nothing here.
     conn.execute("UPDATE _telegraft_modules SET engine = ?1 WHERE engine <> ''", [engine_name()])
         .and_then(|_| conn.execute("UPDATE _telegraft_meta SET applied = ?1 WHERE applied < ?1", [index as i64]))

@@ -18,6 +18,7 @@ use std::{
     os::unix::fs::PermissionsExt as _,
     path::PathBuf,
     sync::{Arc, OnceLock},
+    time::Duration,
 };
 
 use clap::{Args, Subcommand};
@@ -38,7 +39,7 @@ use telegraft_directory::MAIN_NAME;
 use telegraft_machine::SavedMachine;
 use telegraft_ports::{chain, input};
 use telegraft_proto::v1::{GetLimits, MachineInfo, RestoreMachine};
-use tokio::task::spawn_blocking;
+use tokio::{task::spawn_blocking, time::timeout};
 
 use self::{
     cluster::TIMEOUT,
@@ -57,6 +58,17 @@ use crate::cli::{
 const REPLICAS: u32 = 3;
 /// Bytes of a backup in one message.
 const PART_BYTES: usize = 256 << 10;
+/// Maximum time that an upload waits for the index of the machine that it replaces.
+const LOOKUP_TIME_MAX: Duration = Duration::from_secs(2);
+
+/// Where the log of a machine that replaces another one continues.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Continues {
+    /// After the backup's index.
+    AfterBackup,
+    /// After the other machine's index, if that is higher.
+    AfterReplaced,
+}
 
 /// `telegraft backup`
 #[derive(Args, Debug)]
@@ -245,8 +257,16 @@ pub async fn fill(connection: Result<Connection, Failure>, backup: &Backup) -> R
         failure.after(&format!("the cluster was created, but lacks data. {}", to_continue(backup, how)))
     };
     let Contents::Cluster(info) = &backup.contents else {
-        let restored =
-            async { put(&connection?, backup.content_of(None).await?, (MAIN_NAME, REPLICAS), true, false).await };
+        let restored = async {
+            put(
+                &connection?,
+                backup.content_of(None).await?,
+                (MAIN_NAME, REPLICAS),
+                Some(Continues::AfterReplaced),
+                false,
+            )
+            .await
+        };
         return restored.await.map(|_| 1).map_err(|failure| failed(failure, "--into main --replace"));
     };
     let connection = connection.map_err(|failure| failed(failure, "--all --replace"))?;
@@ -273,7 +293,7 @@ async fn restore_each<'a>(
     machines.sort_by_key(|(machine, _)| machine.name != MAIN_NAME);
     let (mut restored, all) = (Vec::new(), counted(machines.len() as u64, "machine"));
     for (machine, replace) in machines {
-        let wanted = (&*machine.name, replicas_in(machine));
+        let (wanted, replace) = ((&*machine.name, replicas_in(machine)), replace.then_some(Continues::AfterReplaced));
         match async { put(connection, backup.content_of(Some(machine)).await?, wanted, replace, force).await }.await {
             Ok(machine) => restored.push(machine),
             Err(failure) => {
@@ -333,7 +353,9 @@ async fn restore_point(
     let to = BufWriter::with_capacity(PART_BYTES, File::create(&file).map_err(|e| failed(&e))?);
     let written = spawn_blocking(move || state.finish(newest, to)).await.map_err(|e| failed(&e))?;
     let index = written.map_err(|e| failed(&e))?.index;
-    let restored = create(connection, &Backup::open(&file, false).await?, None, (into, args)).await?;
+    let (backup, wanted) = (Backup::open(&file, false).await?, (into, args.replicas.unwrap_or(REPLICAS)));
+    let replace = args.replace.then_some(Continues::AfterBackup);
+    let restored = put(connection, backup.content_of(None).await?, wanted, replace, args.force).await?;
     if output.json {
         return output.json(&json!({ "machines": [lifecycle::json_of(&restored)], "at": at.json(), "index": index }));
     }
@@ -349,7 +371,8 @@ async fn create(
     (into, args): (&str, &RestoreArgs),
 ) -> Result<MachineInfo, Failure> {
     let replicas = args.replicas.or(saved.map(replicas_in)).unwrap_or(REPLICAS);
-    put(connection, backup.content_of(saved).await?, (into, replicas), args.replace, args.force).await
+    let replace = args.replace.then_some(Continues::AfterReplaced);
+    put(connection, backup.content_of(saved).await?, (into, replicas), replace, args.force).await
 }
 
 /// Creates a machine from its backup. One that replaces another has a name of its own until it is complete.
@@ -357,14 +380,13 @@ async fn put(
     connection: &Connection,
     content: Content,
     (name, replicas): (&str, u32),
-    replace: bool,
+    replace: Option<Continues>,
     force: bool,
 ) -> Result<MachineInfo, Failure> {
-    if !replace {
-        return send(connection, content, (name, replicas), None).await;
-    }
+    let Some(continues) = replace else { return send(connection, content, (name, replicas), None).await };
     let new = free_name(connection, name).await?;
-    let restored = send(connection, content, (&new, replicas), Some(name)).await?;
+    let replaced = (continues == Continues::AfterReplaced).then_some(name);
+    let restored = send(connection, content, (&new, replicas), replaced).await?;
     lifecycle::replace(connection, &restored.name, name, force).await.map_err(|failure| {
         failure.after(&format!(
             "the backup was restored as {new}. If that machine still exists, continue with `telegraft machine rename {new} \
@@ -408,10 +430,14 @@ async fn send(
         seen.inc(data.len() as u64);
         RestoreMachine { name: name.clone(), replicas, data, replaced_index: 0 }
     });
-    // Asked after the upload, during which clients may write.
-    let last = futures::stream::iter(replaced.map(|replaced| live_index(connection, replaced))).then(|index| async {
-        RestoreMachine { replaced_index: index.await.unwrap_or(0), ..RestoreMachine::default() }
-    });
+    // Asked after the upload, during which clients may write. The wait counts against the upload's deadline.
+    let patience = LOOKUP_TIME_MAX.min(connection.timeout.or(TIMEOUT) / 4);
+    let last = futures::stream::iter(replaced.map(|replaced| live_index(connection, replaced))).then(
+        move |index| async move {
+            let replaced_index = timeout(patience, index).await.ok().and_then(Result::ok).unwrap_or(0);
+            RestoreMachine { replaced_index, ..RestoreMachine::default() }
+        },
+    );
     let parts = parts.chain(last);
     let restored = operation.run(connection.machines().restore(connection.request_within(parts, TIMEOUT))).await;
     lifecycle::until_copied(connection, not_read.get().map_or(restored, |why| Err(unusable(why)))?).await
