@@ -137,13 +137,22 @@ impl Machines {
     ///
     /// Fails if a group has no majority.
     pub async fn members_now(&self, deadline: Instant) -> Result<Vec<GroupMembers>, Refusal> {
+        self.members_now_of(None, deadline).await
+    }
+
+    /// Like [`Self::members_now`]. With a `voter`, only of the groups in which that host should vote.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory or one of these groups has no majority.
+    pub async fn members_now_of(&self, voter: Option<u64>, deadline: Instant) -> Result<Vec<GroupMembers>, Refusal> {
         let host = &self.shared.host;
         let directory =
             self.replica(DIRECTORY_GROUP).ok_or_else(|| Refusal::new(Cause::Stopping, "this host is stopping"))?;
         directory.until_current(host, deadline).await?;
         let state = host.directory.current();
         let (mut replicas, mut elsewhere) = (Vec::new(), Vec::new());
-        for record in state.machines.values() {
+        for record in state.machines.values().filter(|record| voter.is_none_or(|id| record.voters.contains(&id))) {
             // A replica that is catching up, or that was replaced, would not learn the members in time.
             let knows = |one: &Arc<Replica>| {
                 is_everywhere(record) || one.group.leads() || has_replica(record, host.id()) && one.votes(host.id())

@@ -232,7 +232,7 @@ impl Hosts {
     ) -> Result<Left, Refusal> {
         let (to, checked) = match change {
             Change::Resume if continues => {
-                let left = self.progress(known, current, |groups| self.left_to_resume(groups)).await?;
+                let left = self.progress(known, current, |groups| self.left_to_resume(id, groups)).await?;
                 let state = self.host.directory.current();
                 let is_active = state.active().any(|host| host.id == id);
                 return if is_active { Ok(left) } else { Err(not_changed(state.changed_by_another(id))) };
@@ -345,8 +345,14 @@ impl Hosts {
         left
     }
 
-    fn left_to_resume(&self, groups: &[GroupMembers]) -> Left {
-        self.with_short(Left::default(), &self.host.directory.current(), groups)
+    /// Counts only the groups that still wait for this host's vote.
+    fn left_to_resume(&self, id: NodeId, groups: &[GroupMembers]) -> Left {
+        let state = self.host.directory.current();
+        let waits = |group: &&GroupMembers| {
+            let has_it = group.members.voters.contains(&id) && group.members.voters_outgoing.is_empty();
+            !has_it && state.machines.get(&group.group).is_some_and(|record| record.voters.contains(&id))
+        };
+        self.with_short(Left::default(), &state, groups.iter().filter(waits))
     }
 
     fn left_to_replace(&self, id: NodeId, groups: &[GroupMembers]) -> Left {
@@ -354,13 +360,13 @@ impl Hosts {
         let state = self.host.directory.current();
         let awaits_host =
             state.vacancies().any(|vacant| vacant == id) || !self.host.outsiders.applicants(&state).is_empty();
-        self.with_short(Left { awaits_host, ..self.left(id, groups) }, &state, groups)
+        self.with_short(Left { awaits_host, ..self.left(id, groups) }, &state, groups.iter())
     }
 
     /// Adds the groups that lack a member.
-    fn with_short(&self, mut left: Left, state: &State, groups: &[GroupMembers]) -> Left {
+    fn with_short<'a>(&self, mut left: Left, state: &State, groups: impl Iterator<Item = &'a GroupMembers>) -> Left {
         let short = |group: &GroupMembers| state.machines.get(&group.group).filter(|record| group.is_short(record));
-        for record in groups.iter().filter_map(short) {
+        for record in groups.filter_map(short) {
             left.short += 1;
             left.down.extend(record.voters.iter().filter(|id| !self.is_up(**id)));
         }

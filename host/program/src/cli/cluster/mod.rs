@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use telegraft_cli_base::{
     cluster::{client, hosts, init},
     connect::{Connection, Target},
-    failure::Failure,
+    failure::{Failure, in_one_line},
     operation::Operation,
     output::{Output, counted, number},
     streams::stderr_line,
@@ -40,7 +40,7 @@ use crate::cli::backup::{
 const STEP_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a host may take to start after it has created a cluster.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a replacement waits for a host that may be starting.
+/// How long a replacement or a resumption waits for a host that may be starting.
 const HOST_PATIENCE: Duration = Duration::from_secs(5);
 /// Interval at which progress is printed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
@@ -193,28 +193,37 @@ async fn until_it_serves(target: &Target) -> Result<Connection, Failure> {
     }
 }
 
-/// Changes a host's part in the cluster, and waits until the votes have moved. A replacement that needs a further step of the
-/// operator ends after `patience`, and returns what is left to do.
+/// Changes a host's part in the cluster, and waits until the votes have moved. A replacement or a resumption that needs a
+/// further step of the operator ends after `patience`, and returns what is left to do.
 pub async fn carry_out(
     connection: &Connection,
     (id, change): (u64, Change),
     patience: Duration,
     output: Output,
 ) -> Result<Option<String>, Failure> {
-    // What the replacement waits for, and since when.
+    // What the change waits for, and since when.
     let waited = RefCell::new((None, Instant::now()));
     let step = async |continues: bool| {
         let request = connection.request(ChangeHost { host_id: id, change: change.into(), continues });
-        let reply = client(connection).change_host(request).await?.into_inner();
-        let (to_do, mut waited) = (left_to_do(id, &reply).filter(|_| change == Change::Replace), waited.borrow_mut());
+        let asked = Instant::now();
+        let (left, to_do, since) = match client(connection).change_host(request).await {
+            Ok(reply) => (progress(id, reply.get_ref()), left_to_do(id, change, reply.get_ref()), Instant::now()),
+            // The resumption is committed, and only its progress is unknown.
+            Err(status) if change == Change::Resume && continues && may_pass(&status) => {
+                let to_do = format!("not every group says whether host {id} votes: see `telegraft status`");
+                (Some(in_one_line(&status)), Some(to_do), asked)
+            }
+            Err(status) => return Err(status),
+        };
+        let mut waited = waited.borrow_mut();
         if waited.0 != to_do {
-            *waited = (to_do, Instant::now());
+            *waited = (to_do, since);
         }
         if waited.0.is_some() && waited.1.elapsed() >= patience {
             return Ok(None);
         }
         let is_unknown = change == Change::Resume && !continues;
-        Ok(progress(id, &reply).or_else(|| is_unknown.then(|| format!("host {id} is resumed"))))
+        Ok(left.or_else(|| is_unknown.then(|| format!("host {id} is resumed"))))
     };
     until_done(connection, &format!("changing host {id}"), step, output).await?;
     Ok(waited.into_inner().0)
@@ -231,9 +240,11 @@ fn progress(id: u64, reply: &ChangedHost) -> Option<String> {
     (!all.is_empty()).then(|| all.join("; "))
 }
 
-/// What the operator must do for a replacement to continue. That may be to replace another host too.
-fn left_to_do(id: u64, reply: &ChangedHost) -> Option<String> {
+/// What the operator must do for a replacement or a resumption to continue. That may be to replace another host too.
+fn left_to_do(id: u64, change: Change, reply: &ChangedHost) -> Option<String> {
     match reply.waits_for.first() {
+        Some(other) if change == Change::Resume => Some(format!("host {other} is down: start it")),
+        _ if change != Change::Replace => None,
         Some(other) => Some(format!("host {other} is down: start it, or replace it too")),
         None => (reply.awaits_host && reply.votes_left == 0).then(|| {
             format!("no new host has joined in the place of host {id}: start one with an empty data folder and --join")
@@ -245,8 +256,9 @@ fn left_to_do(id: u64, reply: &ChangedHost) -> Option<String> {
 async fn change(connection: &Connection, id: u64, change: Change, output: Output) -> Result<(), Failure> {
     let left = carry_out(connection, (id, change), HOST_PATIENCE, output).await?;
     if let Some(left) = &left {
+        let what = if change == Change::Resume { "resumption" } else { "replacement" };
         stderr_line(format_args!(
-            "warning: the replacement is not complete, because {left}. The cluster then completes it by itself. Stop no other \
+            "warning: the {what} is not complete, because {left}. The cluster then completes it by itself. Stop no other \
              host until `telegraft status` exits with 0"
         ));
     }
@@ -306,8 +318,7 @@ async fn until_done(
                 }
             }
             Err(status) => {
-                let may_pass =
-                    matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted);
+                let may_pass = may_pass(&status);
                 if !may_pass || answered.elapsed() >= connection.timeout.usual() {
                     let failure = Operation::new(doing, "cluster hosts").failure(&status);
                     // A step records the change before it asks the groups, which can fail temporarily.
@@ -318,6 +329,11 @@ async fn until_done(
         is_first = false;
         tokio::time::sleep(STEP_INTERVAL).await;
     }
+}
+
+/// Whether an error may be temporary.
+fn may_pass(status: &Status) -> bool {
+    matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted)
 }
 
 fn print_init(done: &InitializedCluster, output: Output) -> Result<(), Failure> {

@@ -123,9 +123,10 @@ impl Cluster for ClusterService {
                 .into());
             }
         };
+        let voter = matches!(change, Change::Resume).then_some(host_id);
         let current = || {
             let machines = self.machines.clone();
-            async move { machines.members_now(deadline).await }
+            async move { machines.members_now_of(voter, deadline).await }
         };
         let left = hosts.change((host_id, change, continues), &self.machines.members(), current, deadline).await?;
         let [votes_left, groups_short] = [left.votes, left.short].map(|count| u32::try_from(count).unwrap_or(u32::MAX));
