@@ -35,8 +35,8 @@ pub fn missing_hosts(answers: &[&HostStatus]) -> Vec<String> {
     };
     let vacancies = best.vacancies.iter().map(|id| {
         format!(
-            "host {id} was replaced, and no new host has joined yet: start one with an empty data folder and --join. To stay \
-             with fewer hosts, run `telegraft cluster remove {id}`"
+            "host {id} was replaced, and no new host has joined since: start one with an empty data folder and --join. If it \
+             joined before, or to stay with fewer hosts, run `telegraft cluster remove {id}`"
         )
     });
     let mut applicants: Vec<&String> = answers.iter().flat_map(|status| &status.applicants).collect();
