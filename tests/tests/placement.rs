@@ -433,8 +433,14 @@ async fn a_drained_host_may_be_stopped_and_votes_when_it_is_resumed() -> Result<
     for id in [1, 2] {
         until("a healthy cluster", PATIENCE, async || run(&cluster, id, &["status"]).await?.json()).await?;
     }
-    cluster.host_mut(3)?.start()?;
-    run(&cluster, 1, &["cluster", "resume", "3"]).await?.json()?;
+    let early = run(&cluster, 1, &["cluster", "resume", "3"]).await?.json()?;
+    ensure!(early["left_to_do"].to_string().contains("host 3 is down"), "{early}");
+    cluster.start_host(3).await?;
+    until("host 3 to be seen", PATIENCE, async || {
+        let resumed = run(&cluster, 1, &["cluster", "resume", "3"]).await?.json()?;
+        resumed["left_to_do"].is_null().then_some(()).context("not yet")
+    })
+    .await?;
     ensure!(cluster.machine(1).await?.voters == [1, 2, 3]);
     cluster.passed()
 }
@@ -492,6 +498,20 @@ async fn a_machine_is_recovered_although_one_of_its_new_voters_is_lost() -> Resu
     fs::write(promises.join(group.to_string()), "{")?;
     cluster.start_host(3).await?;
     cluster.kill(2)?;
+    until("a refusal because of host 3", PATIENCE, async || {
+        let ran = run(&cluster, 1, &["machine", "recover", "orders", "--dry-run"]).await?;
+        ensure!(
+            ran.code == 1 && ran.stderr.contains("host 3 is up") && ran.stderr.contains("cannot be started"),
+            "{ran:?}"
+        );
+        Ok(())
+    })
+    .await?;
+    // Now the replica starts without data, and with promises that keep it from voting for host 1.
+    fs::write(
+        promises.join(group.to_string()),
+        r#"{"term":1000,"log_term":1000,"log_index":1000,"is_removed":false}"#,
+    )?;
     let dry_run = async || run(&cluster, 1, &["machine", "recover", "orders", "--dry-run"]).await?.json();
     until("the survivor", PATIENCE, dry_run).await?;
     run(&cluster, 1, &["machine", "recover", "orders", "--yes"]).await?.json()?;

@@ -535,7 +535,7 @@ impl Machines {
     }
 
     /// Why a machine could not be started on this host.
-    fn failed(&self, group: u64) -> Option<String> {
+    pub fn failed(&self, group: u64) -> Option<String> {
         self.failed.lock().unwrap_or_else(PoisonError::into_inner).get(&group).cloned()
     }
 

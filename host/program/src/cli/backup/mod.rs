@@ -23,7 +23,7 @@ use std::{
 
 use clap::{Args, Subcommand};
 use comfy_table::Cell;
-use futures::StreamExt as _;
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use telegraft_backup::Content;
@@ -385,7 +385,7 @@ async fn put(
 ) -> Result<MachineInfo, Failure> {
     let Some(continues) = replace else { return send(connection, content, (name, replicas), None).await };
     let new = free_name(connection, name).await?;
-    let replaced = (continues == Continues::AfterReplaced).then_some(name);
+    let replaced = (continues == Continues::AfterReplaced).then(|| live_index(connection, name).boxed());
     let restored = send(connection, content, (&new, replicas), replaced).await?;
     lifecycle::replace(connection, &restored.name, name, force).await.map_err(|failure| {
         failure.after(&format!(
@@ -407,12 +407,12 @@ async fn free_name(connection: &Connection, name: &str) -> Result<String, Failur
     Ok(new)
 }
 
-/// Creates a machine from a backup. Its log continues after that of the machine `replaced`, if that one answers.
+/// Creates a machine from a backup. Its log continues after the index of the machine that it replaces, if `replaced` gives that.
 async fn send(
     connection: &Connection,
     content: Content,
     (name, replicas): (&str, u32),
-    replaced: Option<&str>,
+    replaced: Option<BoxFuture<'static, Result<u64, tonic::Status>>>,
 ) -> Result<MachineInfo, Failure> {
     let bar = ProgressBar::new(content.bytes).with_message(plain(name));
     if let Ok(style) = ProgressStyle::with_template("restoring {msg} {wide_bar} {bytes}/{total_bytes}, {elapsed}") {
@@ -432,12 +432,10 @@ async fn send(
     });
     // Asked after the upload, during which clients may write. The wait counts against the upload's deadline.
     let patience = LOOKUP_TIME_MAX.min(connection.timeout.or(TIMEOUT) / 4);
-    let last = futures::stream::iter(replaced.map(|replaced| live_index(connection, replaced))).then(
-        move |index| async move {
-            let replaced_index = timeout(patience, index).await.ok().and_then(Result::ok).unwrap_or(0);
-            RestoreMachine { replaced_index, ..RestoreMachine::default() }
-        },
-    );
+    let last = futures::stream::iter(replaced).then(move |index| async move {
+        let replaced_index = timeout(patience, index).await.ok().and_then(Result::ok).unwrap_or(0);
+        RestoreMachine { replaced_index, ..RestoreMachine::default() }
+    });
     let parts = parts.chain(last);
     let restored = operation.run(connection.machines().restore(connection.request_within(parts, TIMEOUT))).await;
     lifecycle::until_copied(connection, not_read.get().map_or(restored, |why| Err(unusable(why)))?).await

@@ -8,7 +8,10 @@ use std::{
 
 use clap::Args;
 use comfy_table::Cell;
-use futures::future::join_all;
+use futures::{
+    FutureExt as _,
+    future::{join_all, ready},
+};
 use serde_json::{Value, json};
 use telegraft_cli_base::{
     cluster::hosts,
@@ -27,6 +30,10 @@ use crate::cli::machine::lifecycle::{self, confirmed};
 /// What a recovery costs.
 const LOSS: &str = "Writes that only the missing replicas have are lost, also if their hosts come back: these then delete them. \
                     Writes that were never acknowledged may take effect. The machine's webhooks are removed.";
+
+/// How to go on if a host may have a better replica than the one that can be used.
+const MEND_OR_STOP: &str =
+    "what to do: mend the cause, or stop that host to give its replica up. Then repeat this command";
 
 /// `telegraft machine recover`
 #[derive(Args, Debug)]
@@ -58,7 +65,7 @@ type Survivor = (HostInfo, SurvivingReplica);
 ///
 /// # Errors
 ///
-/// Fails if the machine has a majority or no usable replica, without a confirmation, or with the cluster's refusal.
+/// Fails if the machine has a majority, if its newest replica may be unusable, without a confirmation, or with the cluster's refusal.
 pub async fn recover(target: &Target, args: &RecoverArgs, output: Output) -> Result<(), Failure> {
     let (name, connection) = (&args.name, Connection { machine: String::new(), ..target.connect().await? });
     let old = lifecycle::find(&connection, name).await?;
@@ -79,7 +86,9 @@ pub async fn recover(target: &Target, args: &RecoverArgs, output: Output) -> Res
         if !args.yes && !confirmed(&format!("This cannot be undone.\nType the machine's name ({name})"), name) {
             return Err(Failure::refused("nothing was changed: type the machine's name, or give --yes"));
         }
-        let new = continue_from(&connection, &old, best, index).await?;
+        // Clients may hold indexes that only the lost replicas had, so the old log is taken to go beyond every survivor's.
+        let replaced_index = survivors.iter().map(|(_, replica)| replica.last_index + 1).max().unwrap_or(0);
+        let new = continue_from(&connection, (&old, replaced_index), best, index).await?;
         result["machines"] = json!([lifecycle::json_of(&new)]);
         if !output.json {
             output.line("Done. Now replace each lost host with `telegraft cluster replace ID`.");
@@ -103,7 +112,7 @@ async fn survey(connection: &Connection, machine: &MachineInfo) -> Result<Vec<Su
         };
         match answer.await {
             Err(why) if host.connected => Err(Failure::refused(format!(
-                "{} was not replaced: host {} is up, but does not say what it has of it: {why}",
+                "{} was not replaced: host {} is up, but does not say what it has of it: {why}\n  {MEND_OR_STOP}",
                 machine.name, host.host_id
             ))),
             answer => Ok(answer.ok().flatten().map(|replica| (host, replica))),
@@ -127,24 +136,40 @@ fn choose<'a>(name: &str, survivors: &'a [Survivor]) -> Result<&'a Survivor, Str
              {name}`"
         ));
     }
-    best.ok_or_else(|| {
+    let best = best.ok_or_else(|| {
         format!(
             "no usable replica of {name} is left: start a host that has one, or restore a backup with `telegraft restore FILE \
              --into {name} --replace --force`"
         )
-    })
+    })?;
+    let end = |replica: &SurvivingReplica| (replica.last_term, replica.last_index);
+    let newer = survivors.iter().filter(|(_, replica)| end(replica) > end(&best.1));
+    let Some((host, newest)) = newer.max_by_key(|(_, replica)| end(replica)) else { return Ok(best) };
+    // Logs that end in different terms may differ in all that is not committed.
+    let shared = if newest.last_term == best.1.last_term { best.1.last_index } else { best.1.applied_index };
+    Err(format!(
+        "{name} was not replaced: the entries {} to {} may be lost if it continues from host {}. Host {} has them, but its \
+         replica cannot be used: {}\n  {MEND_OR_STOP}",
+        grouped(shared + 1),
+        grouped(newest.last_index),
+        best.0.host_id,
+        host.host_id,
+        newest.unusable
+    ))
 }
 
-/// Restores a survivor's state at `index` as a new machine, and lets that replace the `old` one.
+/// Restores a survivor's state at `index` as a new machine, and lets that replace the `old` one. The new log continues after
+/// `replaced_index`.
 async fn continue_from(
     connection: &Connection,
-    old: &MachineInfo,
+    (old, replaced_index): (&MachineInfo, u64),
     best: &Survivor,
     index: u64,
 ) -> Result<MachineInfo, Failure> {
     let (name, new) = (&old.name, free_name(connection, &old.name).await?);
     let backup = salvage(connection, &best.0, SalvageMachine { name: name.clone(), through_index: index }).await?;
-    send(connection, backup.content_of(None).await?, (&new, old.replicas), None).await?;
+    send(connection, backup.content_of(None).await?, (&new, old.replicas), Some(ready(Ok(replaced_index)).boxed()))
+        .await?;
     let replace = async {
         // The copy may have taken long, and a lost host may have come back meanwhile.
         let survivors = survey(connection, old).await?;
@@ -216,8 +241,19 @@ mod tests {
         assert_eq!(chosen(&[survivor(1, 2, 9), survivor(4, 3, 7)]), Some(4), "a learner with a newer term");
         assert_eq!(chosen(&[survivor(1, 3, 9), survivor(4, 3, 7)]), Some(1));
         assert_eq!(chosen(&[survivor(1, 3, 9), survivor(2, 3, 7)]), None);
-        let mut halted = survivor(2, 4, 10);
+        let mut halted = survivor(2, 3, 9);
         halted.1.unusable = "it has halted".to_owned();
         assert_eq!((chosen(&[survivor(1, 3, 9), halted.clone()]), chosen(&[halted])), (Some(1), None));
+    }
+
+    #[test]
+    fn an_unusable_replica_with_a_newer_log_is_not_given_up() {
+        for (last_term, last_index, lost) in [(3, 12, "entries 10 to 12"), (4, 8, "entries 6 to 8")] {
+            let (mut usable, mut halted) = (survivor(1, 3, 9), survivor(2, last_term, last_index));
+            usable.1.applied_index = 5;
+            halted.1.unusable = "it has halted".to_owned();
+            let why = choose("m", &[usable, halted]).unwrap_err();
+            assert!([lost, "Host 2", "it has halted", MEND_OR_STOP].iter().all(|part| why.contains(part)), "{why}");
+        }
     }
 }

@@ -5,6 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use telegraft_directory::has_replica;
 use telegraft_proto::v1::SurvivingReplica;
 
 use crate::{
@@ -19,12 +20,15 @@ const MAJORITY_TIMEOUT: Duration = Duration::from_secs(2);
 pub fn find(machines: &Machines, name: &str) -> Result<Arc<Machine>, Refusal> {
     let host = &machines.shared().host;
     let group = host.directory.current().machine(name).ok_or_else(|| host.unknown_machine(name))?.group;
-    match machines.of_group(group) {
-        Some(machine) => Ok(machine),
-        None if machines.will_run(group) => {
+    let is_placed = host.directory.current().machines.get(&group).is_some_and(|record| has_replica(record, host.id()));
+    match (machines.of_group(group), machines.failed(group)) {
+        (Some(machine), _) => Ok(machine),
+        // Its files may have the newest log.
+        (None, Some(why)) => Err(Refusal::new(Cause::Halted, format!("its replica cannot be started: {why}"))),
+        (None, None) if is_placed => {
             Err(Refusal::new(Cause::Stopping, format!("{name} is starting on this host: try again")))
         }
-        None => Err(Refusal::new(Cause::NoSuchTarget, format!("no replica of {name} runs on this host"))),
+        (None, None) => Err(Refusal::new(Cause::NoSuchTarget, format!("no replica of {name} runs on this host"))),
     }
 }
 
