@@ -87,8 +87,13 @@ async fn only_the_certificate_of_a_member_speaks_as_that_member() -> Result<()> 
 
     // Host 3 tries to take over the record of host 2, and to get a second vote. What it says about its name does not count.
     let stolen = identity(cluster, 2)?["folder_id"].as_str().context("no folder")?.to_owned();
-    for (folder_id, why) in [(stolen, "must have the name `host-2`"), ("7".repeat(32), "is that of host 3")] {
-        let (client_address, peer_address) = ("127.0.0.1:1".to_owned(), "127.0.0.1:2".to_owned());
+    let (of_host_2, elsewhere) = (cluster.host(2)?.addresses().peer.to_string(), "127.0.0.1:2".to_owned());
+    for (folder_id, peer_address, why) in [
+        (stolen.clone(), of_host_2, "must have the name `host-2`"),
+        (stolen, elsewhere.clone(), "host 2 has this data folder"),
+        ("7".repeat(32), elsewhere, "is that of host 3"),
+    ] {
+        let client_address = "127.0.0.1:1".to_owned();
         let certificate_name = "host-2".to_owned();
         let host =
             HostRecord { folder_id, client_address, peer_address, certificate_name, level: 99, ..Default::default() };
