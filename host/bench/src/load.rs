@@ -2,13 +2,14 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use telegraft_cli_base::failure::{Failure, status_name};
 use tokio::{
     sync::mpsc,
@@ -49,19 +50,19 @@ struct Shared {
 
 impl Shared {
     fn tally(&self) -> MutexGuard<'_, Tally> {
-        self.tally.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tally.lock()
     }
 
     /// The end of the pause of a client's connection.
     fn pause(&self, link: usize) -> MutexGuard<'_, Instant> {
-        self.pauses[link % self.pauses.len()].lock().unwrap_or_else(PoisonError::into_inner)
+        self.pauses[link % self.pauses.len()].lock()
     }
 
     /// Waits until the ramp's rate allows another call. Returns `false` if the ramp ends before that.
     async fn throttle(&self) -> bool {
         let Some(rate) = self.plan.rate() else { return Instant::now() < self.end };
         let at = {
-            let mut next = self.next_call.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut next = self.next_call.lock();
             let at = Instant::now().max(*next);
             *next = at + Duration::from_secs(1) / rate;
             at

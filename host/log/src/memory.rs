@@ -2,9 +2,10 @@
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
+    sync::Arc,
 };
 
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use telegraft_ports::{LogFault, LogReader, LogWrite, LogWriter};
 use telegraft_raft::{ConfState, Entry, HardState, Index, Snapshot, Storage, StorageError, Term};
 
@@ -57,7 +58,7 @@ impl MemoryStore {
     }
 
     fn logs(&self) -> MutexGuard<'_, BTreeMap<u64, MemoryReader>> {
-        self.logs.lock().unwrap_or_else(PoisonError::into_inner)
+        self.logs.lock()
     }
 
     fn open(&self, group: u64) -> Result<MemoryReader, LogFault> {
@@ -103,11 +104,11 @@ impl Contents {
 
 impl MemoryReader {
     fn contents(&self) -> RwLockReadGuard<'_, Contents> {
-        self.shared.read().unwrap_or_else(PoisonError::into_inner)
+        self.shared.read()
     }
 
     fn contents_mut(&self) -> RwLockWriteGuard<'_, Contents> {
-        self.shared.write().unwrap_or_else(PoisonError::into_inner)
+        self.shared.write()
     }
 
     /// The log's size, for metrics.

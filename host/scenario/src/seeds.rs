@@ -3,13 +3,11 @@
 use std::{
     fmt,
     ops::Range,
-    sync::{
-        Mutex, PoisonError,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use telegraft_sim::panics::keep_panics_quiet;
 
 use crate::{
@@ -141,7 +139,7 @@ impl Scenario {
                 }
                 let played = self.play(seed, false);
                 (run.progress)(&played);
-                let mut collected = collected.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut collected = collected.lock();
                 if played.wrong.is_none() {
                     collected.0 += 1;
                     collected.1.add(&played.tally);
@@ -157,7 +155,7 @@ impl Scenario {
                 scope.spawn(worker);
             }
         });
-        let (passed, tally, failed) = collected.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let (passed, tally, failed) = collected.into_inner();
         let report = Report { passed, tally, wall: begun.elapsed() };
         let Some(played) = failed else { return Ok(report) };
         let replayed = self.play(played.seed, true);

@@ -1,11 +1,9 @@
 //! The state that a guest's call shares with the SQL functions that it uses: its step count, the time and randomness of
 //! its entry, and the reason for a refusal.
 
-use std::sync::{
-    Mutex, PoisonError,
-    atomic::{AtomicBool, Ordering::Relaxed},
-};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+use parking_lot::Mutex;
 use rusqlite::Error as SqlError;
 
 use crate::{cost::meter::Meter, stamp::EntrySource};
@@ -32,7 +30,7 @@ impl GuestCall {
     /// Records why the statement is refused. Only the first reason is kept.
     pub(crate) fn deny(&self, why: impl Into<String>) {
         self.is_denied.store(true, Relaxed);
-        let mut denied = self.denied.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut denied = self.denied.lock();
         denied.get_or_insert_with(|| why.into());
     }
 
@@ -47,6 +45,6 @@ impl GuestCall {
         if !self.is_denied.swap(false, Relaxed) {
             return None;
         }
-        self.denied.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.denied.lock().take()
     }
 }

@@ -23,11 +23,12 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use rusqlite::{Connection, hooks::PreUpdateCase, types::ValueRef};
 use telegraft_ports::cause::{BadOutput, LongKey};
 
@@ -131,7 +132,7 @@ struct Row {
 
 impl Effects {
     fn recorder(&self) -> MutexGuard<'_, Recorder> {
-        self.recorder.lock().unwrap_or_else(PoisonError::into_inner)
+        self.recorder.lock()
     }
 
     /// Begins an entry that may add at most `grown_max` logical bytes to the data.

@@ -8,8 +8,7 @@
 //! little-endian number, `randomblob(n)` the next *n* bytes. The stream restarts with each call of a guest: an entry
 //! that is applied again draws the same values. A read uses the entropy of the newest entry, like its context.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
+use parking_lot::{Mutex, MutexGuard};
 use rusqlite::{
     Connection, OpenFlags,
     limits::Limit,
@@ -71,7 +70,7 @@ impl EntrySource {
 
     /// Locks the source, for functions that need it several times.
     pub(crate) fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     /// Runs a SQL statement that returns one value, on the private connection.

@@ -1,7 +1,8 @@
 //! [`Prepared`], a module that is compiled, checked and linked.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use telegraft_ports::Opaque;
 use wasmtime::component::{ComponentExportIndex, InstancePre};
 
@@ -69,7 +70,7 @@ impl Prepared {
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 
     /// The module's description, if a call with these limits has returned it.

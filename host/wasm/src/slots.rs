@@ -3,12 +3,13 @@
 
 use std::{
     sync::{
-        Arc, Condvar, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU32, Ordering::SeqCst},
     },
     time::Duration,
 };
 
+use parking_lot::{Condvar, Mutex};
 use telegraft_ports::Cancellation;
 
 /// Interval at which a read that waits for a slot checks whether it was canceled.
@@ -29,13 +30,13 @@ impl Slots {
 
     /// Waits for a slot and takes it; `None` if the read is canceled meanwhile.
     pub(crate) fn take(&self, cancellation: &Cancellation) -> Option<SlotGuard<'_>> {
-        let mut free = self.free.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut free = self.free.lock();
         while *free == 0 {
             if cancellation.is_canceled() {
                 return None;
             }
             self.waiting.fetch_add(1, SeqCst);
-            (free, _) = self.freed.wait_timeout(free, CANCELED_LOOK).unwrap_or_else(PoisonError::into_inner);
+            self.freed.wait_for(&mut free, CANCELED_LOOK);
             self.waiting.fetch_sub(1, SeqCst);
         }
         *free -= 1;
@@ -48,7 +49,7 @@ pub struct SlotGuard<'a>(&'a Slots);
 
 impl Drop for SlotGuard<'_> {
     fn drop(&mut self) {
-        *self.0.free.lock().unwrap_or_else(PoisonError::into_inner) += 1;
+        *self.0.free.lock() += 1;
         if self.0.waiting.load(SeqCst) > 0 {
             self.0.freed.notify_one();
         }

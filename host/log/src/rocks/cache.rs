@@ -5,11 +5,9 @@
 //! the cache for another reason (they were replaced or compacted, or their log was closed) count until their turn, so
 //! the cache may hold less than the limit.
 
-use std::{
-    collections::VecDeque,
-    sync::{PoisonError, RwLock, Weak},
-};
+use std::{collections::VecDeque, sync::Weak};
 
+use parking_lot::RwLock;
 use telegraft_raft::Index;
 
 use super::reader::View;
@@ -42,9 +40,7 @@ impl Cached {
             && let Some(oldest) = self.runs.front_mut()
         {
             let excess = self.bytes - self.bytes_max;
-            let dropped = oldest.view.upgrade().map_or(0, |view| {
-                view.write().unwrap_or_else(PoisonError::into_inner).tail.drop_oldest(oldest.last, excess)
-            });
+            let dropped = oldest.view.upgrade().map_or(0, |view| view.write().tail.drop_oldest(oldest.last, excess));
             if dropped < excess || dropped >= oldest.bytes {
                 // All entries of this run are gone.
                 self.bytes -= oldest.bytes;

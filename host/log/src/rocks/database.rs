@@ -9,9 +9,9 @@ use std::{
     fs::{self, File, TryLockError},
     io,
     path::{Path, PathBuf},
-    sync::{PoisonError, RwLock, RwLockReadGuard},
 };
 
+use parking_lot::{RwLock, RwLockReadGuard};
 use rocksdb::{ColumnFamily, ColumnFamilyDescriptor, DB, ErrorKind, IteratorMode, WriteOptions};
 
 use super::{
@@ -85,7 +85,7 @@ impl Database {
 
     /// Closes the database, and opens it with the checks of a start. Readers wait meanwhile. All earlier writes must be durable.
     pub(super) fn reopen_without_merges(&self) -> Result<(), OpenError> {
-        let mut db = self.db.write().unwrap_or_else(PoisonError::into_inner);
+        let mut db = self.db.write();
         *db = None;
         *db = Some(open_database(&self.path, &self.sizes, true, Merges::Never)?);
         drop(db);
@@ -93,12 +93,12 @@ impl Database {
     }
 
     pub(super) fn hold(&self) -> Held<'_> {
-        Held(self.db.read().unwrap_or_else(PoisonError::into_inner))
+        Held(self.db.read())
     }
 
     /// A number that RocksDB reports. Does not wait: `None` while the database is opened again.
     pub(super) fn property(&self, name: &str) -> Option<u64> {
-        self.db.try_read().ok()?.as_ref()?.property_int_value(name).ok()?
+        self.db.try_read()?.as_ref()?.property_int_value(name).ok()?
     }
 
     /// Reads a record of the column family `state`.

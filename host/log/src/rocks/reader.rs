@@ -1,7 +1,8 @@
 //! Reads one group's log, from memory if possible.
 
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use telegraft_ports::{LogReader, chain};
 use telegraft_raft::{ConfState, Entry, HardState, Index, Snapshot, Storage, StorageError, Term};
 
@@ -45,13 +46,12 @@ impl Log {
         Self { database, group, view, rewriting: RwLock::default() }
     }
 
-    // No thread can panic in the middle of a change to this value, so it is valid even if the lock is poisoned.
     pub(super) fn view(&self) -> RwLockReadGuard<'_, View> {
-        self.view.read().unwrap_or_else(PoisonError::into_inner)
+        self.view.read()
     }
 
     pub(super) fn view_mut(&self) -> RwLockWriteGuard<'_, View> {
-        self.view.write().unwrap_or_else(PoisonError::into_inner)
+        self.view.write()
     }
 
     pub(super) fn weak_view(&self) -> Weak<RwLock<View>> {
@@ -60,11 +60,11 @@ impl Log {
 
     /// Keeps readers off the database until the guard is dropped.
     pub(super) fn rewrite(&self) -> RwLockWriteGuard<'_, ()> {
-        self.rewriting.write().unwrap_or_else(PoisonError::into_inner)
+        self.rewriting.write()
     }
 
     fn undisturbed(&self) -> RwLockReadGuard<'_, ()> {
-        self.rewriting.read().unwrap_or_else(PoisonError::into_inner)
+        self.rewriting.read()
     }
 
     /// The term at an index, for the writer. The writer calls it while nothing else changes the log.

@@ -1,9 +1,8 @@
 //! The open logs. Each group has at most one, and nothing writes to it while it is being read for the first time.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::{
     database::Database,
@@ -31,13 +30,15 @@ struct OpenLogs {
 
 impl OpenLogs {
     fn lock(&self) -> MutexGuard<'_, Logs> {
-        self.logs.lock().unwrap_or_else(PoisonError::into_inner)
+        self.logs.lock()
     }
 
     /// Locks the map when no other thread is using `group` exclusively.
     fn lock_for(&self, group: u64) -> MutexGuard<'_, Logs> {
         let taken = |logs: &mut Logs| matches!(logs.get(&group), Some(None));
-        self.given_back.wait_while(self.lock(), taken).unwrap_or_else(PoisonError::into_inner)
+        let mut logs = self.lock();
+        self.given_back.wait_while(&mut logs, taken);
+        logs
     }
 }
 

@@ -7,11 +7,12 @@
 use std::{
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
 };
 
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use telegraft_ports::MachineFault;
 use telegraft_sqlite::Database;
 use telegraft_wasm::Guest;
@@ -80,7 +81,7 @@ impl Connections {
     /// Waits for running reads, closes all connections, and blocks new reads while the guard lives.
     pub(crate) fn keep_out(&self) -> RwLockWriteGuard<'_, ()> {
         self.waits.store(true, Relaxed);
-        let alone = self.gate.write().unwrap_or_else(PoisonError::into_inner);
+        let alone = self.gate.write();
         self.waits.store(false, Relaxed);
         self.idle().connections.clear();
         alone
@@ -104,7 +105,7 @@ impl Connections {
 
     /// Lets a read begin. Hold the guard from before a connection is taken until after it is returned.
     pub(crate) fn enter(&self) -> RwLockReadGuard<'_, ()> {
-        self.gate.read().unwrap_or_else(PoisonError::into_inner)
+        self.gate.read()
     }
 
     /// Ends all views. Called before the writer begins a transaction.
@@ -149,6 +150,6 @@ impl Connections {
     }
 
     fn idle(&self) -> MutexGuard<'_, Idle> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+        self.idle.lock()
     }
 }

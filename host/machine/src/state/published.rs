@@ -3,12 +3,13 @@
 use std::{
     fmt,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
 };
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use parking_lot::Mutex;
 use telegraft_ports::Digest;
 use telegraft_raft::Index;
 
@@ -54,12 +55,12 @@ impl Published {
     }
 
     pub(crate) fn alarm_summary(&self) -> AlarmSummary {
-        *self.alarm_summary.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.alarm_summary.lock()
     }
 
     /// Publishes what entries have done as soon as they are applied, before their commit.
     pub(crate) fn tell(&self, range: &EventRange, alarms: AlarmSummary) {
-        *self.alarm_summary.lock().unwrap_or_else(PoisonError::into_inner) = alarms;
+        *self.alarm_summary.lock() = alarms;
         if let Some(listening) = &*self.listener.load() {
             listening.0(range);
         }
@@ -98,7 +99,7 @@ impl Published {
     }
 
     pub(crate) fn effects(&self) -> (Index, EffectDigest) {
-        *self.effects.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.effects.lock()
     }
 
     pub(crate) fn alarms(&self) -> Arc<Vec<String>> {
@@ -119,7 +120,7 @@ impl Published {
             self.active.store(active.cloned());
             self.generation.fetch_add(1, Ordering::AcqRel);
         }
-        *self.effects.lock().unwrap_or_else(PoisonError::into_inner) = (meta.applied, meta.effects);
+        *self.effects.lock() = (meta.applied, meta.effects);
         self.time_us.store(meta.time_us, Ordering::Release);
         self.data_bytes.store(meta.data_bytes, Ordering::Release);
         self.applied.store(meta.applied, Ordering::Release);

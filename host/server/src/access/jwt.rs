@@ -1,9 +1,6 @@
 //! JSON Web Tokens (RFC 7519): the keys that may sign them, their checks, and how their claims become an identity.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::HashMap, sync::Arc};
 
 use anyhow::{Context as _, ensure};
 use jsonwebtoken::{
@@ -11,6 +8,7 @@ use jsonwebtoken::{
     errors::{Error, ErrorKind},
     jwk::{Jwk, PublicKeyUse},
 };
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Map, Value};
 use telegraft_config::settings::AccessSettings;
 use telegraft_directory::{GRANTS_MAX, Grant};
@@ -93,7 +91,7 @@ impl Keys {
     }
 
     fn verified(&self) -> MutexGuard<'_, HashMap<[u8; 32], Arc<Identity>>> {
-        self.verified.lock().unwrap_or_else(PoisonError::into_inner)
+        self.verified.lock()
     }
 
     /// Checks signature, issuer, audience and times. Returns the claims.

@@ -3,12 +3,13 @@
 
 use std::{
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use telegraft_config::settings::OverloadSettings;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -138,7 +139,7 @@ impl Bounds {
     pub fn count(&self, bound: Bound, why: &str) {
         let Refusals { count, logged } = &self.refusals[bound as usize];
         let refused = count.fetch_add(1, Relaxed) + 1;
-        let mut logged = logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = logged.lock();
         if logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             *logged = Some(Instant::now());
             drop(logged);

@@ -8,7 +8,7 @@
 use std::{
     any::Any,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{
             AtomicBool, AtomicU64,
             Ordering::{Acquire, Relaxed, Release},
@@ -18,6 +18,7 @@ use std::{
 };
 
 use futures::task::AtomicWaker;
+use parking_lot::Mutex;
 use telegraft_config::settings::format_size;
 
 use super::bounds::{Bound, Bounds};
@@ -113,12 +114,12 @@ impl Account {
 
     /// The refusals that the connection keeps.
     pub fn refusals(&self) -> Option<Refusals> {
-        self.has_refusals.load(Relaxed).then(|| self.refusals.lock().unwrap_or_else(PoisonError::into_inner).clone())?
+        self.has_refusals.load(Relaxed).then(|| self.refusals.lock().clone())?
     }
 
     /// Replaces the refusals that the connection keeps.
     pub fn keep_refusals(&self, refusals: Option<Refusals>) {
-        let mut kept = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.refusals.lock();
         self.has_refusals.store(refusals.is_some(), Relaxed);
         *kept = refusals;
     }

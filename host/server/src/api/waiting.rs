@@ -3,11 +3,12 @@
 
 use std::{
     convert::Infallible,
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::{Duration, Instant},
 };
 
 use axum::{Router, http::StatusCode, routing::get};
+use parking_lot::Mutex;
 use telegraft_config::settings::Settings;
 use telegraft_proto::{
     internal::{
@@ -210,7 +211,7 @@ impl Service {
 
     /// What to do if this host asks no others, although a cluster has a member at its address. Only they know that it was one.
     fn expected(&self) -> Option<String> {
-        let expected_by = self.expected_by.lock().unwrap_or_else(PoisonError::into_inner);
+        let expected_by = self.expected_by.lock();
         let (address, at) = expected_by.as_ref()?;
         (at.elapsed() < EXPECTED_LASTS && *self.why.borrow() == ALONE).then(|| {
             format!(
@@ -279,7 +280,7 @@ impl Peer for Service {
     async fn raft(&self, request: Request<Streaming<RaftFrames>>) -> Result<Response<RaftEnd>, Status> {
         if let Some(address) = claimed_address(request.metadata()) {
             let by = (address.to_owned(), Instant::now());
-            let before = self.expected_by.lock().unwrap_or_else(PoisonError::into_inner).replace(by);
+            let before = self.expected_by.lock().replace(by);
             if let Some(why) = self.expected().filter(|_| before.is_none()) {
                 tracing::error!("{why}");
                 // There is room for this one message.

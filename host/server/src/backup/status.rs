@@ -2,9 +2,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant, SystemTime},
 };
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// Duration of one round over all machines at which a warning is raised. A call that hangs reports no failure.
 const ROUND_TIME_MAX: Duration = Duration::from_secs(300);
@@ -48,7 +49,7 @@ impl Backups {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Known>> {
-        self.machines.lock().unwrap_or_else(PoisonError::into_inner)
+        self.machines.lock()
     }
 
     /// Records when the newest backup of a machine had its newest state, and why the one that is due could not be written.
@@ -61,12 +62,12 @@ impl Backups {
 
     /// Records that all machines that were due have been tried, and the next round begins.
     pub fn begin_round(&self) {
-        *self.round.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *self.round.lock() = Some(Instant::now());
     }
 
     /// Describes a round that takes too long. `None` if there is none.
     pub fn overdue(&self) -> Option<String> {
-        let age = self.round.lock().unwrap_or_else(PoisonError::into_inner).as_ref()?.elapsed();
+        let age = self.round.lock().as_ref()?.elapsed();
         let (what, minutes) = (self.what, age.as_secs() / 60);
         (age >= ROUND_TIME_MAX)
             .then(|| format!("the {what} is {minutes} minutes behind: backups.folder does not answer, or is too slow"))
@@ -103,7 +104,7 @@ impl Backups {
 
     /// Logs the failures if they have changed.
     pub fn log_failures(&self) {
-        let (now, mut logged) = (self.describe(), self.logged.lock().unwrap_or_else(PoisonError::into_inner));
+        let (now, mut logged) = (self.describe(), self.logged.lock());
         if let Some(why) = now.as_ref().filter(|_| now != *logged) {
             tracing::error!("{why}");
         }

@@ -1,11 +1,9 @@
 //! [`Event`]: one event for a subscriber. All subscribers share its entry, and the bytes to which it was encoded.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::HashMap, sync::Arc};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use telegraft_machine::{EntryEvents, Position, Subscription};
 
 use super::bounds::Queued;
@@ -73,7 +71,7 @@ impl Event {
     /// The result of `encode`, which runs once for all subscribers that pass the same `form`.
     pub fn encoded(&self, form: u32, encode: impl FnOnce(&Self) -> Bytes) -> Bytes {
         let Some(encoded) = &self.of.encoded else { return encode(self) };
-        let (key, lock) = ((self.position.number, form), || encoded.lock().unwrap_or_else(PoisonError::into_inner));
+        let (key, lock) = ((self.position.number, form), || encoded.lock());
         let known = lock().get(&key).cloned();
         known.unwrap_or_else(|| {
             let new = encode(self);

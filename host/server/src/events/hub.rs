@@ -7,11 +7,12 @@
 use std::{
     collections::{BTreeSet, VecDeque},
     mem, ptr,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Poll, Waker},
     time::Instant,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use telegraft_config::settings::format_duration;
 use telegraft_machine::{EntryEvents, EventRange, Subscription};
 use telegraft_raft::Index;
@@ -109,7 +110,7 @@ impl Hub {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Changes the state, and then wakes the subscribers that the change has named.

@@ -27,10 +27,11 @@ mod upkeep;
 pub mod webhooks;
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Weak},
     time::Instant,
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use telegraft_machine::{MachineReader, Position, Subscription};
 use telegraft_raft::Index;
 
@@ -185,6 +186,6 @@ impl Events {
     }
 
     fn lock(&self) -> MutexGuard<'_, Result<Weak<Hub>, &'static str>> {
-        self.hub.lock().unwrap_or_else(PoisonError::into_inner)
+        self.hub.lock()
     }
 }

@@ -4,14 +4,12 @@
 //! host's clock. Owns when the latter is reported.
 
 use std::{
-    sync::{
-        Mutex, PoisonError,
-        atomic::{AtomicBool, AtomicI64, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicBool, AtomicI64, Ordering::Relaxed},
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 use nix::time::{ClockId, clock_gettime};
+use parking_lot::Mutex;
 use telegraft_config::settings::format_roughly;
 use telegraft_machine::MachineReader;
 use telegraft_raft::Index;
@@ -98,7 +96,7 @@ impl HostClock {
     /// Determines the median of this host's clock and the others'. Of two in the middle the earlier one counts: while time waits
     /// nothing is lost, but it cannot go back.
     pub fn compare(&self, others: impl FnOnce() -> Vec<Origin>) {
-        let _comparing = self.comparing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _comparing = self.comparing.lock();
         let mut origins = others();
         let own = self.origin(self.now_us());
         if self.set_to.borrow().abs_diff(own) >= SET_US_MIN {

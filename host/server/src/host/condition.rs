@@ -236,7 +236,7 @@ mod tests {
             let address = HostAddress { id, ..host.address.clone() };
             (id, (Arc::new(PeerState::new(address, 0, channel)), Outboxes::new().0))
         };
-        *host.peers.write().unwrap() = Arc::new([2, 3].map(peer).into());
+        *host.peers.write() = Arc::new([2, 3].map(peer).into());
         let second = host.peer(2).unwrap();
         let set = |peer: &PeerState, ahead_s: i64| {
             let clock_us = host.clock.now_us().saturating_add_signed(ahead_s * 1_000_000);

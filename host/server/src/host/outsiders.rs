@@ -3,10 +3,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use telegraft_directory::State;
 use telegraft_raft::NodeId;
 use tokio::sync::watch;
@@ -81,7 +81,7 @@ struct Callers<K>(Mutex<BTreeMap<K, (Instant, Instant)>>);
 impl<K: Clone + Ord> Callers<K> {
     /// Records a call. Returns for how long that caller has been calling, without a pause as long as `lasts`.
     fn note(&self, caller: K, lasts: Duration) -> Duration {
-        let (mut all, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut all, now) = (self.0.lock(), Instant::now());
         all.retain(|_, (_, last)| now - *last < lasts);
         let first = all.remove(&caller).map_or(now, |(first, _)| first);
         if all.len() < REMEMBERED_MAX {
@@ -92,7 +92,7 @@ impl<K: Clone + Ord> Callers<K> {
 
     /// Those that have called within this time, with the time since.
     fn within(&self, lasts: Duration) -> Vec<(K, Duration)> {
-        let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.0.lock();
         all.iter().map(|(caller, (_, last))| (caller.clone(), last.elapsed())).filter(|(_, ago)| *ago < lasts).collect()
     }
 }

@@ -4,12 +4,13 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, OnceLock, PoisonError, RwLock,
+        Arc, OnceLock,
         atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
 
+use parking_lot::{Mutex, RwLock};
 use telegraft_config::settings::{HostAddress, Settings};
 use telegraft_directory::bad_name;
 use telegraft_machine::Limits;
@@ -115,12 +116,12 @@ impl PeerState {
 
     /// Records the name of the peer's engine.
     pub fn runs_on(&self, engine: &str) {
-        *self.engine.lock().unwrap_or_else(PoisonError::into_inner) = engine.into();
+        *self.engine.lock() = engine.into();
     }
 
     /// The name of the peer's engine; `None` while the peer is not connected.
     pub fn engine(&self) -> Option<Arc<str>> {
-        self.connected().then(|| self.engine.lock().unwrap_or_else(PoisonError::into_inner).clone())
+        self.connected().then(|| self.engine.lock().clone())
     }
 
     /// Whether the peer has an open stream to this host.
@@ -150,7 +151,7 @@ impl PeerState {
 
     /// Records that the peer refuses this host.
     pub fn refuses(&self, why: &str) {
-        let mut refusal = self.refusal.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut refusal = self.refusal.lock();
         if refusal.as_ref().is_none_or(|(known, at)| **known != *why || at.elapsed() > REFUSAL_LASTS) {
             tracing::error!(peer = self.address.id, why, "another host refuses this one");
         }
@@ -159,7 +160,7 @@ impl PeerState {
 
     /// Why the peer refuses this host; `None` if it does not.
     fn refusal(&self) -> Option<Arc<str>> {
-        let refusal = self.refusal.lock().unwrap_or_else(PoisonError::into_inner);
+        let refusal = self.refusal.lock();
         refusal.as_ref().filter(|(_, at)| at.elapsed() < REFUSAL_LASTS).map(|(why, _)| why.clone())
     }
 }
@@ -315,12 +316,12 @@ impl HostState {
 
     /// The other hosts.
     pub fn peers(&self) -> Arc<Peers> {
-        self.peers.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.peers.read().clone()
     }
 
     /// The peer's state, if `id` is another host of the cluster.
     pub fn peer(&self, id: NodeId) -> Option<Arc<PeerState>> {
-        let peers = self.peers.read().unwrap_or_else(PoisonError::into_inner);
+        let peers = self.peers.read();
         peers.get(&id).map(|(peer, _)| peer.clone())
     }
 
@@ -375,7 +376,7 @@ impl HostState {
     /// The factor by which ticks are longer than `raft.tick`, because a host has many groups awake (`replica::ticks`). It is the
     /// largest that a connected host wants: a leader's heartbeats must fit its followers' timeouts.
     pub fn stretch(&self) -> u32 {
-        let peers = self.peers.read().unwrap_or_else(PoisonError::into_inner);
+        let peers = self.peers.read();
         let wanted = peers.values().filter(|(peer, _)| peer.connected()).map(|(peer, _)| peer.stretch.load(Relaxed));
         wanted.fold(self.own_stretch.load(Relaxed), u32::max).min(STRETCH_MAX)
     }
@@ -400,7 +401,7 @@ mod tests {
             let address = HostAddress { id, ..host.address.clone() };
             (id, (Arc::new(PeerState::new(address, 0, channel.clone())), Outboxes::new().0))
         };
-        *host.peers.write().unwrap() = Arc::new([2, 3].map(peer).into());
+        *host.peers.write() = Arc::new([2, 3].map(peer).into());
         assert_eq!(host.shut_out(), None);
         host.peer(3).unwrap().refuses("the caller is of another cluster");
         assert!(host.refused().is_some() && host.shut_out().is_none(), "host 3 may be the one of another cluster");

@@ -32,11 +32,12 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, atomic::AtomicBool},
+    sync::{Arc, OnceLock, atomic::AtomicBool},
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, ensure};
+use parking_lot::{Mutex, RwLock};
 use telegraft_backup::Location;
 use telegraft_directory::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, ModuleFiles, State, Stored, has_replica};
 use telegraft_log::{MemoryStore, Store};
@@ -236,7 +237,7 @@ impl Machines {
     /// Records why a machine does not run on this host.
     fn set_failed(&self, group: u64, why: String) {
         self.shared.groups.forget(group);
-        let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failed = self.failed.lock();
         if failed.get(&group) != Some(&why) {
             tracing::error!("a machine cannot be started on this host, which will try again: {why}");
             failed.insert(group, why);
@@ -306,8 +307,8 @@ impl Machines {
 
     fn add(&self, running: Running) {
         let group = running.replica.group.id;
-        self.failed.lock().unwrap_or_else(PoisonError::into_inner).remove(&group);
-        self.running.write().unwrap_or_else(PoisonError::into_inner).insert(group, running);
+        self.failed.lock().remove(&group);
+        self.running.write().insert(group, running);
     }
 
     /// Stops a machine that was dropped, and removes its data.
@@ -319,8 +320,8 @@ impl Machines {
 
     fn stop_one(&self, group: u64) {
         self.shared.groups.forget(group);
-        let running = self.running.write().unwrap_or_else(PoisonError::into_inner).remove(&group);
-        self.failed.lock().unwrap_or_else(PoisonError::into_inner).remove(&group);
+        let running = self.running.write().remove(&group);
+        self.failed.lock().remove(&group);
         if let Some(Running { replica, machine }) = running {
             machine.inspect(|machine| machine.events.close("the machine has stopped on this host"));
             self.shared.groups.remove(group);
@@ -403,13 +404,13 @@ impl Machines {
 
     /// All machines that run on this host, without the directory.
     pub fn all(&self) -> Vec<Arc<Machine>> {
-        let running = self.running.read().unwrap_or_else(PoisonError::into_inner);
+        let running = self.running.read();
         running.values().filter_map(|running| running.machine.clone()).collect()
     }
 
     /// The interval of a task that looks at all machines: `usual`, or longer if there are thousands, so that idle ones cost little.
     pub fn scan_interval(&self, usual: Duration) -> Duration {
-        let running = self.running.read().unwrap_or_else(PoisonError::into_inner).len();
+        let running = self.running.read().len();
         usual * u32::try_from(1 + running / SCANNED_PER_INTERVAL).unwrap_or(1)
     }
 
@@ -423,13 +424,13 @@ impl Machines {
 
     /// All groups that run on this host, with the directory's.
     pub fn replicas(&self) -> Vec<Arc<Replica>> {
-        let running = self.running.read().unwrap_or_else(PoisonError::into_inner);
+        let running = self.running.read();
         running.values().map(|running| running.replica.clone()).collect()
     }
 
     /// The replica of one group, if it runs on this host.
     pub fn replica(&self, group: u64) -> Option<Arc<Replica>> {
-        let running = self.running.read().unwrap_or_else(PoisonError::into_inner);
+        let running = self.running.read();
         running.get(&group).map(|running| running.replica.clone())
     }
 
@@ -444,7 +445,7 @@ impl Machines {
 
     /// The machine of a group, if it runs on this host.
     pub fn of_group(&self, group: u64) -> Option<Arc<Machine>> {
-        self.running.read().unwrap_or_else(PoisonError::into_inner).get(&group)?.machine.clone()
+        self.running.read().get(&group)?.machine.clone()
     }
 
     /// Moves the complete files of another host's snapshot to a machine, and checks them.
@@ -472,7 +473,7 @@ impl Machines {
             return Err(self.refuse_elsewhere(record));
         }
         let Some(running) = self.until_running(record.group).await else {
-            let failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+            let failed = self.failed.lock();
             let message = match failed.get(&record.group) {
                 Some(why) => format!("this host cannot start a machine; ask another host ({why})"),
                 None => format!("the machine {} is starting on this host: try again, or ask another host", record.name),
@@ -491,7 +492,7 @@ impl Machines {
     async fn until_running(&self, group: u64) -> Option<Running> {
         let begun = Instant::now();
         loop {
-            if let Some(running) = self.running.read().unwrap_or_else(PoisonError::into_inner).get(&group) {
+            if let Some(running) = self.running.read().get(&group) {
                 return Some(running.clone());
             }
             if !self.will_run(group) || begun.elapsed() > START_PATIENCE {
@@ -524,24 +525,24 @@ impl Machines {
 
     /// Describes the machines that could not be started on this host. `None` if there are none.
     pub fn not_started(&self) -> Option<String> {
-        let failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        let failed = self.failed.lock();
         let why = failed.values().next()?;
         Some(format!("{} of this host's machines cannot be started, among them {why}", failed.len()))
     }
 
     /// The machines that could not be started on this host: their groups, and why.
     pub fn all_failed(&self) -> BTreeMap<u64, String> {
-        self.failed.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.failed.lock().clone()
     }
 
     /// Why a machine could not be started on this host.
     pub fn failed(&self, group: u64) -> Option<String> {
-        self.failed.lock().unwrap_or_else(PoisonError::into_inner).get(&group).cloned()
+        self.failed.lock().get(&group).cloned()
     }
 
     /// Whether a group runs on this host, or is about to.
     pub fn will_run(&self, group: u64) -> bool {
-        let has_failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner).contains_key(&group);
+        let has_failed = self.failed.lock().contains_key(&group);
         let (directory, own) = (self.shared.host.directory.current(), self.shared.host.id());
         !has_failed && directory.machines.get(&group).is_some_and(|record| has_replica(record, own))
     }

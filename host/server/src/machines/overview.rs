@@ -58,7 +58,7 @@ impl Machine {
 impl Machines {
     /// Looks at all machines, and chooses at most `shown_max` of them.
     pub fn overview(&self, shown_max: usize) -> Overview {
-        let (main, failed) = (self.main_group(), self.failed.lock().map_or(0, |failed| failed.len() as u64));
+        let (main, failed) = (self.main_group(), self.failed.lock().len() as u64);
         let (mut all, mut ranked) = (Overview { failed, ..Overview::default() }, Vec::new());
         all.contradicted = self.replicas().iter().filter(|replica| replica.group.doubts.count() > 0).count() as u64;
         for machine in self.all() {

@@ -1,8 +1,9 @@
 //! Publishes the directory's states to the rest of the host, or withholds them while they are older than those that the host
 //! has acted on before.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use telegraft_directory::State;
 use telegraft_raft::Index;
 
@@ -23,7 +24,7 @@ pub enum Until {
 
 impl Withheld {
     fn lock(&self) -> MutexGuard<'_, Option<(Until, Arc<State>)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Publishes a new state, or keeps it.

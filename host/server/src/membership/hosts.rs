@@ -3,10 +3,11 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message as _;
 use telegraft_directory::{GroupMembers, State, VACANCY_LEVEL, command, command_by};
 use telegraft_ports::chain;
@@ -332,7 +333,7 @@ impl Hosts {
     }
 
     fn confirmed(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.confirmed.lock().unwrap_or_else(PoisonError::into_inner)
+        self.confirmed.lock()
     }
 
     fn left(&self, id: NodeId, groups: &[GroupMembers]) -> Left {

@@ -2,11 +2,9 @@
 //! *urgent* if its machine lacks a replica, or replaces one on a host that is down. The others share one rate (`machine.move_rate_max`),
 //! for entries and for snapshots.
 
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Maximum number of urgent moves at a time, and of the others.
@@ -94,7 +92,7 @@ impl Pace {
     }
 
     fn lock(&self) -> MutexGuard<'_, Instant> {
-        self.used_until.lock().unwrap_or_else(PoisonError::into_inner)
+        self.used_until.lock()
     }
 }
 

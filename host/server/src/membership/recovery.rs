@@ -12,11 +12,12 @@ use std::{
     fs,
     net::{TcpStream, ToSocketAddrs as _},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use anyhow::{Context as _, bail, ensure};
+use parking_lot::Mutex;
 use telegraft_config::settings::{LogKind, Settings};
 use telegraft_directory::{DIRECTORY_GROUP, Directory, State};
 use telegraft_log::{KEEP_DATA, OpenError, RocksReader, RocksWriter, Store};
@@ -238,7 +239,7 @@ fn read_directory(settings: &Settings, logs: &Store) -> anyhow::Result<(Arc<Stat
     let told = seen.clone();
     let (folder, log) = (settings.data_dir.join(DIRECTORY_FOLDER), logs.group(DIRECTORY_GROUP)?);
     let opened = Directory::open(&folder, move |state| {
-        *told.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(state.clone());
+        *told.lock() = Arc::new(state.clone());
     });
     let directory = opened.context("cannot read the list of hosts and machines")?;
     if let Err(error) = damaged_log::confirm_record(&settings.data_dir, DIRECTORY_GROUP, &log) {
@@ -254,7 +255,7 @@ fn read_directory(settings: &Settings, logs: &Store) -> anyhow::Result<(Arc<Stat
         "this host has lost its list of hosts and machines: recover from another one, and keep this data folder"
     );
     directory.take_modules_from(&log)?;
-    let state = seen.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let state = seen.lock().clone();
     let record =
         state.machines.get(&DIRECTORY_GROUP).context("this host has no list of hosts and machines yet")?.clone();
     let found = found(&settings.data_dir, &log, record, &directory)?;

@@ -234,7 +234,7 @@ mod tests {
             let address = HostAddress { id, client: String::new(), peer: address.to_string() };
             (id, (Arc::new(PeerState::new(address, 0, channel)), crate::transport::peers::outboxes::Outboxes::new().0))
         });
-        *host.peers.write().unwrap() = Arc::new(peers.collect());
+        *host.peers.write() = Arc::new(peers.collect());
         (Readiness::new(host, GroupState::new(1, APPLIED), compiler), folder)
     }
 

@@ -11,13 +11,14 @@ use std::{
     fs,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Duration,
 };
 
 use anyhow::Context as _;
+use parking_lot::{Mutex, MutexGuard};
 use telegraft_machine::{
     MachineReader, free_bytes,
     trial::{self, Candidate, DryRun, Rehearsal, RehearsalEvent, Trial, TrialError, TrialFolder},
@@ -106,7 +107,7 @@ impl TrialRoom {
 
 impl TrialRoom {
     fn machines(&self) -> MutexGuard<'_, BTreeMap<u64, MachineReader>> {
-        self.machines.lock().unwrap_or_else(PoisonError::into_inner)
+        self.machines.lock()
     }
 
     /// Checks that no trial is running.

@@ -3,9 +3,10 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Mutex, MutexGuard, PoisonError},
     thread::{self, Thread},
 };
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// A queue for threads that live as long as the process. Its users bound its length.
 pub struct Queue<T>(Mutex<State<T>>);
@@ -57,7 +58,7 @@ impl<T> Queue<T> {
     }
 
     fn lock(&self) -> MutexGuard<'_, State<T>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

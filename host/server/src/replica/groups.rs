@@ -1,11 +1,9 @@
 //! The groups that have a replica on this host, by number. Peers' messages are routed with it.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError, RwLock},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use futures::FutureExt as _;
+use parking_lot::{Mutex, RwLock};
 use telegraft_node::Input;
 use telegraft_raft::{Message, MessageKind};
 
@@ -31,8 +29,8 @@ struct Inner {
 impl Groups {
     /// Registers a group that starts on this host.
     pub fn add(&self, group: u64, node: NodeHandle) {
-        self.0.nodes.write().unwrap_or_else(PoisonError::into_inner).insert(group, node.clone());
-        let early = self.0.wanted.lock().unwrap_or_else(PoisonError::into_inner).remove(&group);
+        self.0.nodes.write().insert(group, node.clone());
+        let early = self.0.wanted.lock().remove(&group);
         for message in early.into_iter().flatten() {
             // The inbox of a new node has room.
             let _ = node.peer(Input::Peer(message)).now_or_never();
@@ -41,18 +39,18 @@ impl Groups {
 
     /// Removes a group that stops on this host.
     pub fn remove(&self, group: u64) {
-        self.0.nodes.write().unwrap_or_else(PoisonError::into_inner).remove(&group);
+        self.0.nodes.write().remove(&group);
     }
 
     /// The node of one group.
     pub fn get(&self, group: u64) -> Option<NodeHandle> {
-        self.0.nodes.read().unwrap_or_else(PoisonError::into_inner).get(&group).cloned()
+        self.0.nodes.read().get(&group).cloned()
     }
 
     /// Asks that a group that does not run yet be started before the others. Its node then gets `message` if that asks
     /// for a vote.
     pub fn want(&self, group: u64, message: Option<Message>) {
-        let mut wanted = self.0.wanted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut wanted = self.0.wanted.lock();
         if wanted.len() >= WANTED_MAX && !wanted.contains_key(&group) {
             return;
         }
@@ -64,16 +62,16 @@ impl Groups {
 
     /// The groups that are to be started first.
     pub fn wanted(&self) -> Vec<u64> {
-        self.0.wanted.lock().unwrap_or_else(PoisonError::into_inner).keys().copied().collect()
+        self.0.wanted.lock().keys().copied().collect()
     }
 
     /// Forgets a group that does not start on this host.
     pub fn forget(&self, group: u64) {
-        self.0.wanted.lock().unwrap_or_else(PoisonError::into_inner).remove(&group);
+        self.0.wanted.lock().remove(&group);
     }
 
     /// The nodes of all groups.
     pub fn all(&self) -> Vec<NodeHandle> {
-        self.0.nodes.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+        self.0.nodes.read().values().cloned().collect()
     }
 }

@@ -31,10 +31,11 @@ mod turn;
 mod visible;
 
 use std::{
-    sync::{Arc, Mutex, PoisonError, atomic::Ordering::Relaxed},
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::Instant,
 };
 
+use parking_lot::Mutex;
 use telegraft_directory::{DIRECTORY_GROUP, first_leader};
 use telegraft_node::{Beginning, Node};
 use telegraft_ports::{LogReader, Machine};
@@ -206,20 +207,20 @@ impl Replica {
 
     /// Registers a task that is aborted when the group stops.
     pub fn add_task(&self, task: AbortHandle) {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).push(task);
+        self.tasks.lock().push(task);
     }
 
     /// Ends the node's turns; see [`Tasks::end_turns`].
     pub fn end_turns(&self) {
-        if let Some(running) = &*self.running.lock().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(running) = &*self.running.lock() {
             running.end_turns();
         }
     }
 
     /// Ends the group's tasks, and waits for the node's.
     pub fn stop(&self) {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner).iter().for_each(AbortHandle::abort);
-        let running = self.running.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.tasks.lock().iter().for_each(AbortHandle::abort);
+        let running = self.running.lock().take();
         if let Some(running) = running {
             running.stop();
         }

@@ -1,11 +1,9 @@
 //! A bounded queue into a node's turns. Unlike tokio's channel, it needs no buffer while its group is idle, which matters with
 //! thousands of groups. Its receiver never waits: the senders ring the node's bell.
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::VecDeque, sync::Arc};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// Why a node did not accept an input.
@@ -27,7 +25,7 @@ struct Shared<T> {
 
 impl<T> Shared<T> {
     fn items(&self) -> MutexGuard<'_, Option<VecDeque<T>>> {
-        self.items.lock().unwrap_or_else(PoisonError::into_inner)
+        self.items.lock()
     }
 
     /// Adds an item, or returns it.

@@ -6,12 +6,13 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use telegraft_ports::{Digest, Machine, MachineFault, WaitsFor};
 use telegraft_proto::internal::Resumption;
 use telegraft_raft::{ConfState, Entry, Index, NodeId, Role, Term};
@@ -234,17 +235,17 @@ impl GroupState {
 
     /// The group's voters and learners.
     pub fn members(&self) -> ConfState {
-        self.members.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.members.lock().clone()
     }
 
     /// Publishes the group's members.
     pub fn set_members(&self, members: ConfState) {
-        *self.members.lock().unwrap_or_else(PoisonError::into_inner) = members;
+        *self.members.lock() = members;
     }
 
     /// Records how far the peers' logs match, as the leader knows.
     pub fn set_match_indexes(&self, indexes: BTreeMap<NodeId, Index>) {
-        *self.match_indexes.lock().unwrap_or_else(PoisonError::into_inner) = indexes;
+        *self.match_indexes.lock() = indexes;
     }
 
     /// The newest index that the leader, if that is this host, knows to be in a peer's log.
@@ -254,7 +255,7 @@ impl GroupState {
 
     /// Like [`Self::match_index`]; `None` if the host is no member.
     pub fn progress(&self, peer: NodeId) -> Option<Index> {
-        self.match_indexes.lock().unwrap_or_else(PoisonError::into_inner).get(&peer).copied()
+        self.match_indexes.lock().get(&peer).copied()
     }
 
     /// Index of the newest applied entry that reads can see.
@@ -335,7 +336,7 @@ impl GroupState {
 
     /// What the machine waits for; `None` if it waits for nothing, or has halted for another reason.
     pub fn waits_for(&self) -> Option<WaitsFor> {
-        self.waits_for.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.waits_for.lock().clone()
     }
 
     /// Why no other host should be stopped now: the machine waits here, and is about to move to this host's engine.
@@ -347,17 +348,17 @@ impl GroupState {
     pub fn observe(&self, machine: &dyn Machine) {
         let wait = machine.waits_for();
         let halted = wait.as_ref().map(WaitsFor::to_string).or_else(|| machine.halted());
-        *self.waits_for.lock().unwrap_or_else(PoisonError::into_inner) = wait;
+        *self.waits_for.lock() = wait;
         self.set_halted(halted);
         self.set_unsettled(machine.unsettled());
-        let mut missing = self.missing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut missing = self.missing.lock();
         let known = missing.take_if(|(known, _)| Some(*known) == machine.missing());
         *missing = known.or_else(|| machine.missing().map(|digest| (digest, Instant::now())));
     }
 
     /// Which module the machine has been waiting for, and what to do; `None` if it does not wait, or not for long.
     pub fn lacks_module(&self) -> Option<String> {
-        let missing = self.missing.lock().unwrap_or_else(PoisonError::into_inner);
+        let missing = self.missing.lock();
         missing.filter(|(_, since)| since.elapsed() >= MODULE_PATIENCE).map(|(digest, _)| {
             format!(
                 "the machine waits for module {digest}, which this host fetches from another one: start all hosts, or upload the \

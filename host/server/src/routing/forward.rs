@@ -3,11 +3,12 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use prost::Message as _;
 use telegraft_proto::internal::{
     Command, ForwardReply, ForwardRequest, forward_reply::Outcome, peer_client::PeerClient,
@@ -97,7 +98,7 @@ impl Forward {
     /// The queue to a host. Creates a new one if the host's address has changed.
     fn queue_to(&self, id: NodeId) -> Option<mpsc::Sender<Job>> {
         let peer = self.host.peer(id)?;
-        let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lines = self.lines.lock();
         if let Some((known, queue)) = lines.get(&id)
             && Arc::ptr_eq(known, &peer)
         {

@@ -7,13 +7,14 @@
 
 use std::{
     sync::{
-        Arc, Mutex, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use telegraft_config::settings::{Settings, format_duration};
 use telegraft_node::ReadOutcome;
 use telegraft_ports::{Cancellation, FaultKind, MachineFault, Queries, chain};
@@ -79,7 +80,7 @@ struct Request<T> {
 
 impl<T> Request<T> {
     fn take(&self) -> Option<(String, Query<T>)> {
-        let asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let asked = self.asked.lock().take();
         if asked.is_some() {
             self.waiting.fetch_sub(1, Relaxed);
         }

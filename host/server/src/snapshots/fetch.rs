@@ -9,11 +9,12 @@
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError, atomic::Ordering::Relaxed},
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, ensure};
+use parking_lot::Mutex;
 use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_machine::{SnapshotFolder, file_digest, files_of, in_files};
 use telegraft_node::Input;
@@ -61,7 +62,7 @@ pub(super) struct Running(Arc<Mutex<BTreeMap<u64, bool>>>, u64);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.1);
+        self.0.lock().remove(&self.1);
     }
 }
 
@@ -129,7 +130,7 @@ impl Fetches {
     /// Lets the fetching of a group's snapshot begin; `None` while one is being fetched for this group, or too many are.
     pub(super) fn enter(&self, group: u64) -> Option<Running> {
         let is_new = self.groups.get(group).is_some_and(|node| node.group().positions.commit.load(Relaxed) == 0);
-        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = self.running.lock();
         let alike = running.iter().filter(|(one, was_new)| **one != DIRECTORY_GROUP && **was_new == is_new).count();
         if running.contains_key(&group) || group != DIRECTORY_GROUP && alike >= FETCHES_MAX {
             return None;

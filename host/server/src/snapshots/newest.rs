@@ -2,13 +2,11 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{
-        Mutex, PoisonError,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use telegraft_raft::{Index, NodeId, Snapshot};
 use tokio::sync::Notify;
 
@@ -33,14 +31,14 @@ pub struct Snapshots {
 impl Snapshots {
     /// Publishes a new snapshot. `applied_bytes` is the size of all entries applied before it.
     pub fn publish(&self, snapshot: Snapshot, applied_bytes: u64) {
-        *self.newest.lock().unwrap_or_else(PoisonError::into_inner) = Some(snapshot);
+        *self.newest.lock() = Some(snapshot);
         self.applied_bytes.store(applied_bytes, Relaxed);
         self.wanted.store(false, Relaxed);
     }
 
     /// The newest snapshot, if a log that begins at `first_index` can follow it. Otherwise, asks for a new one.
     pub fn before(&self, first_index: Index) -> Option<Snapshot> {
-        let newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let newest = self.newest.lock();
         let usable = newest.as_ref().filter(|snapshot| snapshot.meta.index + 1 >= first_index).cloned();
         if usable.is_none() {
             self.wanted.store(true, Relaxed);
@@ -50,13 +48,13 @@ impl Snapshots {
 
     /// The newest snapshot, if it is at this index.
     pub fn offered(&self, index: Index) -> Option<Snapshot> {
-        let newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let newest = self.newest.lock();
         newest.as_ref().filter(|snapshot| snapshot.meta.index == index).cloned()
     }
 
     /// Withdraws a snapshot whose files are missing or damaged, and asks for a new one.
     pub fn withdraw(&self, index: Index) {
-        let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut newest = self.newest.lock();
         if newest.as_ref().is_some_and(|snapshot| snapshot.meta.index == index) {
             *newest = None;
             self.wanted.store(true, Relaxed);
@@ -65,19 +63,19 @@ impl Snapshots {
 
     /// Records that a part of a snapshot is being sent to this host.
     pub fn sending(&self, index: Index, to: NodeId) {
-        self.sent.lock().unwrap_or_else(PoisonError::into_inner).insert(to, (index, Instant::now()));
+        self.sent.lock().insert(to, (index, Instant::now()));
     }
 
     /// When a part of a snapshot was last sent to a host that is fetching one.
     pub fn last_sent(&self, to: NodeId) -> Option<Instant> {
-        self.sent.lock().unwrap_or_else(PoisonError::into_inner).get(&to).map(|(_, at)| *at)
+        self.sent.lock().get(&to).map(|(_, at)| *at)
     }
 
     /// What hosts that are fetching a snapshot need: the indexes of these snapshots, and the index up to which the log is not
     /// needed, if `wanted` would be too high. Such a host needs the snapshot until it is restored, and then the entries after
     /// it. `match_index` returns the newest entry that a host has; `None` if this host does not send it entries.
     pub fn needed(&self, wanted: Index, match_index: impl Fn(NodeId) -> Option<Index>) -> (Vec<Index>, Index) {
-        let mut sent = self.sent.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sent = self.sent.lock();
         sent.retain(|to, (_, at)| at.elapsed() < USE_LASTS && match_index(*to).is_some_and(|has| has < wanted));
         let spared =
             sent.iter().map(|(to, (index, _))| match_index(*to).unwrap_or(0).max(*index)).fold(wanted, Index::min);
@@ -101,7 +99,7 @@ impl Snapshots {
 
     /// The index of the newest snapshot, or 0.
     pub fn index(&self) -> Index {
-        let newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
+        let newest = self.newest.lock();
         newest.as_ref().map_or(0, |snapshot| snapshot.meta.index)
     }
 
@@ -121,7 +119,7 @@ pub struct Replacement {
 impl Replacement {
     /// Gives the machine a snapshot. Its files must have arrived.
     pub fn give(&self, snapshot: Snapshot) {
-        *self.given.lock().unwrap_or_else(PoisonError::into_inner) = Some(snapshot);
+        *self.given.lock() = Some(snapshot);
         self.notify.notify_one();
     }
 
@@ -129,7 +127,7 @@ impl Replacement {
     pub async fn given(&self) -> Snapshot {
         loop {
             self.notify.notified().await;
-            if let Some(snapshot) = self.given.lock().unwrap_or_else(PoisonError::into_inner).take() {
+            if let Some(snapshot) = self.given.lock().take() {
                 return snapshot;
             }
         }

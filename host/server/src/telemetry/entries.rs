@@ -6,12 +6,13 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    sync::{LazyLock, Mutex, MutexGuard, PoisonError},
+    sync::LazyLock,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use opentelemetry::trace::SpanKind;
+use parking_lot::{Mutex, MutexGuard};
 use telegraft_proto::internal::TracedEntry;
 use telegraft_raft::{Entry, NodeId};
 
@@ -41,7 +42,7 @@ struct Traced {
 
 /// `None` while traces are off.
 fn traced() -> Option<MutexGuard<'static, Traced>> {
-    traces::are_on().then(|| TRACED.lock().unwrap_or_else(PoisonError::into_inner))
+    traces::are_on().then(|| TRACED.lock())
 }
 
 impl Traced {

@@ -4,11 +4,12 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        LazyLock, Mutex, MutexGuard, PoisonError,
+        LazyLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use telegraft_raft::NodeId;
 
 use super::histogram::Histogram;
@@ -122,6 +123,6 @@ impl Drop for Proposal {
 impl Meters {
     /// Durations of round trips to the other hosts.
     pub fn round_trips(&self) -> MutexGuard<'_, BTreeMap<NodeId, Histogram>> {
-        self.round_trips.lock().unwrap_or_else(PoisonError::into_inner)
+        self.round_trips.lock()
     }
 }

@@ -1,11 +1,8 @@
 //! The newest lines of the host's own log, for debug bundles. Owns which lines are kept.
 
-use std::{
-    collections::VecDeque,
-    io,
-    sync::{Mutex, PoisonError},
-};
+use std::{collections::VecDeque, io};
 
+use parking_lot::Mutex;
 use tracing::{Level, Metadata};
 
 /// Maximum number of lines.
@@ -27,14 +24,14 @@ impl RecentLines {
 
     /// All lines that are kept, the oldest first.
     pub fn text() -> String {
-        LINES.lock().unwrap_or_else(PoisonError::into_inner).iter().flat_map(|line| [line.as_str(), "\n"]).collect()
+        LINES.lock().iter().flat_map(|line| [line.as_str(), "\n"]).collect()
     }
 }
 
 impl io::Write for RecentLines {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let line = String::from_utf8_lossy(&bytes[..bytes.len().min(LINE_BYTES_MAX)]).trim_end().to_owned();
-        let mut lines = LINES.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lines = LINES.lock();
         if lines.len() == LINES_MAX {
             lines.pop_front();
         }

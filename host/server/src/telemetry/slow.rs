@@ -1,12 +1,11 @@
 //! What counts as slow, and how often it is logged: an overloaded host finds everything slow.
 
 use std::{
-    sync::{
-        Mutex, PoisonError,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::{Duration, Instant},
 };
+
+use parking_lot::Mutex;
 
 use super::histogram::micros;
 
@@ -38,7 +37,7 @@ impl Rate {
 
     /// Whether another line may be logged now.
     pub fn allows(&self) -> bool {
-        let mut second = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut second = self.0.lock();
         second.take_if(|(begun, _)| begun.elapsed() >= Duration::from_secs(1));
         let (_, lines) = second.get_or_insert_with(|| (Instant::now(), 0));
         *lines = lines.saturating_add(1);

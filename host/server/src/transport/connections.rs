@@ -5,13 +5,14 @@
 use std::{
     io,
     sync::{
-        Arc, Mutex, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use parking_lot::Mutex;
 use telegraft_config::settings::{MachineSettings, Settings};
 use telegraft_machine::IDLE_READERS_MAX;
 
@@ -215,7 +216,7 @@ impl Port {
 
     /// Whether enough time has passed for another log line about this port.
     pub fn may_log(&self) -> bool {
-        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.logged.lock();
         let due = logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL);
         if due {
             *logged = Some(Instant::now());

@@ -4,7 +4,7 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        Arc, OnceLock,
         atomic::{
             AtomicU64,
             Ordering::{Acquire, Release},
@@ -15,6 +15,7 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use arc_swap::ArcSwap;
+use parking_lot::{Mutex, MutexGuard};
 use telegraft_config::{
     settings::{Plaintext, PortTlsSettings, TlsSettings, format_roughly},
     tls::{
@@ -165,7 +166,7 @@ impl PortTls {
     }
 
     fn broken(&self) -> MutexGuard<'_, Option<String>> {
-        self.broken.lock().unwrap_or_else(PoisonError::into_inner)
+        self.broken.lock()
     }
 
     /// Reloads the files if they have changed, and have been the same in two rounds: they are not written all at once.
@@ -237,7 +238,7 @@ impl PortTls {
         let (current, now) = (self.current(), SystemTime::now());
         let due = [&current.own].into_iter().chain(&current.authorities).filter(|facts| self.expiry(facts).is_some());
         let due: Vec<Expiry> = due.map(|facts| (facts.expires, facts.expires <= now)).collect();
-        let mut warned = self.warned.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut warned = self.warned.lock();
         if warned.as_ref().is_none_or(|(before, at)| *before != due || at.elapsed() >= WARNING_INTERVAL) {
             *warned = Some((due, Instant::now()));
             drop(warned);

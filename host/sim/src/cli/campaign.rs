@@ -3,15 +3,13 @@
 
 use std::{
     io::{IsTerminal, stderr},
-    sync::{
-        Mutex, PoisonError,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
     time::Instant,
 };
 
 use anyhow::{Result, bail};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use parking_lot::Mutex;
 use telegraft_sim::{
     run::{Report, Run},
     settings::{Focus, MachineKind},
@@ -146,7 +144,7 @@ fn all(arguments: &Arguments, first: u64, machine: MachineKind) -> Result<(Tally
             }
             let report = run.report()?;
             ran.fetch_add(1, Relaxed);
-            let mut collected = collected.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut collected = collected.lock();
             collected.0.add(&report.tally);
             if report.violation.is_some() {
                 collected.1.push(report);
@@ -164,7 +162,7 @@ fn all(arguments: &Arguments, first: u64, machine: MachineKind) -> Result<(Tally
         })
     })?;
     bar.finish_and_clear();
-    let (tally, mut failed) = collected.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let (tally, mut failed) = collected.into_inner();
     failed.sort_by_key(|report| report.run.seed);
     Ok((tally, ran.into_inner(), failed))
 }

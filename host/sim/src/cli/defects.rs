@@ -2,13 +2,11 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{
-        Mutex, PoisonError,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
 use anyhow::Result;
+use parking_lot::Mutex;
 use telegraft_raft::defects;
 use telegraft_sim::{
     defects::{CLASSES, Class, FOUND_HERE},
@@ -84,7 +82,7 @@ fn hunt_all(classes: &[&Class], arguments: &Arguments) -> Result<Vec<Option<Hunt
             let number = next.fetch_add(1, Relaxed);
             let Some(class) = classes.get(number) else { return Ok(()) };
             let hunt = hunt(class, arguments, || bar.inc(1))?;
-            *hunts[number].lock().unwrap_or_else(PoisonError::into_inner) = Some(hunt);
+            *hunts[number].lock() = Some(hunt);
         }
     };
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -95,7 +93,7 @@ fn hunt_all(classes: &[&Class], arguments: &Arguments) -> Result<Vec<Option<Hunt
         })
     })?;
     bar.finish_and_clear();
-    Ok(hunts.into_iter().map(|hunt| hunt.into_inner().unwrap_or_else(PoisonError::into_inner)).collect())
+    Ok(hunts.into_iter().map(|hunt| hunt.into_inner()).collect())
 }
 
 impl Hunt {

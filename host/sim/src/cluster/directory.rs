@@ -1,9 +1,10 @@
 //! The directory as the machine of a simulated node: the real records and commands, without their file. As on a host, each commit
 //! is durable.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message as _;
 use telegraft_directory::State;
 use telegraft_ports::{Machine, MachineFault, Outcome};
@@ -36,7 +37,7 @@ impl DirectoryDisk {
     }
 
     fn lock(&self) -> MutexGuard<'_, Stored> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -9,10 +9,11 @@
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
     hash::{DefaultHasher, Hash, Hasher},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use telegraft_machine::{CLIENT_ID_BYTES_MAX, REMEMBERED};
 use telegraft_ports::{Cause, Code, Machine, MachineFault, Outcome, Rejection};
@@ -106,7 +107,7 @@ enum Undo {
 }
 
 fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
+    state.lock()
 }
 
 impl MachineDisk for PlainDisk {

@@ -13,10 +13,11 @@ use std::{
     fs::{self, File, OpenOptions},
     io::{self, Read, Seek, SeekFrom, Write},
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError, mpsc},
+    sync::mpsc,
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use telegraft_machine::{EventRange, MachineOptions, MachineReader, SnapshotFolder, SqliteMachine, files_of};
 use telegraft_ports::{Advised, Machine, MachineFault, Outcome, Queries, WaitsFor};
 use telegraft_proto::internal::Caller;
@@ -104,7 +105,7 @@ static COMPILER: Mutex<Option<Compiler>> = Mutex::new(None);
 ///
 /// Fails if the folder cannot be used, or if the Wasm engine does not start.
 pub fn keep_compiled_in(folder: &Path) -> Result<(), MachineFault> {
-    let mut shared = COMPILER.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut shared = COMPILER.lock();
     if shared.is_none() {
         let compiler = Compiler::new(CompilerOptions::new(folder)).map_err(no_compiler)?;
         *shared = Some(compiler);
@@ -119,7 +120,7 @@ pub fn keep_compiled_in(folder: &Path) -> Result<(), MachineFault> {
 ///
 /// Fails if there is no space for temporary files, or if the Wasm engine does not start.
 pub fn shared_compiler() -> Result<Compiler, MachineFault> {
-    let mut shared = COMPILER.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut shared = COMPILER.lock();
     if let Some(compiler) = &*shared {
         return Ok(compiler.clone());
     }

@@ -9,9 +9,10 @@ use std::{
     num::NonZeroU32,
     os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
     ptr, slice,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
 };
 
+use parking_lot::Mutex;
 use rusqlite::ffi::{self, sqlite3_file, sqlite3_filename, sqlite3_int64, sqlite3_io_methods};
 
 use super::layer::{Damaged, PAGE_BYTES, SYSTEM};
@@ -33,10 +34,6 @@ static OPEN: Mutex<BTreeMap<(u64, u64), Arc<Sums>>> = Mutex::new(BTreeMap::new()
 /// The system's methods for these files, and ours.
 static METHODS: OnceLock<(&sqlite3_io_methods, sqlite3_io_methods)> = OnceLock::new();
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn sum(page: &[u8]) -> NonZeroU32 {
     NonZeroU32::new(crc32c::crc32c(page)).unwrap_or(NonZeroU32::MAX)
 }
@@ -50,7 +47,7 @@ fn page_in(bytes: &[u8], offset: i64) -> Option<(usize, &[u8])> {
 
 impl Sums {
     fn record(&self, frame: usize, page: &[u8]) {
-        let (sum, mut all) = (sum(page), lock(&self.of_frames));
+        let (sum, mut all) = (sum(page), self.of_frames.lock());
         if all.len() <= frame {
             all.resize(frame + 1, None);
         }
@@ -58,7 +55,7 @@ impl Sums {
     }
 
     fn contradict(&self, frame: usize, page: &[u8]) -> bool {
-        let known = lock(&self.of_frames).get(frame).copied().flatten();
+        let known = self.of_frames.lock().get(frame).copied().flatten();
         known.is_some_and(|known| known != sum(page))
     }
 }
@@ -90,7 +87,7 @@ pub(super) unsafe fn watch(name: sqlite3_filename, file: *mut sqlite3_file) -> c
         }
         let id = (found.dev(), found.ino());
         let new = || Arc::new(Sums { id, of_frames: Mutex::default() });
-        place(file).write(Arc::clone(lock(&OPEN).entry(id).or_insert_with(new)));
+        place(file).write(Arc::clone(OPEN.lock().entry(id).or_insert_with(new)));
         (*file).pMethods = ours;
     }
     ffi::SQLITE_OK
@@ -99,7 +96,7 @@ pub(super) unsafe fn watch(name: sqlite3_filename, file: *mut sqlite3_file) -> c
 unsafe extern "C" fn close(file: *mut sqlite3_file) -> c_int {
     // SAFETY: `watch` has written the value, and SQLite closes a file once.
     let sums = unsafe { place(file).read() };
-    let mut open = lock(&OPEN);
+    let mut open = OPEN.lock();
     if Arc::strong_count(&sums) == 2 {
         open.remove(&sums.id);
     }

@@ -3,11 +3,9 @@
 //! ([`super::offsets`]); the charges of functions whose work VM steps do not reflect; and bytes written to temporary files. All counts are the
 //! same on every replica, so a statement that exceeds the limit ends at the same point on all of them.
 
-use std::sync::{
-    Mutex, PoisonError,
-    atomic::{AtomicBool, AtomicI32, AtomicI64, AtomicU64, Ordering::Relaxed},
-};
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicI64, AtomicU64, Ordering::Relaxed};
 
+use parking_lot::Mutex;
 use rusqlite::Error as SqlError;
 use telegraft_ports::Cancellation;
 
@@ -53,13 +51,13 @@ impl Meter {
     /// connection.
     pub(crate) fn end_when(&self, cancellation: &Cancellation) {
         if let Some(place) = &self.cancellation {
-            *place.lock().unwrap_or_else(PoisonError::into_inner) = cancellation.clone();
+            *place.lock() = cancellation.clone();
         }
     }
 
     pub(crate) fn is_canceled(&self) -> bool {
         let place = self.cancellation.as_ref();
-        place.is_some_and(|place| place.lock().unwrap_or_else(PoisonError::into_inner).is_canceled())
+        place.is_some_and(|place| place.lock().is_canceled())
     }
 
     /// Begins counting for a statement with this reach. The statement ends at the first tick or charge that exceeds

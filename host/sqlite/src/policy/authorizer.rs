@@ -4,11 +4,12 @@
 use std::{
     collections::BTreeSet,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::Relaxed},
     },
 };
 
+use parking_lot::Mutex;
 use rusqlite::{
     Connection,
     hooks::{AuthAction, AuthContext, Authorization, PreUpdateCase},
@@ -110,7 +111,7 @@ impl Policy {
         self.alters.store(false, Relaxed);
         self.indexes.store(false, Relaxed);
         if self.ddl.swap(false, Relaxed) {
-            self.resized.lock().unwrap_or_else(PoisonError::into_inner).clear();
+            self.resized.lock().clear();
             self.create(None);
         }
         self.call.take_denied();
@@ -147,21 +148,21 @@ impl Policy {
 
     /// Whether the last compiled statement is CREATE INDEX.
     pub(crate) fn makes_index(&self) -> bool {
-        self.indexes.load(Relaxed) && self.resized.lock().unwrap_or_else(PoisonError::into_inner).is_empty()
+        self.indexes.load(Relaxed) && self.resized.lock().is_empty()
     }
 
     /// The tables that the last compiled statement creates, drops or alters, each with whether it is dropped.
     pub(crate) fn resized(&self) -> Vec<(String, bool)> {
-        self.resized.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.resized.lock().clone()
     }
 
     /// The view or trigger that the last compiled statement creates.
     pub(crate) fn created(&self) -> Option<Created> {
-        self.created.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.created.lock().clone()
     }
 
     fn create(&self, created: Option<Created>) {
-        *self.created.lock().unwrap_or_else(PoisonError::into_inner) = created;
+        *self.created.lock() = created;
     }
 
     /// Begins counting steps for a statement with this reach and offset, which may use at most `steps`.
@@ -316,7 +317,7 @@ impl Policy {
     /// Authorizes and records that the statement creates, alters or drops a table.
     fn authorize_table(&self, name: &str, dropped: bool) -> Authorization {
         {
-            let mut resized = self.resized.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut resized = self.resized.lock();
             if !resized.iter().any(|(table, _)| table == name) {
                 resized.push((name.to_owned(), dropped));
             }
@@ -348,7 +349,7 @@ impl Policy {
         if lower.strip_prefix("pragma_").is_some_and(|pragma| self.checks_rows(pragma)) {
             return Authorization::Allow;
         }
-        let modules = self.modules.lock().unwrap_or_else(PoisonError::into_inner);
+        let modules = self.modules.lock();
         if lower.starts_with("pragma_") || modules.contains(&lower) {
             return self.deny(functions::refusal_of_table(&lower));
         }
@@ -390,7 +391,7 @@ pub(crate) fn install_for_queries(conn: &mut Connection) -> rusqlite::Result<Arc
 fn hook(conn: &mut Connection, policy: Policy) -> rusqlite::Result<Arc<Policy>> {
     let policy = Arc::new(policy);
     {
-        let mut modules = policy.modules.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut modules = policy.modules.lock();
         let mut statement = conn.prepare("SELECT lower(name) FROM pragma_module_list")?;
         let names = statement.query_map([], |row| row.get::<_, String>(0))?;
         for name in names {

@@ -3,10 +3,11 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::{Condvar, Mutex};
 use telegraft_ports::Digest;
 
 /// Maximum number of modules that are kept in memory.
@@ -31,7 +32,7 @@ impl<T> Default for Modules<T> {
 impl<T: Clone> Modules<T> {
     /// The slot of a module. Creates it if there is none.
     pub(crate) fn slot(&self, digest: &Digest) -> Arc<Slot<T>> {
-        let mut slots = locked(&self.slots);
+        let mut slots = self.slots.lock();
         let slot = match slots.iter().position(|(d, _)| d == digest).and_then(|i| slots.remove(i)) {
             Some((_, slot)) => slot,
             None => Arc::new(Slot { state: Mutex::new(State::Claimed(0)), changed: Condvar::new() }),
@@ -47,23 +48,23 @@ impl<T: Clone> Modules<T> {
 
     /// Drops a module, unless a thread is compiling it.
     pub(crate) fn forget(&self, digest: &Digest) {
-        locked(&self.slots).retain(|(other, slot)| other != digest || slot.is_claimed());
+        self.slots.lock().retain(|(other, slot)| other != digest || slot.is_claimed());
     }
 
     /// The number of modules that are being compiled.
     pub(crate) fn compiling(&self) -> usize {
-        locked(&self.slots).iter().filter(|(_, slot)| slot.is_claimed()).count()
+        self.slots.lock().iter().filter(|(_, slot)| slot.is_claimed()).count()
     }
 
     /// Whether there is a result for this module.
     pub(crate) fn is_done(&self, digest: &Digest) -> bool {
-        let slots = locked(&self.slots);
-        slots.iter().any(|(d, slot)| d == digest && matches!(*locked(&slot.state), State::Done(_)))
+        let slots = self.slots.lock();
+        slots.iter().any(|(d, slot)| d == digest && matches!(*slot.state.lock(), State::Done(_)))
     }
 
     /// Whether any thread is compiling this module.
     pub(crate) fn is_compiling(&self, digest: &Digest) -> bool {
-        let slots = locked(&self.slots);
+        let slots = self.slots.lock();
         slots.iter().any(|(d, slot)| d == digest && slot.is_claimed())
     }
 }
@@ -89,7 +90,7 @@ pub(crate) enum Turn<T: Clone> {
 impl<T: Clone> Slot<T> {
     /// Takes the task of compiling the module; `None` if it is compiled or another thread is compiling it.
     pub(crate) fn claim_if_free(self: &Arc<Self>) -> Option<Claim<T>> {
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         matches!(*state, State::Claimed(0)).then(|| {
             *state = State::Claimed(1);
             Claim(Arc::clone(self))
@@ -97,20 +98,20 @@ impl<T: Clone> Slot<T> {
     }
 
     fn is_claimed(&self) -> bool {
-        matches!(*locked(&self.state), State::Claimed(1..))
+        matches!(*self.state.lock(), State::Claimed(1..))
     }
 
     /// The result for the module if it is compiled. Otherwise waits up to `patience` for a thread that is compiling it,
     /// and then gives the task to the caller.
     pub(crate) fn claim(self: &Arc<Self>, patience: Duration) -> Turn<T> {
         let since = Instant::now();
-        let mut state = locked(&self.state);
+        let mut state = self.state.lock();
         loop {
             match &mut *state {
                 State::Done(outcome) => return Turn::Done(outcome.clone()),
                 State::Claimed(1..) if since.elapsed() < patience => {
                     let left = patience.saturating_sub(since.elapsed());
-                    state = self.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+                    self.changed.wait_for(&mut state, left);
                 }
                 State::Claimed(threads) => {
                     *threads += 1;
@@ -127,7 +128,7 @@ pub(crate) struct Claim<T: Clone>(Arc<Slot<T>>);
 impl<T: Clone> Claim<T> {
     /// Stores the module's result. If another thread has already stored one, returns that instead.
     pub(crate) fn fill(self, outcome: T) -> T {
-        let mut state = locked(&self.0.state);
+        let mut state = self.0.state.lock();
         if let State::Done(first) = &*state {
             return first.clone();
         }
@@ -139,7 +140,7 @@ impl<T: Clone> Claim<T> {
 impl<T: Clone> Claim<T> {
     /// The result that another thread has stored meanwhile.
     pub(crate) fn made_by_another(&self) -> Option<T> {
-        match &*locked(&self.0.state) {
+        match &*self.0.state.lock() {
             State::Done(outcome) => Some(outcome.clone()),
             State::Claimed(_) => None,
         }
@@ -148,17 +149,13 @@ impl<T: Clone> Claim<T> {
 
 impl<T: Clone> Drop for Claim<T> {
     fn drop(&mut self) {
-        let mut state = locked(&self.0.state);
+        let mut state = self.0.state.lock();
         if let State::Claimed(threads) = &mut *state {
             *threads = threads.saturating_sub(1);
         }
         drop(state);
         self.0.changed.notify_all();
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -231,6 +228,6 @@ mod tests {
         }
         assert!(modules.is_compiling(&Digest([0; 32])));
         drop(first);
-        assert_eq!(locked(&modules.slots).len(), KEPT_MAX);
+        assert_eq!(modules.slots.lock().len(), KEPT_MAX);
     }
 }

@@ -11,10 +11,10 @@ mod process;
 use std::{
     fmt,
     path::PathBuf,
-    sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use telegraft_ports::{Advised, Cancellation, Digest, MachineFault, Opaque, chain};
 use wasmtime::{
     Engine,
@@ -130,7 +130,7 @@ impl Compiler {
         }
         check_preamble(bytes)?;
         // One at a time, because inspections share the few instance slots that neither apply nor reads take.
-        let _one = self.inner.inspecting.lock().unwrap_or_else(PoisonError::into_inner);
+        let _one = self.inner.inspecting.lock();
         let digest = Digest::of(bytes);
         self.inspect_sized(digest, bytes).inspect_err(|bad| {
             // The compiled module is not needed again, and many of them would fill the disk.

@@ -8,7 +8,7 @@ use std::{
     convert::Infallible,
     future::poll_fn,
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::Poll,
     time::{Duration, Instant},
 };
@@ -19,6 +19,7 @@ use futures::{
     FutureExt as _, Stream, StreamExt as _,
     stream::{self, BoxStream, FuturesUnordered},
 };
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message as _;
 use telegraft_directory::Permission;
 use telegraft_proto::v1::{
@@ -112,7 +113,7 @@ impl Outbox {
     }
 
     fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Counts a reply that is to be sent. Returns it, or a refusal in its place if the connection has no room for it.

@@ -6,7 +6,7 @@
 
 use std::{
     convert::Infallible,
-    sync::{Arc, Mutex, PoisonError, atomic::Ordering::Relaxed},
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
@@ -16,6 +16,7 @@ use futures::{StreamExt as _, stream};
 use http::HeaderMap;
 use http_body::Frame;
 use http_body_util::StreamBody;
+use parking_lot::Mutex;
 use prost::{Message as _, encoding};
 use telegraft_machine::{Position, Subscription};
 use telegraft_proto::{
@@ -135,7 +136,7 @@ pub struct Streamed(Arc<Mutex<Option<Body>>>);
 impl Streamed {
     /// Takes the body out of a response's extensions.
     pub fn take(extensions: &mut http::Extensions) -> Option<Body> {
-        extensions.remove::<Self>()?.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+        extensions.remove::<Self>()?.0.lock().take()
     }
 }
 

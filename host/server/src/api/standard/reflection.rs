@@ -8,11 +8,12 @@ use std::{
     error::Error,
     future::Future,
     pin::Pin,
-    sync::{Arc, Mutex},
+    sync::Arc,
     task::{Context, Poll},
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use prost::Message as _;
 use prost_reflect::prost_types::FileDescriptorSet;
 use telegraft_directory::Permission;
@@ -58,7 +59,7 @@ impl<const ALPHA: bool> Reflection<ALPHA> {
             }
         };
         let digests: Vec<Bytes> = modules.iter().map(|module| module.digest.clone()).collect();
-        let mut built = self.built.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut built = self.built.lock();
         if let Some(routes) = built.get(&digests) {
             return Ok(routes.clone());
         }

@@ -4,12 +4,10 @@
 //! only when a service reads the request, so after the call was admitted. A module on other hosts is described by a call
 //! with the caller's own headers.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::HashMap, sync::Arc};
 
 use http::{HeaderValue, request::Parts};
+use parking_lot::Mutex;
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 use telegraft_proto::v1::{DescribeModule, ModuleDescription};
 use telegraft_wasm::decode_descriptors;
@@ -157,12 +155,12 @@ impl Methods {
         digest: String,
         decode: impl FnOnce() -> Result<DescriptorPool, Refusal> + Send + 'static,
     ) -> Result<DescriptorPool, Refusal> {
-        let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner).get(&digest).cloned();
+        let kept = self.kept.lock().get(&digest).cloned();
         if let Some(pool) = kept {
             return Ok(pool);
         }
         let pool = aside::run(usize::MAX, || decode().and_then(|pool| check_maps(&pool).map(|()| pool))).await?;
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.kept.lock();
         if kept.len() >= KEPT_MAX {
             kept.clear();
         }

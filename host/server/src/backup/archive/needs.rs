@@ -2,12 +2,10 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use telegraft_raft::Index;
 
 /// Maximum number of compactions that wait. Each keeps the entries between two snapshots, so this bounds the log.
@@ -28,7 +26,7 @@ pub struct Archive {
 
 impl Archive {
     fn waiting(&self) -> MutexGuard<'_, BTreeSet<Index>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock()
     }
 
     /// Asks for a backup now, unless there is one at this index or later.

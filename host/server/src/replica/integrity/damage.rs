@@ -3,10 +3,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use telegraft_ports::{MachineFault, chain};
 use telegraft_raft::Index;
 use tokio::sync::Notify;
@@ -33,7 +33,7 @@ struct State {
 
 impl Damage {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Has damaged data rebuilt, unless that did not help before. Returns why the machine halts.

@@ -7,12 +7,13 @@
 use std::{
     mem::discriminant,
     sync::{
-        Mutex, MutexGuard, OnceLock, PoisonError,
+        OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use telegraft_node::Contradiction;
 use telegraft_raft::{Index, StepError};
 use tokio::sync::watch;
@@ -88,7 +89,7 @@ impl Doubts {
     }
 
     fn newest(&self) -> MutexGuard<'_, Option<(Contradiction, Instant)>> {
-        self.newest.lock().unwrap_or_else(PoisonError::into_inner)
+        self.newest.lock()
     }
 }
 

@@ -2,10 +2,11 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, Mutex, PoisonError, atomic::Ordering::Relaxed},
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
+use parking_lot::Mutex;
 use telegraft_proto::v1::{Durations, HostSample};
 
 use super::process;
@@ -69,7 +70,7 @@ pub async fn take(host: Arc<HostState>) {
             disk_free_bytes: host.space.free_bytes(),
         };
         before = now;
-        let mut samples = SAMPLES.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut samples = SAMPLES.lock();
         if samples.len() == SAMPLES_MAX {
             samples.pop_front();
         }
@@ -79,7 +80,7 @@ pub async fn take(host: Arc<HostState>) {
 
 /// The samples after a time, the oldest first.
 pub fn after(time_us: u64) -> Vec<HostSample> {
-    let samples = SAMPLES.lock().unwrap_or_else(PoisonError::into_inner);
+    let samples = SAMPLES.lock();
     samples.iter().filter(|sample| sample.time_us > time_us).copied().collect()
 }
 

@@ -1,10 +1,7 @@
 //! The list of other hosts that this host has connections to. It follows the directory, and the addresses that hosts
 //! report when they open a stream.
 
-use std::{
-    sync::{Arc, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use telegraft_config::settings::HostAddress;
 use telegraft_directory::{DIRECTORY_GROUP, State};
@@ -146,7 +143,7 @@ impl Roster {
         if address.id == self.host.id() || address.peer.is_empty() || self.lost.contains(&address.id) {
             return;
         }
-        let mut list = self.host.peers.write().unwrap_or_else(PoisonError::into_inner);
+        let mut list = self.host.peers.write();
         if !list.contains_key(&address.id) && list.len() >= PEERS_MAX {
             tracing::warn!(peer = address.id, "a host is ignored: too many hosts claim to belong to this cluster");
             return;
@@ -174,7 +171,7 @@ impl Roster {
     }
 
     fn forget(&self, id: u64, as_of: Index) {
-        let mut list = self.host.peers.write().unwrap_or_else(PoisonError::into_inner);
+        let mut list = self.host.peers.write();
         if list.get(&id).is_some_and(|(known, _)| known.as_of <= as_of) {
             tracing::info!(peer = id, "a host was removed from the cluster");
             // Dropping the entry closes the queue, which ends the task that sends from it.
