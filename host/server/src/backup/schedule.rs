@@ -195,7 +195,7 @@ impl Machines {
 
     /// Writes a backup of a machine of this host. Waits while a trial or another copy is running.
     async fn write(&self, machine: Arc<Machine>, name: &str, to: Arc<Draft>) -> anyhow::Result<()> {
-        if let Some(why) = machine.group.halted().map(|why| why.to_string()).or_else(|| machine.group.unsettled()) {
+        if let Some(why) = machine.group.status.now().unsound() {
             bail!("{why}");
         }
         let (folder, slot) = self.trial_room.enter_soon().await?;

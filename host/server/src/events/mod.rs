@@ -74,7 +74,7 @@ impl Events {
         reads.check_member()?;
         tokio::select! {
             biased;
-            why = group.until_halted() => Err(Refusal::halted(&why)),
+            why = group.status.until_halted() => Err(Refusal::halted(&why)),
             confirmed = until_linearizable(host, group, &self.node, deadline) => {
                 confirmed.map(|()| Position::end_of(group.applied_index()))
             }
@@ -157,7 +157,7 @@ impl Events {
     ) -> Result<Subscriber, Refusal> {
         let Stored { host, group, reads, .. } = &*self.stored;
         reads.check_member()?;
-        if let Some(why) = group.halted() {
+        if let Some(why) = group.status.halted() {
             return Err(Refusal::halted(&why));
         }
         let seat = host.subscribers.seat(&host.ports.bounds)?;

@@ -23,7 +23,7 @@ const STUCK_TICKS_MAX: u32 = 5;
 /// Runs until the hub is closed.
 pub async fn run(hub: Arc<Hub>) {
     tokio::select! {
-        why = hub.stored.group.until_halted() => hub.close(Refusal::halted(&why)),
+        why = hub.stored.group.status.until_halted() => hub.close(Refusal::halted(&why)),
         ended = tick(&hub) => if let Err(why) = ended {
             hub.close(why);
         }

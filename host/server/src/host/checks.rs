@@ -30,7 +30,7 @@ impl GroupState {
     /// does.
     pub fn is_served_elsewhere(&self, host: &HostState) -> bool {
         let leader = self.leader();
-        self.waits_for().is_some_and(|wait| wait.is_engine()) && leader != 0 && leader != host.id()
+        self.status.now().waits_for_engine() && leader != 0 && leader != host.id()
     }
 
     /// Why a new replica has no data yet; `None` unless it waits for a snapshot. Its commit index does not show that.
@@ -89,11 +89,11 @@ impl GroupState {
         let no_leader = || (leader == 0).then(|| host.refused().unwrap_or_else(|| "no leader is known".into()));
         let lags = (lag > READY_LAG_MAX).then(|| format!("{lag} committed entries are not applied yet"));
         vec![
-            ("running", self.halted().map(|why| format!("the machine has halted: {why}"))),
+            ("running", self.status.halted().map(|why| format!("the machine has halted: {why}"))),
             ("log", self.doubts.current().filter(cannot_follow).as_ref().map(doubts::describe)),
             ("leader", host.shut_out().or_else(no_leader)),
-            ("replicas", self.unsettled()),
-            ("module", self.lacks_module()),
+            ("replicas", self.status.unsettled()),
+            ("module", self.status.lacks_module()),
             ("lag", self.awaits_first_state().or(lags)),
         ]
     }

@@ -1,5 +1,5 @@
 //! The current problems of this host, and what to do about them, for `telegraft status`. The reason for a halted
-//! machine is reported separately ([`GroupState::halted`]).
+//! machine is reported separately ([`ReplicaStatus`]).
 
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use crate::{
     replica::{
         integrity::{damaged_log, doubts},
         state::GroupState,
+        status::ReplicaStatus,
     },
     transport::peers::certificate_names,
 };
@@ -44,12 +45,19 @@ pub fn troubles(host: &HostState, group: &GroupState, machine: &MachineReader) -
             format!("the {} port has {} connections and refuses more: {}", port.name, port.max, port.advice())
         });
     // A halted machine does not learn whether the difference was settled.
-    let unsettled = group.unsettled().filter(|_| group.halted().is_none());
+    let unsettled = match group.status.now() {
+        ReplicaStatus::Unsettled(why) => Some(why.to_string()),
+        _ => None,
+    };
     let space = host.space.describe(&host.settings.disk).filter(|_| host.space.is_full());
     let clock = condition::clock_off(host, host.clock.now_us());
     let moves = group.moves_here(host);
-    let of_group =
-        doubt.into_iter().chain(moves).chain(unsettled).chain(group.lacks_module()).chain(clock::trouble(machine));
+    let of_group = doubt
+        .into_iter()
+        .chain(moves)
+        .chain(unsettled)
+        .chain(group.status.lacks_module())
+        .chain(clock::trouble(machine));
     let refused = host.refused().or_else(|| certificate_names::trouble(host));
     refused
         .into_iter()

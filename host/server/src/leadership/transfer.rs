@@ -203,14 +203,14 @@ impl Transfers {
         let mut unfit = self.host.unfit.subscribe();
         loop {
             tokio::select! {
-                _ = self.group.until_halted() => {}
+                _ = self.group.status.until_halted() => {}
                 _ = unfit.wait_for(|unfit| *unfit) => {}
             }
             if leadership.wait_for(|now| now.role == Role::Leader).await.is_err() {
                 return;
             }
             // Both may have changed meanwhile.
-            let is_halted = self.group.halted().is_some();
+            let is_halted = self.group.status.halted().is_some();
             let is_unfit = is_halted || *self.host.unfit.borrow();
             if is_unfit {
                 Box::pin(self.pass_on(is_halted)).await;
@@ -225,7 +225,7 @@ impl Transfers {
     /// only wait for an entry with their engine, which this host cannot propose if it lacks more than that. Returns whether one
     /// of them leads now.
     async fn pass_on(&self, is_halted: bool) -> bool {
-        let may_set_engine = self.group.waits_for() == Some(WaitsFor::Entry);
+        let may_set_engine = self.group.status.waits_for() == Some(WaitsFor::Entry);
         let peers = self.host.peers();
         let is_fit = |id: &NodeId| peers.get(id).is_some_and(|(peer, _)| condition::is_fit(&self.host, peer));
         let others = peers.iter().filter(|(id, _)| is_halted || is_fit(id));

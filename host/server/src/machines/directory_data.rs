@@ -109,10 +109,10 @@ impl Machines {
     /// Why this host has no directory yet; `None` unless it is being rebuilt.
     pub fn rebuilds_directory(&self) -> Option<String> {
         let group = self.directory_group.get().filter(|_| self.withheld.until() == Some(Until::Confirmed))?;
-        let why = if group.has_forked() {
+        let why = if group.status.has_forked() {
             "this host cannot rebuild its copy of the cluster's directory, because that replica is quarantined. Keep its data \
              folder, and replace the host; docs/operating/repair/lost-host.md has the steps"
-        } else if group.waits_for() == Some(WaitsFor::Data) {
+        } else if group.status.waits_for() == Some(WaitsFor::Data) {
             "this host rebuilds its copy of the cluster's directory, for which it needs a host with an intact one, and a \
              majority of the hosts: start those that are down. If no host has an intact directory, keep all data folders, and \
              start a new cluster in other folders from your backups, with `telegraft cluster init --from FILE`"
@@ -143,8 +143,8 @@ pub async fn catch_up(machines: Arc<Machines>, directory: Arc<Replica>) {
     let (host, group) = (&machines.shared.host, &directory.group);
     loop {
         let is_done = match until {
-            Until::Applied(index) => group.applied_index() >= index || group.halted().is_some(),
-            Until::Confirmed if group.waits_for() == Some(WaitsFor::Data) => {
+            Until::Applied(index) => group.applied_index() >= index || group.status.halted().is_some(),
+            Until::Confirmed if group.status.waits_for() == Some(WaitsFor::Data) => {
                 seek_state(host, group).await;
                 false
             }

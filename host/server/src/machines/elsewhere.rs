@@ -188,7 +188,7 @@ impl Machines {
     /// Fails if the replica's promises cannot be written, or its data cannot be removed.
     pub(super) async fn leave(self: Arc<Self>, group: u64) -> anyhow::Result<bool> {
         // The log of a replica that has forked may have writes that the others lack.
-        let has_forked = self.replica(group).is_some_and(|replica| replica.group.has_forked());
+        let has_forked = self.replica(group).is_some_and(|replica| replica.group.status.has_forked());
         if has_forked || self.is_needed(group).await {
             return Ok(false);
         }

@@ -47,7 +47,8 @@ pub async fn follow_versions(machines: Arc<Machines>, fetches: Fetches) {
             |(peer, _): &(Arc<PeerState>, _)| peer.engine().is_some_and(|engine| *engine != *engine_name());
         let differ = machines.shared.host.peers().values().any(has_another);
         // There may be thousands, and almost always there is nothing to do.
-        let concerned = machines.all().into_iter().filter(|machine| differ || machine.group.waits_for().is_some());
+        let concerned =
+            machines.all().into_iter().filter(|machine| differ || machine.group.status.waits_for().is_some());
         futures::stream::iter(concerned)
             .for_each_concurrent(JOBS_MAX, |machine| {
                 let (fetches, machines) = (fetches.clone(), machines.clone());
@@ -69,8 +70,8 @@ fn decide<T>(Machine { group, reader, .. }: &Machine, by: impl FnOnce(&Standing<
     let active = reader.active();
     by(&Standing {
         active: active.as_ref().map(|active| (&*active.record.engine, active.record.activated_index)),
-        waits_for: group.waits_for(),
-        is_halted: group.halted().is_some(),
+        waits_for: group.status.waits_for(),
+        is_halted: group.status.halted().is_some(),
         applied: group.applied_index(),
         first: group.positions.first.load(Relaxed),
         commit: group.positions.commit.load(Relaxed),
@@ -82,7 +83,7 @@ fn decide<T>(Machine { group, reader, .. }: &Machine, by: impl FnOnce(&Standing<
 async fn set_engine(machine: &Machine) {
     let (host, group) = (&machine.host, &machine.group);
     // While replicas differ, it is unknown whose state is right.
-    if !group.leads() || group.unsettled().is_some() {
+    if !group.leads() || group.status.unsettled().is_some() {
         return;
     }
     let Some(active) = machine.reader.active() else { return };
@@ -101,7 +102,7 @@ async fn set_engine(machine: &Machine) {
 /// Has one replica apply the rest of a log that the first release wrote, if this host leads and no replica can continue. No host
 /// of that release can do it, so there is nothing for an operator to decide.
 async fn leave_first_engine(machines: &Arc<Machines>, Machine { host, group, reader, writes, .. }: &Machine) {
-    let needs_it = match group.waits_for() {
+    let needs_it = match group.status.waits_for() {
         Some(WaitsFor::Named(engine)) => is_first_engine(&engine),
         Some(WaitsFor::State) => reader.active().is_some_and(|active| is_first_engine(&active.record.engine)),
         _ => false,

@@ -22,14 +22,14 @@ fn refusal() -> Refusal {
 }
 
 impl Machines {
-    /// The directory's group, if its replica is quarantined. This takes no lock.
+    /// The directory's group, if its replica is quarantined.
     fn quarantined_directory(&self) -> Option<&Arc<GroupState>> {
-        self.directory_group.get().filter(|group| group.has_forked())
+        self.directory_group.get().filter(|group| group.status.has_forked())
     }
 
     /// Why this host serves no clients, and what to do; `None` unless its directory is quarantined.
     pub fn directory_quarantine(&self) -> Option<String> {
-        let why = self.quarantined_directory()?.halted().unwrap_or_default();
+        let why = self.quarantined_directory()?.status.halted().unwrap_or_default();
         Some(format!(
             "the cluster's directory is quarantined here, so this host serves no clients. {ADVICE}. The cause: {why}"
         ))
@@ -49,8 +49,7 @@ impl Machines {
         let group = self.directory_group.get().cloned();
         async move {
             let Some(group) = group else { return std::future::pending().await };
-            // This cannot fail: the group owns the sender.
-            let _ = group.halted.subscribe().wait_for(|_| group.has_forked()).await;
+            group.status.until_forked().await;
             refusal()
         }
     }

@@ -43,7 +43,7 @@ impl Machines {
     pub(super) fn is_to_resume(&self, record: &MachineRecord) -> bool {
         let (Some(replica), Some(newest)) = (self.replica(record.group), &record.resumption) else { return false };
         let (group, own) = (&replica.group, &replica.group.resumption);
-        let may_halt = group.halted().is_some() || self.shared.crashes.repeated(group.id, own.count).is_some();
+        let may_halt = group.status.halted().is_some() || self.shared.crashes.repeated(group.id, own.count).is_some();
         own.count < newest.count && (may_halt || own.skipped != newest.skipped || own.stand_in != newest.stand_in)
     }
 

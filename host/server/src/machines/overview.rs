@@ -44,11 +44,6 @@ pub struct Overview {
 }
 
 impl Machine {
-    /// Whether the machine is halted, and does not just wait for an upgrade of the other hosts.
-    pub fn has_halted(&self) -> bool {
-        self.group.halted().is_some() && !self.group.waits_for().is_some_and(|wait| wait.is_engine())
-    }
-
     /// The logical size of the machine's data and its limit, in bytes. The limit is 0 while no module is active.
     pub fn database_usage(&self) -> (u64, u64) {
         (self.reader.data_bytes(), self.reader.active().map_or(0, |active| active.limits.database_bytes))
@@ -72,7 +67,7 @@ impl Machines {
             all.leading += u64::from(group.leads());
             all.quiescent += u64::from(group.is_quiescent());
             all.without_leader += u64::from(group.leader() == 0 || group.is_cut_off(&machine.host));
-            all.halted += u64::from(machine.has_halted());
+            all.halted += u64::from(group.status.now().needs_repair());
             all.not_ready += u64::from(not_ready);
             all.apply_lag_max = all.apply_lag_max.max(lag);
             all.database_usage_max = all.database_usage_max.max(usage);

@@ -16,7 +16,10 @@ use telegraft_raft::{Index, Storage};
 use tokio::task::spawn_blocking;
 
 use super::{Logs, Machines};
-use crate::refusal::{Cause, Refusal};
+use crate::{
+    refusal::{Cause, Refusal},
+    replica::status::ReplicaStatus,
+};
 
 /// Interval at which a request looks whether the data has been rebuilt.
 const INTERVAL: Duration = Duration::from_millis(10);
@@ -52,9 +55,7 @@ impl Machines {
         let Some(trusted) = self.shared.host.damage.begin(group) else { return true };
         if let Some(replica) = self.replica(group) {
             // Reads that have begun must not be answered from older data.
-            if !replica.group.has_unusable_data() {
-                replica.group.halt_for_data("the machine's data is being rebuilt on request".to_owned());
-            }
+            replica.group.status.halt_for_data(|| "the machine's data is being rebuilt on request".to_owned());
             replica.transfers.before_stop().await;
         }
         // No snapshot may be taken or removed meanwhile, and the log not compacted.
@@ -115,8 +116,7 @@ pub async fn rebuild_now(machines: &Arc<Machines>, name: &str, deadline: Instant
     let trusted = spawn_blocking(move || check(&checking, &of)).await;
     let trusted = trusted.map_err(|e| Refusal::defect("the check of the snapshots panicked").caused_by(e))??;
     if let Some(machine) = machines.of_group(group)
-        && machine.has_halted()
-        && !machine.group.has_unusable_data()
+        && matches!(machine.group.status.now(), ReplicaStatus::Halted(_))
         && record.voters.len() > 1
         && !machine.transfers.runs_elsewhere().await
     {
@@ -128,7 +128,7 @@ pub async fn rebuild_now(machines: &Arc<Machines>, name: &str, deadline: Instant
     loop {
         let rebuilt = machines.of_group(group).filter(|machine| {
             let is_new = before.as_ref().is_none_or(|before| !Arc::ptr_eq(before, &machine.group));
-            is_new && !host.damage.concerns(group) && machine.group.waits_for() != Some(WaitsFor::Data)
+            is_new && !host.damage.concerns(group) && machine.group.status.waits_for() != Some(WaitsFor::Data)
         });
         if let Some(machine) = rebuilt {
             return Ok(machine.group.applied_index());
@@ -160,10 +160,9 @@ fn check(machines: &Machines, record: &MachineRecord) -> Result<Index, Refusal> 
         return refuse("this host has the only replica, and no usable snapshot: its data cannot be rebuilt".to_owned());
     }
     let Some(machine) = machines.of_group(record.group) else { return Ok(Index::MAX) };
-    let group = &machine.group;
-    match group.waits_for() {
-        Some(wait) => refuse(format!("new data would not help: {wait}")),
-        None if group.has_forked() => {
+    match machine.group.status.now() {
+        ReplicaStatus::Waits(wait, _) => refuse(format!("new data would not help: {wait}")),
+        ReplicaStatus::Forked(_) => {
             let why = "the log of this host has forked or is damaged, so its data cannot be rebuilt. While the host \
                        still runs, save the machines that have no other replica with `telegraft backup FILE --machine \
                        NAME`. Only then stop the host, and replace it with `telegraft host repair --replace`; \
@@ -171,9 +170,7 @@ fn check(machines: &Machines, record: &MachineRecord) -> Result<Index, Refusal> 
             refuse(why.to_owned())
         }
         // A machine that differs from the others may have done so before its newest snapshots.
-        None if group.halted().is_some() && !group.has_unusable_data() && record.voters.len() > 1 => {
-            Ok(machine.reader.verified_index())
-        }
-        None => Ok(Index::MAX),
+        ReplicaStatus::Halted(_) if record.voters.len() > 1 => Ok(machine.reader.verified_index()),
+        _ => Ok(Index::MAX),
     }
 }

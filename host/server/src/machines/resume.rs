@@ -26,7 +26,7 @@ use super::Machines;
 use crate::{
     process::crashes::Work,
     refusal::{Cause, Refusal},
-    replica::Shared,
+    replica::{Shared, status::ReplicaStatus},
     transport::peers::identity::introduce,
 };
 
@@ -62,13 +62,13 @@ impl Machines {
         let group = &replica.group;
         let (resumed, applied_index) = (group.resumption.count, group.applied_ahead());
         let crash = crashes.repeated(group.id, resumed).filter(|it| it.entry == 0 || it.entry == applied_index + 1);
-        let halt = match group.waits_for() {
-            Some(WaitsFor::State | WaitsFor::Named(_)) => Halt::Engine,
-            Some(WaitsFor::Data) => Halt::Data,
-            Some(WaitsFor::Entry) => Halt::Other,
-            None if group.halted().is_none() => Halt::None,
-            None if crash.is_some() => Halt::Crashes,
-            None => Halt::Other,
+        let halt = match group.status.now() {
+            ReplicaStatus::Runs | ReplicaStatus::Unsettled(_) => Halt::None,
+            ReplicaStatus::Waits(WaitsFor::State | WaitsFor::Named(_), _) => Halt::Engine,
+            ReplicaStatus::Waits(WaitsFor::Data, _) => Halt::Data,
+            ReplicaStatus::Waits(WaitsFor::Entry, _) => Halt::Other,
+            _ if crash.is_some() => Halt::Crashes,
+            _ => Halt::Other,
         };
         // A replica that has lost its data has applied what its snapshots and its compacted log had.
         let known_applied = group.snapshots.index().max(group.positions.first.load(Relaxed).saturating_sub(1));

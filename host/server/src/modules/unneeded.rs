@@ -151,7 +151,7 @@ async fn has_applied_all(machine: &Machine) -> bool {
     let last = group.positions.last.load(Relaxed);
     let mut applied = group.applied.subscribe();
     let ended = tokio::time::timeout(APPLY_PATIENCE, applied.wait_for(|index| *index >= last));
-    group.halted().is_none() && ended.await.is_ok_and(|reached| reached.is_ok())
+    group.status.halted().is_none() && ended.await.is_ok_and(|reached| reached.is_ok())
 }
 
 /// Reads the digests in another host's question.

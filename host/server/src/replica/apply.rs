@@ -229,7 +229,7 @@ impl Applier {
     /// Applies entries. Returns how many, and whether the others are left only because the time has passed.
     fn apply(&mut self, entries: &[Entry]) -> Result<(usize, bool), Fault> {
         // A halted machine applies nothing. The core sees no progress, and soon hands out no more entries.
-        let is_unusable = self.group.has_forked() || self.group.has_unusable_data() || self.machine.halted().is_some();
+        let is_unusable = self.group.status.has_ended() || self.machine.halted().is_some();
         if entries.is_empty() || is_unusable {
             return Ok((0, false));
         }
@@ -248,7 +248,7 @@ impl Applier {
     /// Publishes the machine's condition and the newest entry that reads can see, and passes on the machine's proposals.
     fn publish(&mut self) {
         // Publish a halt before the index: a read that waits for the index must not see an untrusted state.
-        self.group.observe(self.machine.as_ref());
+        self.group.status.observe(self.machine.as_ref());
         if let Some(next_alarm) = &self.next_alarm {
             next_alarm.observe();
         }
@@ -294,7 +294,7 @@ impl Applier {
 
     /// Keeps the entries after the first `applied` if the machine can apply them later.
     fn hold(&mut self, entries: Vec<Entry>, applied: usize) {
-        if applied < entries.len() && (self.machine.missing().is_some() || self.group.waits_for().is_some()) {
+        if applied < entries.len() && (self.machine.missing().is_some() || self.group.status.waits_for().is_some()) {
             self.backlog.hold(entries, applied);
         }
     }

@@ -4,7 +4,7 @@
 //! | module | owns |
 //! |---|---|
 //! | `state` | what the rest of the host sees of a group |
-//! | `files`, `gate`, `visible`, `engines` | parts of that: open files, the gate for writes, what reads see, the voters' engines |
+//! | `status`, `files`, `gate`, `visible`, `engines` | parts of that: whether the machine runs, open files, the gate for writes, what reads see, the voters' engines |
 //! | `start`, `tasks`, `groups` | how a node is prepared; its tasks; all groups by number |
 //! | `turn`, `ticks`, `inbox`, `queue` | a node's turns, their clock, and the queues into them |
 //! | `log`, `reader` | the log thread; the log as a node reads it |
@@ -25,6 +25,7 @@ mod queue;
 mod reader;
 pub mod start;
 pub mod state;
+pub mod status;
 pub mod tasks;
 mod ticks;
 mod turn;
@@ -129,10 +130,10 @@ impl Replica {
         let beginning = Beginning { first_voters, applied, restored_from: machine.restored_from(), promised };
         start::prepare_log(&reader, beginning, &mut |write| log.write_now(&group, write))?;
         if let Some(why) = forks::recorded(&host.settings.data_dir, id)? {
-            group.halt_forked(why);
+            group.status.halt_forked(why);
         }
         damaged_log::check_if_recorded(host, &group, &reader);
-        group.observe(machine.as_ref());
+        group.status.observe(machine.as_ref());
         group.positions.first.store(reader.first_index(), Relaxed);
 
         // Reading the log does not disturb the turns or the log thread: a reader sees only what has been written.

@@ -13,24 +13,20 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use telegraft_ports::{Digest, Machine, MachineFault, WaitsFor};
+use telegraft_ports::MachineFault;
 use telegraft_proto::internal::Resumption;
 use telegraft_raft::{ConfState, Entry, Index, NodeId, Role, Term};
 use tokio::sync::{Notify, watch};
 
-use super::{engines, files::Files, gate::Gate, integrity::doubts::Doubts, visible::Ahead};
+use super::{engines, files::Files, gate::Gate, integrity::doubts::Doubts, status::StatusWatch, visible::Ahead};
 use crate::{
     admission::queue_time::QueueTime,
     backup::archive::needs::Archive,
     host::state::HostState,
     process::{blame::Blame, crashes::Work},
-    refusal::{Cause, Refusal},
     snapshots::newest::{Replacement, Snapshots},
     telemetry::guests::Logger,
 };
-
-/// Time after which a machine that waits for a module is reported. Usually the module arrives at the same moment.
-const MODULE_PATIENCE: Duration = Duration::from_secs(5);
 
 /// How long a read that may be stale waits for the machine's open transaction.
 const REFRESH_PATIENCE: Duration = Duration::from_millis(250);
@@ -106,12 +102,8 @@ pub struct GroupState {
     pub applied: watch::Sender<Index>,
     /// The newer entries, which the machine has applied but not committed.
     pub ahead: Ahead,
-    /// Why the machine has halted, and what to do about it; `None` while it runs.
-    pub halted: watch::Sender<Option<Arc<str>>>,
-    /// What the machine waits for. Then it is halted too.
-    waits_for: Mutex<Option<WaitsFor>>,
-    /// The module that this host must have before the machine can continue, and since when the machine has waited.
-    missing: Mutex<Option<(Digest, Instant)>>,
+    /// Whether the machine runs, and why not.
+    pub status: StatusWatch,
     /// Another host's state with which the machine is to continue.
     pub replacement: Replacement,
     /// Lets writes be proposed on this host.
@@ -120,13 +112,6 @@ pub struct GroupState {
     pub write_queue: QueueTime,
     /// Admits the reads of this host's clients.
     pub read_queue: QueueTime,
-    /// Index of the checkpoint at which replicas differ while no digest has a majority; 0 if there is none.
-    pub unsettled: watch::Sender<Index>,
-    /// Whether this host's log has forked. If so, the host takes no part in the group's consensus, and the machine
-    /// stays halted until the process ends.
-    forked: AtomicBool,
-    /// Whether the machine's data must not be used any more. If so, the machine stays halted until it is started again.
-    unusable_data: AtomicBool,
     /// Whether the node is quiescent.
     quiescent: AtomicBool,
     /// The group's voters and learners, as this host knows them.
@@ -174,16 +159,11 @@ impl GroupState {
             leadership: watch::Sender::new(Leadership { role: Role::Follower, leader: 0, term: 0 }),
             applied: watch::Sender::new(applied),
             ahead: Ahead::default(),
-            halted: watch::Sender::new(None),
-            waits_for: Mutex::default(),
-            missing: Mutex::default(),
+            status: StatusWatch::new(id),
             replacement: Replacement::default(),
             gate: Gate::default(),
             write_queue: QueueTime::of_writes(),
             read_queue: QueueTime::of_reads(),
-            unsettled: watch::Sender::new(0),
-            forked: AtomicBool::new(false),
-            unusable_data: AtomicBool::new(false),
             quiescent: AtomicBool::new(false),
             members: Mutex::default(),
             doubts: Doubts::default(),
@@ -289,140 +269,14 @@ impl GroupState {
         self.positions.commit.load(Relaxed).saturating_sub(self.applied_ahead())
     }
 
-    /// Why the machine has halted; `None` while it runs.
-    pub fn halted(&self) -> Option<Arc<str>> {
-        self.halted.borrow().clone()
-    }
-
-    /// Whether this host's log has forked or is damaged, so that it takes no part in consensus.
-    pub fn has_forked(&self) -> bool {
-        self.forked.load(Relaxed)
-    }
-
-    /// Halts the machine because the log has forked or is damaged. `why` says how that was found, and what to do.
-    pub fn halt_forked(&self, why: String) {
-        tracing::error!(
-            group = self.id,
-            why,
-            "this host's log has forked, has lost entries or cannot be read: the host no longer takes part in the group, and serves nothing of it"
-        );
-        self.halted.send_modify(|now| {
-            self.forked.store(true, Relaxed);
-            *now = Some(why.into());
-        });
-    }
-
-    /// Whether the machine's data is damaged on this host.
-    pub fn has_unusable_data(&self) -> bool {
-        self.unusable_data.load(Relaxed)
-    }
-
     /// Halts the machine because its data is damaged, and has it rebuilt.
     pub fn report_damage(&self, host: &HostState, fault: &MachineFault) {
-        // Several reads may find the same damage.
-        if !self.unusable_data.swap(true, Relaxed) {
-            self.halt_for_data(host.damage.report(self.id, fault));
-        }
-    }
-
-    /// Halts the machine because its data is damaged or to be replaced. `why` says what was found.
-    pub fn halt_for_data(&self, why: String) {
-        tracing::error!(group = self.id, why, "the machine has halted: its data on this host is not used any more");
-        self.halted.send_modify(|now| {
-            self.unusable_data.store(true, Relaxed);
-            *now = Some(why.into());
-        });
-    }
-
-    /// What the machine waits for; `None` if it waits for nothing, or has halted for another reason.
-    pub fn waits_for(&self) -> Option<WaitsFor> {
-        self.waits_for.lock().clone()
+        self.status.halt_for_data(|| host.damage.report(self.id, fault));
     }
 
     /// Why no other host should be stopped now: the machine waits here, and is about to move to this host's engine.
     pub fn moves_here(&self, host: &HostState) -> Option<String> {
-        self.waits_for().filter(WaitsFor::is_engine).and_then(|_| engines::moves_here(host, &self.members().voters))
-    }
-
-    /// Records the machine's condition: whether it runs, and whether replicas differ.
-    pub fn observe(&self, machine: &dyn Machine) {
-        let wait = machine.waits_for();
-        let halted = wait.as_ref().map(WaitsFor::to_string).or_else(|| machine.halted());
-        *self.waits_for.lock() = wait;
-        self.set_halted(halted);
-        self.set_unsettled(machine.unsettled());
-        let mut missing = self.missing.lock();
-        let known = missing.take_if(|(known, _)| Some(*known) == machine.missing());
-        *missing = known.or_else(|| machine.missing().map(|digest| (digest, Instant::now())));
-    }
-
-    /// Which module the machine has been waiting for, and what to do; `None` if it does not wait, or not for long.
-    pub fn lacks_module(&self) -> Option<String> {
-        let missing = self.missing.lock();
-        missing.filter(|(_, since)| since.elapsed() >= MODULE_PATIENCE).map(|(digest, _)| {
-            format!(
-                "the machine waits for module {digest}, which this host fetches from another one: start all hosts, or upload the \
-                 module again"
-            )
-        })
-    }
-
-    /// Records why the machine has halted, or that it runs (`None`).
-    fn set_halted(&self, why: Option<String>) {
-        self.halted.send_if_modified(|now| {
-            let changed = !self.has_forked() && !self.has_unusable_data() && now.as_deref() != why.as_deref();
-            if changed {
-                match &why {
-                    Some(why) if self.waits_for().is_some() => {
-                        tracing::info!(group = self.id, why, "the machine waits");
-                    }
-                    Some(why) => tracing::error!(
-                        group = self.id,
-                        why,
-                        "the machine has halted: this host votes and keeps the log, and serves nothing"
-                    ),
-                    None => tracing::info!(group = self.id, "the machine resumes"),
-                }
-                *now = why.map(Arc::from);
-            }
-            changed
-        });
-    }
-
-    /// Records the checkpoint at which replicas differ while no digest has a majority, or that there is none.
-    fn set_unsettled(&self, at: Option<Index>) {
-        let at = at.unwrap_or(0);
-        self.unsettled.send_if_modified(|now| std::mem::replace(now, at) != at);
-    }
-
-    /// Why writes and linearizable reads are refused because replicas differ, and what to do; `None` if they are not.
-    pub fn unsettled(&self) -> Option<String> {
-        let at = *self.unsettled.borrow();
-        (at > 0).then(|| {
-            format!(
-                "the replicas differ since the checkpoint at {at}, and no digest has a majority: no host answers writes \
-                 and linearizable reads until that is resolved. Start the hosts that are down"
-            )
-        })
-    }
-
-    /// Waits until no difference between replicas is unsettled. Returns a refusal after `patience`. The report that
-    /// settles a difference is usually on its way.
-    pub async fn until_settled(&self, patience: Instant) -> Result<(), Refusal> {
-        let mut unsettled = self.unsettled.subscribe();
-        let _ = tokio::time::timeout_at(patience.into(), unsettled.wait_for(|at| *at == 0)).await;
-        self.unsettled().map_or(Ok(()), |why| Err(Refusal::new(Cause::Unsettled, why)))
-    }
-
-    /// Waits until the machine halts, and returns the reason.
-    pub async fn until_halted(&self) -> Arc<str> {
-        let mut halted = self.halted.subscribe();
-        let found = halted.wait_for(Option::is_some).await.ok().and_then(|why| why.clone());
-        match found {
-            Some(why) => why,
-            // Unreachable: this value owns the sender.
-            None => std::future::pending().await,
-        }
+        self.status.now().waits_for_engine().then(|| engines::moves_here(host, &self.members().voters))?
     }
 
     /// Marks those of these entries that an operator had recorded as failed.

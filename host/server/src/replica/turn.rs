@@ -175,7 +175,7 @@ impl<S: LogReader> Turn<S> {
             let now = Instant::now();
             self.collect_ticks(now, &mut next_tick);
             self.collect_of_clients(now);
-            if self.group.has_forked() {
+            if self.group.status.has_forked() {
                 self.leave_consensus();
                 self.inbox.retain(|input| !matches!(input, Input::Peer(_)));
             }
@@ -208,7 +208,7 @@ impl<S: LogReader> Turn<S> {
                 && let Some(why) = self.group.doubts.loss()
             {
                 // Its vote could elect a leader that lacks committed entries.
-                self.group.halt_forked(why);
+                self.group.status.halt_forked(why);
                 self.leave_consensus();
             }
             self.publish();

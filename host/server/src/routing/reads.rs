@@ -208,7 +208,7 @@ impl Reads {
         min_index: Index,
         deadline: Instant,
     ) -> Result<(Index, Bytes), Refusal> {
-        if self.group.waits_for().is_some() {
+        if self.group.status.waits_for().is_some() {
             let consistency = consistency.into();
             let asked = ReadRequest {
                 group: self.group.id,
@@ -252,14 +252,14 @@ impl Reads {
                 Consistency::AtLeast => self.wait_for(min_index, deadline).await?,
                 Consistency::Linearizable => {
                     until_linearizable(&self.host, &self.group, &self.node, deadline).await?;
-                    self.group.until_settled(deadline.min(Instant::now() + SETTLE_PATIENCE)).await?;
+                    self.group.status.until_settled(deadline.min(Instant::now() + SETTLE_PATIENCE)).await?;
                 }
             }
             self.run_here(name, query, deadline).await
         };
         tokio::select! {
             biased;
-            why = self.group.until_halted() => {
+            why = self.group.status.until_halted() => {
                 Err(Refusal::halted(&why).with_leader(&self.host.client_address(self.group.leader())))
             }
             answer = answer => answer,

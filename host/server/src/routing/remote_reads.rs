@@ -37,7 +37,7 @@ pub async fn read(
                 return answer;
             }
         }
-        let why = group.halted();
+        let why = group.status.halted();
         if why.is_none() || Instant::now() + PAUSE >= deadline {
             let why = why.unwrap_or_else(|| "It has just begun to serve the machine: try again".into());
             return Err(Refusal::halted(&why).with_leader(&host.client_address(group.leader())));

@@ -12,7 +12,7 @@ use prost::Message as _;
 use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_machine::engine_name;
 use telegraft_node::{Input, WriteOutcome};
-use telegraft_ports::{Cause as Rejected, WaitsFor};
+use telegraft_ports::Cause as Rejected;
 use telegraft_proto::internal::{
     Activate, Command, DirectoryCommand, Rollback, SetEngine, command::Body, directory_command::Body as Change,
 };
@@ -29,6 +29,7 @@ use crate::{
     replica::{
         inbox::{Answer, NodeHandle, Refused},
         state::{GroupState, Leadership},
+        status::ReplicaStatus,
     },
     telemetry::{entries, meters::Proposal, traces::Span},
 };
@@ -163,16 +164,16 @@ impl Writes {
         };
         let mut leadership = self.group.leadership.subscribe();
         loop {
-            if self.group.has_forked()
-                && let Some(why) = self.group.halted()
+            if self.group.status.has_forked()
+                && let Some(why) = self.group.status.halted()
             {
                 return Err(Refusal::halted(&why).with_applied(attempts.perhaps_applied));
             }
             let now = *leadership.borrow_and_update();
             if deadline <= Instant::now() {
-                let refusal = match self.group.halted().filter(|_| self.group.waits_for().is_some()) {
-                    Some(why) => self.led(Refusal::halted(&why)),
-                    None => self.leader_out_of_reach(now),
+                let refusal = match self.group.status.now() {
+                    ReplicaStatus::Waits(_, why) => self.led(Refusal::halted(&why)),
+                    _ => self.leader_out_of_reach(now),
                 };
                 return Err(refusal.with_applied(attempts.perhaps_applied));
             }
@@ -212,19 +213,19 @@ impl Writes {
     /// Proposes a write on this host, and waits for the outcome. A host with a halted machine proposes nothing, because
     /// it would not learn the outcome.
     async fn propose(&self, command: Command, deadline: Instant) -> Attempt {
-        if let Some(why) = self.group.halted() {
-            // Another host leads as soon as one has the machine's engine.
-            if self.group.waits_for().is_some() {
-                return Attempt::NotApplied;
+        let unsettled = match self.group.status.now() {
+            ReplicaStatus::Runs => None,
+            ReplicaStatus::Unsettled(why) => Some(why),
+            ReplicaStatus::Halted(why) | ReplicaStatus::Unusable(why) | ReplicaStatus::Forked(why) => {
+                return Attempt::Halted(self.led(Refusal::halted(&why)));
             }
-            return Attempt::Halted(self.led(Refusal::halted(&why)));
-        }
+            // Another host leads as soon as one has the machine's engine.
+            ReplicaStatus::Waits(..) => return Attempt::NotApplied,
+        };
         let Some(_inside) = self.group.gate.enter() else { return Attempt::NotApplied };
         // Only calls and alarms are refused: the hosts' own reports resolve the difference.
-        if command.body.as_ref().is_some_and(Body::is_call_or_alarm)
-            && let Some(why) = self.group.unsettled()
-        {
-            return Attempt::Halted(self.led(Refusal::new(Cause::Unsettled, why)));
+        if let Some(why) = unsettled.filter(|_| command.body.as_ref().is_some_and(Body::is_call_or_alarm)) {
+            return Attempt::Halted(self.led(Refusal::new(Cause::Unsettled, why.to_string())));
         }
         if let Some(why) = condition::lacks_space(&self.host, &self.group)
             && takes_space(self.group.id, &command)
@@ -275,7 +276,7 @@ impl Writes {
         let answer = tokio::select! {
             biased;
             answer = tokio::time::timeout_at(deadline.into(), receiver) => answer,
-            why = self.until_stuck() => {
+            why = self.group.status.until_stuck() => {
                 return Attempt::Unknown(self.led(Refusal::halted(&why)).with_applied(Applied::Unknown));
             }
         };
@@ -301,22 +302,6 @@ impl Writes {
         let mut refusal = self.led(Refusal::new(Cause::WriteExpired, message));
         refusal.metadata.insert(INDEX_KEY.to_owned(), self.group.positions.commit.load(Relaxed).to_string());
         Err(refusal)
-    }
-
-    /// Waits until the machine applies no more entries, and returns the reason.
-    async fn until_stuck(&self) -> Arc<str> {
-        let mut halted = self.group.halted.subscribe();
-        loop {
-            // A machine that only waits for the entry with its engine applies that entry.
-            if let Some(why) = halted.borrow_and_update().clone()
-                && self.group.waits_for() != Some(WaitsFor::Entry)
-            {
-                return why;
-            }
-            if halted.changed().await.is_err() {
-                std::future::pending::<()>().await;
-            }
-        }
     }
 
     /// Converts the node's outcome of a write.

@@ -106,7 +106,7 @@ impl Fetches {
         state.replacement.give(Snapshot { meta, data: in_files(&info) });
         // Until then no other snapshot may take the place of the files.
         let runs = || self.groups.get(group).is_some_and(|node| Arc::ptr_eq(node.group(), &state));
-        while state.applied_index() < info.index && !state.has_forked() && !state.has_unusable_data() && runs() {
+        while state.applied_index() < info.index && !state.status.has_ended() && runs() {
             tokio::time::sleep(PASS_INTERVAL).await;
         }
         drop(running);

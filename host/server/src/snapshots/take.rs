@@ -20,7 +20,7 @@ use crate::{
     machines::{Machine, Machines},
     process::beat,
     refusal::{Cause, Refusal},
-    replica::state::GroupState,
+    replica::{state::GroupState, status::ReplicaStatus},
 };
 
 /// Interval at which the machines are checked.
@@ -86,12 +86,7 @@ pub async fn keep_logs_short(machines: Arc<Machines>) {
 /// If the machine's state must not be used, or the snapshot cannot be taken.
 pub async fn take_now(machines: &Arc<Machines>, machine: Arc<Machine>) -> Result<(SnapshotInfo, bool), Refusal> {
     let turn = machines.snapshot_turn.clone().lock_owned().await;
-    if let Some(why) = machine.group.halted() {
-        return Err(Refusal::halted(&why));
-    }
-    if let Some(why) = machine.group.unsettled() {
-        return Err(Refusal::new(Cause::Unsettled, why));
-    }
+    machine.group.status.check_sound()?;
     let machines = machines.clone();
     // If the client leaves now, this ends all the same: no other one may be taken meanwhile.
     let taking = tokio::spawn(async move {
@@ -120,7 +115,7 @@ pub async fn take_now(machines: &Arc<Machines>, machine: Arc<Machine>) -> Result
 /// Compacts the log up to a snapshot that is newer than the removal of modules, so that the machine no longer needs them. Gives up
 /// the older snapshot.
 async fn forget_modules(machines: &Arc<Machines>, machine: &Machine) -> Result<(), MachineFault> {
-    if may_take(machine)
+    if machine.group.status.now() == ReplicaStatus::Runs
         && (machine.group.snapshots.index() >= machine.reader.modules_removed()
             || take_and_compact(machines, machine).await?.is_some())
     {
@@ -159,12 +154,11 @@ async fn publish_newest(machine: &Machine) -> Result<(), MachineFault> {
 
 fn is_due(machines: &Machines, machine: &Machine) -> bool {
     let (host, group) = (&machine.host, &machine.group);
-    // Hosts of the next engine continue from the last state of this one.
-    if let Some(WaitsFor::Named(_)) = group.waits_for() {
-        return group.snapshots.is_wanted();
-    }
-    if !may_take(machine) {
-        return false;
+    match group.status.now() {
+        ReplicaStatus::Runs => {}
+        // Hosts of the next engine continue from the last state of this one.
+        ReplicaStatus::Waits(WaitsFor::Named(_), _) => return group.snapshots.is_wanted(),
+        _ => return false,
     }
     let (settings, snapshots) = (&host.settings.snapshots, &group.snapshots);
     let entries = group.applied_index().saturating_sub(snapshots.index());
@@ -216,11 +210,6 @@ fn bytes_of(info: &SnapshotInfo) -> u64 {
     info.files.iter().map(|file| file.bytes).sum()
 }
 
-/// Whether the machine's state is sound.
-fn may_take(Machine { group, .. }: &Machine) -> bool {
-    group.halted().is_none() && group.unsettled().is_none()
-}
-
 /// Takes a snapshot and publishes it. Returns `None` if that was not possible at this moment.
 async fn take(machine: &Machine, database_bytes: u64) -> Result<Option<SnapshotInfo>, MachineFault> {
     let (folder, reader, group) = (machine.snapshots.clone(), machine.reader.clone(), machine.group.clone());
@@ -249,7 +238,7 @@ async fn take(machine: &Machine, database_bytes: u64) -> Result<Option<SnapshotI
         let folder = machine.snapshots.clone();
         return blocking(move || folder.remove(info.index)).await.map(|()| None);
     };
-    if machine.group.has_unusable_data() {
+    if machine.group.status.has_unusable_data() {
         let folder = machine.snapshots.clone();
         return blocking(move || folder.remove(info.index)).await.map(|()| None);
     }

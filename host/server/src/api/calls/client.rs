@@ -100,7 +100,7 @@ impl Calls {
         let (generation, is_current) = (self.reader.generation(), call.consistency() == Consistency::Linearizable);
         let answer = self.query(call, caller, timeout, weight).await;
         // If this host waits for another engine, the answer is that of another host.
-        if !is_current && answer.as_ref().is_err_and(lacks_method) && self.group.waits_for().is_none() {
+        if !is_current && answer.as_ref().is_err_and(lacks_method) && self.group.status.waits_for().is_none() {
             self.catch_up(timeout).await?;
             if self.reader.generation() != generation {
                 return Err(other_module());
@@ -226,7 +226,7 @@ impl Calls {
     pub async fn wait_for(&self, index: Index, deadline: Instant) {
         tokio::select! {
             _ = self.group.until_visible(index, deadline) => {}
-            _ = self.group.until_halted() => {}
+            _ = self.group.status.until_halted() => {}
         }
     }
 
@@ -236,7 +236,7 @@ impl Calls {
     ///
     /// Returns [`Self::halted`] if the machine has halted.
     pub fn check_not_halted(&self) -> Result<(), Refusal> {
-        match self.group.halted() {
+        match self.group.status.halted() {
             None => Ok(()),
             Some(why) => Err(self.halted(&why)),
         }

@@ -35,6 +35,7 @@ use crate::{
     },
     machines::Machines,
     refusal::{Cause, Refusal},
+    replica::status::ReplicaStatus,
 };
 
 /// Metadata of a write: the client's id, a part of the write's session.
@@ -139,11 +140,15 @@ pub async fn is_query(calls: &Calls, method: &str, timeout: Option<Duration>) ->
 fn is_query_here(calls: &Calls, method: &str) -> Result<bool, Refusal> {
     // Writes are forwarded to the leader even if this machine has halted, and reads if it waits for a change of the engine.
     // But its module may be outdated, so this host cannot tell which methods exist and which are reads.
-    if let Some(why) = calls.group.halted() {
-        let known = calls.reader.active().and_then(|active| active.is_query(method));
-        if known.is_none() || (known == Some(true) && calls.group.waits_for().is_none()) {
+    let is_query = || calls.reader.active().and_then(|active| active.is_query(method));
+    match calls.group.status.now() {
+        ReplicaStatus::Waits(_, why) if is_query().is_none() => return Err(calls.halted(&why)),
+        ReplicaStatus::Halted(why) | ReplicaStatus::Unusable(why) | ReplicaStatus::Forked(why)
+            if is_query() != Some(false) =>
+        {
             return Err(calls.halted(&why));
         }
+        _ => {}
     }
     let unimplemented = |message: String| Err(Refusal::new(Cause::NotServed, message));
     let Some(active) = calls.reader.active() else {

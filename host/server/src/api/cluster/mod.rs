@@ -240,8 +240,8 @@ impl ClusterService {
             module: reader.active().map(|active| module_info(&active.record, true)),
             peers: others.map(|id| self.peer_status(*id, match_index(*id))).collect(),
             digest,
-            halted: group.halted().map(|why| why.to_string()).unwrap_or_default(),
-            changes_engine: group.waits_for().is_some_and(|wait| wait.is_engine()),
+            halted: group.status.halted().map(|why| why.to_string()).unwrap_or_default(),
+            changes_engine: group.status.now().waits_for_engine(),
             effect_digest,
             verified_index: reader.verified_index(),
             engine: telegraft_machine::engine_name().into(),
@@ -271,7 +271,7 @@ impl ClusterService {
 
     /// Why the directory has halted on this host. It is reported with `main`, which all hosts have.
     fn directory_trouble(&self, with: &GroupState) -> Option<String> {
-        let why = self.machines.replica(DIRECTORY_GROUP)?.group.halted()?;
+        let why = self.machines.replica(DIRECTORY_GROUP)?.group.status.halted()?;
         (self.host.machine_name(with.id) == MAIN_NAME).then(|| {
             self.machines
                 .directory_quarantine()

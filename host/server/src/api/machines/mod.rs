@@ -185,7 +185,7 @@ impl MachinesService {
         }
         let directory = self.machines.replica(DIRECTORY_GROUP);
         let directory = directory.ok_or_else(|| Refusal::new(Cause::Stopping, "this host is stopping"))?;
-        if let Some(why) = directory.group.halted() {
+        if let Some(why) = directory.group.status.halted() {
             let message = format!("the cluster's directory has halted on this host; ask another host. {why}");
             return Err(Refusal::new(Cause::Halted, message));
         }
@@ -392,11 +392,9 @@ impl MachinesApi for MachinesService {
         // If the log of the only voter is damaged, its database is all that can be saved.
         let members = machine.group.members();
         let is_only_voter = members.voters == [machine.host.id()] && members.voters_outgoing.is_empty();
-        if !(machine.group.has_forked() && is_only_voter) {
+        if !(machine.group.status.has_forked() && is_only_voter) {
             Calls(machine.clone()).check_not_halted()?;
-            if let Some(why) = machine.group.unsettled() {
-                return Err(Refusal::new(Cause::Unsettled, why).into());
-            }
+            machine.group.status.check_sound()?;
             // So that it has every write that was acknowledged before.
             if let Some(replica) = self.machines.replica(machine.group.id) {
                 replica.until_current(&machine.host, self.directory.deadline(timeout)).await?;

@@ -51,7 +51,7 @@ async fn applied_on(machines: &Machines, record: &MachineRecord, id: NodeId) -> 
     let host = &machines.shared().host;
     if id == host.id() {
         let group = &machines.of_group(record.group)?.group;
-        return group.halted().is_none().then(|| group.applied_ahead());
+        return group.status.halted().is_none().then(|| group.applied_ahead());
     }
     let mut request = Request::new(ConditionRequest { group: record.group, ..ConditionRequest::default() });
     introduce(&mut request, host);

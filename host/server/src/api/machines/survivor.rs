@@ -11,6 +11,7 @@ use telegraft_proto::v1::SurvivingReplica;
 use crate::{
     machines::{Machine, Machines},
     refusal::{Cause, Refusal},
+    replica::status::ReplicaStatus,
 };
 
 /// Time in which a majority would answer, even after an election.
@@ -34,9 +35,11 @@ pub fn find(machines: &Machines, name: &str) -> Result<Arc<Machine>, Refusal> {
 
 /// Why a replica's data cannot be used; `None` if it can.
 pub fn unusable(machine: &Machine) -> Option<String> {
-    let (group, is_empty) = (&machine.group, machine.log.last_index() == 0);
-    let halted = group.halted().map(|why| format!("it has halted: {why}"));
-    halted.or_else(|| group.unsettled()).or_else(|| is_empty.then(|| "it has no data yet".to_owned()))
+    match machine.group.status.now() {
+        ReplicaStatus::Runs => (machine.log.last_index() == 0).then(|| "it has no data yet".to_owned()),
+        ReplicaStatus::Unsettled(why) => Some(why.to_string()),
+        halted => halted.unsound().map(|why| format!("it has halted: {why}")),
+    }
 }
 
 /// Describes the replica, after it has tried to reach a majority.

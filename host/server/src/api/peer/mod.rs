@@ -125,13 +125,13 @@ impl Peer for PeerService {
         }
         let replica = self.replica(group)?;
         // A host that is stopping applies nothing soon. One that waits for another engine would return leadership to it.
-        let halted = replica.group.halted().is_some() || self.host.stopping.load(Relaxed);
+        let halted = replica.group.status.halted().is_some() || self.host.stopping.load(Relaxed);
         // Read this first: a module's compilation begins before its entry counts as applied.
         let applied_index = replica.group.applied_ahead();
         let asked = Digest::try_from(&*module);
         let module_ready = asked.is_ok_and(|digest| !self.compiler.is_compiling(&digest));
         let has_other_entry = replica.forks.differs_from(entry_index, entry_term).await;
-        let awaits_engine = replica.group.waits_for() == Some(WaitsFor::Entry);
+        let awaits_engine = replica.group.status.waits_for() == Some(WaitsFor::Entry);
         Ok(Response::new(ConditionReply {
             halted,
             applied_index,
@@ -229,7 +229,7 @@ impl Peer for PeerService {
             request.into_inner();
         let missing = || Refusal::new(Cause::Halted, "the machine does not run on this host");
         let machine = self.machines.of_group(group).ok_or_else(missing)?;
-        if let Some(why) = machine.group.halted() {
+        if let Some(why) = machine.group.status.halted() {
             return Err(Refusal::halted(&why).into());
         }
         let consistency = Consistency::try_from(consistency)

@@ -68,11 +68,11 @@ impl Reporter {
         loop {
             // Damage can replace it.
             let main = self.machines.main();
-            let watched = main.map(|main| (main.group.leadership.subscribe(), main.group.halted.subscribe()));
+            let watched = main.map(|main| (main.group.leadership.subscribe(), main.group.status.subscribe()));
             self.look();
             let changed = async {
-                let Some((mut leadership, mut halted)) = watched else { return std::future::pending().await };
-                tokio::select! { _ = leadership.changed() => {}, _ = halted.changed() => {} }
+                let Some((mut leadership, mut status)) = watched else { return std::future::pending().await };
+                tokio::select! { _ = leadership.changed() => {}, _ = status.changed() => {} }
             };
             let _ = tokio::time::timeout_at(beat::next(self.machines.scan_interval(HEALTH_INTERVAL)), changed).await;
         }

@@ -25,7 +25,10 @@ use telegraft_raft::Index;
 use tokio::task::spawn_blocking;
 
 use super::place::Place;
-use crate::machines::{Machine, Machines};
+use crate::{
+    machines::{Machine, Machines},
+    replica::status::ReplicaStatus,
+};
 
 /// Interval at which to look which machines are due.
 const INTERVAL: Duration = Duration::from_millis(250);
@@ -99,8 +102,10 @@ impl Progress {
         let (begun, now) = (Instant::now(), SystemTime::now());
         let outcome = self.catch_up(&Place::of(location, host, &record), machines, &machine).await;
         // What it has applied is archived, but later entries will not be. Waiting for another host's state is no failure.
-        let halted = machine.group.halted().filter(|_| machine.group.waits_for().is_none());
-        let outcome = halted.map_or(outcome, |_| Err(anyhow!("the machine is halted on this host")));
+        let outcome = match machine.group.status.now() {
+            ReplicaStatus::Runs | ReplicaStatus::Unsettled(_) | ReplicaStatus::Waits(..) => outcome,
+            _ => Err(anyhow!("the machine is halted on this host")),
+        };
         self.works = matches!(outcome, Ok(true));
         let failure = if self.works { self.gap(&machine) } else { outcome.err().map(|error| chain(&*error)) };
         // Hosts that were started together should not write the same entries at the same moment.
@@ -114,7 +119,7 @@ impl Progress {
     /// Writes the applied entries that the archive lacks. Returns `false` if there is no backup yet that they could follow.
     async fn catch_up(&mut self, place: &Place, machines: &Machines, machine: &Arc<Machine>) -> anyhow::Result<bool> {
         let group = &machine.group;
-        ensure!(!group.has_forked(), "this host's log has forked or is damaged");
+        ensure!(!group.status.has_forked(), "this host's log has forked or is damaged");
         group.refresh().await;
         let (applied, through) = (group.applied_index(), group.archive.through.load(Relaxed));
         if through.min(self.restorable) >= applied {

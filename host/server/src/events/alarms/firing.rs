@@ -55,11 +55,11 @@ impl Firing {
 
     /// Fires the alarms that are due, or waits until something has changed.
     async fn fire_next(&self, next_us: &mut watch::Receiver<Option<u64>>) {
-        let (mut leadership, mut halted) = (self.group.leadership.subscribe(), self.group.halted.subscribe());
+        let (mut leadership, mut status) = (self.group.leadership.subscribe(), self.group.status.subscribe());
         if !self.can_propose() {
             tokio::select! {
                 _ = leadership.changed() => {}
-                _ = halted.changed() => {}
+                _ = status.changed() => {}
             }
             return;
         }
@@ -77,7 +77,7 @@ impl Firing {
     }
 
     fn can_propose(&self) -> bool {
-        self.group.leads() && self.group.halted().is_none()
+        self.group.leads() && self.group.status.halted().is_none()
     }
 
     /// The time that the next entry will have. The machine's time never decreases.

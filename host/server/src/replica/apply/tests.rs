@@ -115,13 +115,13 @@ fn a_machine_that_halts_answers_what_came_before_and_leaves_the_rest_until_it_is
     let (result, applied, group, proposed) = done_with(halting(), [entries(1..=6)]);
     assert!(result.is_ok(), "{result:?}");
     assert_eq!(applied, [vec![1, 2, 3]]);
-    assert_eq!(group.halted().as_deref(), Some("another engine at 4"));
+    assert_eq!(group.status.halted().as_deref(), Some("another engine at 4"));
     assert_eq!((group.applied_index(), proposed), (3, vec![Bytes::from("3")]), "asked for up to where it got");
 
     // Entries after the halt are ignored. A snapshot lets the machine resume, whatever came between.
     let (_, applied, group, _) = done_with(halting(), [entries(1..=6), snapshot(3), entries(4..=5)]);
     assert_eq!(applied, [vec![1, 2, 3], vec![4, 5]]);
-    assert_eq!((group.halted(), group.applied_index()), (None, 5));
+    assert_eq!((group.status.halted(), group.applied_index()), (None, 5));
     let nothing = Halting { applied: 3, ..halting() };
     assert!(done_with(nothing, [entries(4..=6)]).1.is_empty(), "no answer without an entry");
 }
@@ -153,10 +153,10 @@ fn a_machine_that_waits_for_another_engine_continues_from_another_host_s_state()
         group.replacement.give(Snapshot { meta: SnapshotMeta { conf_state, index: 8, term: 1 }, data: Bytes::new() });
         // The core must hand out all entries of the state before the machine has it.
         assert_eq!(reported(6).await, [4, 5, 6]);
-        assert_eq!((group.applied_index(), group.waits_for()), (3, Some(WaitsFor::State)));
+        assert_eq!((group.applied_index(), group.status.waits_for()), (3, Some(WaitsFor::State)));
         to_machine.send(entries(7..=10)).unwrap();
         assert_eq!(reported(10).await, [7, 8, 9, 10]);
-        assert_eq!((group.applied_index(), group.halted()), (10, None));
+        assert_eq!((group.applied_index(), group.status.halted()), (10, None));
     };
     runtime.block_on(async {
         tokio::select! {

@@ -61,13 +61,13 @@ pub async fn propose_checkpoints(host: Arc<HostState>, group: Arc<GroupState>, w
         if checkpoint != newest {
             (newest, since) = (checkpoint, Instant::now());
         }
-        let unsettled = group.unsettled().is_some();
+        let unsettled = group.status.unsettled().is_some();
         // A single replica has nothing to compare with.
         if work <= checkpoint && !unsettled || group.members().voters.len() < 2 || !group.leads() {
             tokio::select! { _ = applied.changed() => {}, _ = leadership.changed() => {} }
             continue;
         }
-        if !is_due(work, checkpoint, since.elapsed(), interval, unsettled) || group.halted().is_some() {
+        if !is_due(work, checkpoint, since.elapsed(), interval, unsettled) || group.status.halted().is_some() {
             continue;
         }
         if !unsettled {

@@ -59,7 +59,7 @@ pub async fn quarantine(host: &HostState, group: &GroupState, error: &StorageErr
 
 fn halt(group: &GroupState, error: &StorageError) {
     let found = chain(error);
-    group.halt_forked(match group.id {
+    group.status.halt_forked(match group.id {
         DIRECTORY_GROUP => format!("the directory's log is damaged on this host, and is not used any more ({found})"),
         _ => format!(
             "this machine's log is damaged on this host, and is not used any more ({found}). If the machine has no other \
@@ -98,7 +98,7 @@ pub async fn check_later(host: Arc<HostState>, group: Arc<GroupState>, log: Arc<
     let (end, mut from) = (log.last_index().saturating_add(1), 0);
     sleep(DELAY).await;
     let _turn = TURN.acquire().await;
-    while !group.has_forked() {
+    while !group.status.has_forked() {
         let log = log.clone();
         match spawn_blocking(move || check_step(&*log, from, end)).await {
             Ok(Ok(Some(after))) => from = after,

@@ -145,7 +145,7 @@ impl Forks {
              others lack. docs/operating/repair/forked-logs.md has the steps"
         );
         self.record(why.clone()).await;
-        self.group.halt_forked(why);
+        self.group.status.halt_forked(why);
         true
     }
 

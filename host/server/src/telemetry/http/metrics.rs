@@ -258,13 +258,13 @@ fn verification(group: &GroupState, machine: &MachineReader) -> [Row; 5] {
             "machine_halted",
             GAUGE,
             "1 while the machine is halted, except while it waits for an upgrade of the other hosts.",
-            u64::from(group.halted().is_some() && !group.waits_for().is_some_and(|wait| wait.is_engine())),
+            u64::from(group.status.now().needs_repair()),
         ),
         (
             "machine_waits_for_engine",
             GAUGE,
             "1 while this host does not serve the machine because most hosts do not have its version yet.",
-            u64::from(group.waits_for().is_some_and(|wait| wait.is_engine())),
+            u64::from(group.status.now().waits_for_engine()),
         ),
         (
             "effect_digest_verified_index",

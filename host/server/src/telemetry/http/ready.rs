@@ -83,7 +83,7 @@ async fn sync(machines: &Machines, asked: &Asked) -> Result<(), String> {
         let Some(replica) = machines.replica(group) else { return Ok(()) };
         // A halted machine applies nothing. It fails another check, unless it waits for an upgrade of the other hosts, which
         // must not wait for it in turn.
-        if replica.group.halted().is_some() {
+        if replica.group.status.halted().is_some() {
             return Ok(());
         }
         replica.until_current(host, deadline).await.map_err(|refusal| {
