@@ -33,6 +33,11 @@ impl Volatile {
     pub(crate) fn limits(&self) -> Limits {
         self.limits.unwrap_or(Limits::DEFAULT)
     }
+
+    /// The engine of the active module.
+    pub(crate) fn engine(&self) -> Option<&str> {
+        Some(&self.active.as_ref()?.record.engine)
+    }
 }
 
 /// The changes of the open transaction since the last commit, and the actions to run after its commit. Created at

@@ -386,6 +386,11 @@ impl Core {
         if self.options.shortens_wal_aside && self.database_mut()?.shorten_wal()? {
             self.open.durable = now.meta.applied;
         }
+        // The log cannot replace this state after a power loss: its entries need an engine that soon no host has.
+        if self.loaded.committed.engine().is_some_and(|before| Some(before) != now.engine()) {
+            self.database_mut()?.make_durable()?;
+            self.open.durable = now.meta.applied;
+        }
         let states_left = states_left || now.meta.activated != self.loaded.committed.meta.activated;
         self.loaded.committed = now;
         self.open.instance = instance;

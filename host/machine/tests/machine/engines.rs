@@ -85,6 +85,18 @@ fn replicas_of_two_engines_reach_the_same_state_by_way_of_the_last_one_of_the_ol
 }
 
 #[test]
+fn the_state_at_a_change_of_the_engine_survives_a_power_loss() {
+    let module = PROBE.build();
+    let all = log([whole(&module), activation(&module, false), insert(1), moves_to(NEW), insert(2)]);
+    let mut rig = Rig::empty();
+    rig.follow(&all[..3]);
+    let mut rig = rig.reopen_with(new_engine());
+    assert!(rig.machine.durable_index() < 4);
+    rig.follow(&all);
+    assert!(rig.machine.durable_index() >= 4, "no host of the new engine could apply the entries before it again");
+}
+
+#[test]
 fn an_idle_machine_needs_no_other_host_s_state() {
     let mut old = Rig::probe();
     old.one(insert(1)).unwrap();
