@@ -58,6 +58,7 @@ pub struct Client {
     pub(crate) machine: Arc<Machine>,
     pub(crate) consistency: Consistency,
     pub(crate) timeout: Duration,
+    pub(crate) expiry_entries: u64,
     /// Gets the lowest index of the replies to this clone's reads.
     pub(crate) oldest_read: Option<Arc<AtomicU64>>,
 }
@@ -99,7 +100,8 @@ impl Client {
         }
         let (client_id, timeout) = (format!("{:032x}", rand::random::<u128>()), options.timeout);
         let cluster = Arc::new(Cluster { hosts, options, client_id, last_request_id: AtomicU64::new(0) });
-        Ok(Self { cluster, machine: Arc::default(), consistency: Consistency::AtLeast, timeout, oldest_read: None })
+        let (machine, consistency) = (Arc::default(), Consistency::AtLeast);
+        Ok(Self { cluster, machine, consistency, timeout, expiry_entries: EXPIRY_ENTRIES, oldest_read: None })
     }
 
     /// Creates a client of another machine, on the same connections. Keep it: it has an index of its own.
@@ -117,6 +119,12 @@ impl Client {
     /// A clone whose calls have this time limit.
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
+    }
+
+    /// A clone whose writes expire sooner, for the simulator's hosts, which remember fewer sessions.
+    #[doc(hidden)]
+    pub fn with_expiry(&self, entries: u64) -> Self {
+        Self { expiry_entries: entries.min(EXPIRY_ENTRIES), ..self.clone() }
     }
 
     /// The newest index of the machine's log that this client has seen. Its reads reflect at least this index. It starts
@@ -244,7 +252,7 @@ impl Client {
             Call::Write(write) => {
                 self.locate(deadline).await?;
                 let Seen { index, origin } = self.seen();
-                (write.expires_index, write.origin) = (index.saturating_add(EXPIRY_ENTRIES), origin);
+                (write.expires_index, write.origin) = (index.saturating_add(self.expiry_entries), origin);
             }
             Call::Read(read) => {
                 let Seen { index, origin } = self.seen();

@@ -74,6 +74,8 @@ pub struct MachineOptions {
     pub stands_in: Option<RangeInclusive<Index>>,
     /// Each entry up to this one gets a transaction of its own, so that a crash in a commit can be blamed on its entry.
     pub commits_singly_through: Index,
+    /// Number of entries for which a retry gets the earlier answer. Only tests lower it, on all replicas alike.
+    pub session_entries: u64,
     /// Crashes the process in tests.
     pub failpoint: Option<Failpoint>,
 }
@@ -91,6 +93,7 @@ impl Default for MachineOptions {
             stop: None,
             stands_in: None,
             commits_singly_through: 0,
+            session_entries: crate::state::sessions::REMEMBERED,
             failpoint: None,
         }
     }

@@ -33,6 +33,9 @@ pub struct Plan {
     /// Draw only these faults
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
     pub faults: Vec<Fault>,
+    /// Let hosts retry writes for longer than machines remember them. This reintroduces a bug
+    #[arg(long)]
+    pub no_expiry: bool,
     /// The program to run, such as that of a release [default: telegraft, beside this program]
     #[arg(long, value_name = "FILE", env = "TELEGRAFT_BIN")]
     pub program: Option<PathBuf>,
@@ -50,12 +53,14 @@ pub struct Plan {
 /// What goes wrong during an operation.
 #[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Nothing; but right after the operation a host is lost, and all machines must serve without it
+    /// Nothing; but if the operation is complete at once, a host is lost, and all machines must serve without it
     Afterward,
     /// The hosts are in two groups that cannot reach each other
     Split,
     /// Nothing that one host sends arrives
     Mute,
+    /// A host forwards writes and misses the answers, and is cut off until the machines have forgotten their sessions
+    Forget,
     /// Links are slow
     Slow,
     /// All connections between hosts break
@@ -105,6 +110,7 @@ impl Plan {
     /// The arguments that, with a seed and a program, decide what happens in a world.
     pub fn arguments(&self) -> Vec<String> {
         let mut arguments = vec![format!("--episodes={}", self.episodes)];
+        arguments.extend(self.no_expiry.then(|| "--no-expiry".to_owned()));
         arguments.extend(self.hosts.map(|hosts| format!("--hosts={hosts}")));
         arguments.extend(self.operations.iter().map(|operation| format!("--operations={}", name(operation))));
         arguments.extend(self.faults.iter().map(|fault| format!("--faults={}", name(fault))));

@@ -446,7 +446,7 @@ impl Core {
 
     /// The earlier answer to the same request, if it is still remembered at the entry `at`.
     pub(crate) fn answer_before(&self, at: Index, request: &Request<'_>) -> Result<Option<Outcome>, MachineFault> {
-        self.loaded.sessions.answer(self.conn()?, at, request)
+        self.loaded.sessions.answer(self.conn()?, at, self.options.session_entries, request)
     }
 
     /// Remembers the answer to a request, in the open transaction.

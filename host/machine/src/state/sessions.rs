@@ -191,11 +191,12 @@ impl Sessions {
         Ok(sessions)
     }
 
-    /// The earlier answer to the same request, if it is still remembered at the entry `at`.
+    /// The earlier answer to the same request, if it was given at most `window` entries before the entry `at`.
     pub(crate) fn answer(
         &self,
         conn: &Connection,
         at: Index,
+        window: u64,
         request: &Request<'_>,
     ) -> Result<Option<Outcome>, MachineFault> {
         let &Request { client, ref session, number: request, call } = request;
@@ -205,7 +206,7 @@ impl Sessions {
         let Some(first) = self.by_client.get(&**session).and_then(|requests| requests.get(&request)).copied() else {
             return Ok(None);
         };
-        if at.saturating_sub(first) > REMEMBERED {
+        if at.saturating_sub(first) > window.min(REMEMBERED) {
             return Ok(None);
         }
         let read = || {
@@ -368,11 +369,11 @@ mod tests {
         let mut sessions = Sessions::default();
         let call = Request::new("c", None, 1, call_hash(&[b"m", b"p"]));
         sessions.record(&conn, 10, &call, &Ok(Bytes::from_static(b"r")), u64::MAX).unwrap();
-        let at_last = sessions.answer(&conn, 10 + REMEMBERED, &call).unwrap();
+        let at_last = sessions.answer(&conn, 10 + REMEMBERED, REMEMBERED, &call).unwrap();
         assert_eq!(at_last, Some(Ok(Bytes::from_static(b"r"))));
-        assert_eq!(sessions.answer(&conn, 11 + REMEMBERED, &call).unwrap(), None);
+        assert_eq!(sessions.answer(&conn, 11 + REMEMBERED, REMEMBERED, &call).unwrap(), None);
         sessions.prune(&conn, 10 + REMEMBERED).unwrap();
-        assert_eq!(sessions.answer(&conn, 10 + REMEMBERED, &call).unwrap(), None);
+        assert_eq!(sessions.answer(&conn, 10 + REMEMBERED, REMEMBERED, &call).unwrap(), None);
     }
 
     #[test]
@@ -384,7 +385,7 @@ mod tests {
         let later = 2 + REMEMBERED;
         sessions.record(&conn, later, &call, &Ok(Bytes::from_static(b"new")), u64::MAX).unwrap();
         sessions.prune(&conn, later).unwrap();
-        let answer = sessions.answer(&conn, later + 1, &call).unwrap();
+        let answer = sessions.answer(&conn, later + 1, REMEMBERED, &call).unwrap();
         assert_eq!(answer, Some(Ok(Bytes::from_static(b"new"))));
     }
 
@@ -395,13 +396,13 @@ mod tests {
         let call = Request::new("c", None, 1, call_hash(&[b"x"]));
         let refused = Err(Cause::UploadNotBegun { digest: "ab".to_owned(), offset: 7 }.into());
         sessions.record(&conn, 5, &call, &refused, u64::MAX).unwrap();
-        assert_eq!(sessions.answer(&conn, 6, &call).unwrap(), Some(refused));
+        assert_eq!(sessions.answer(&conn, 6, REMEMBERED, &call).unwrap(), Some(refused));
         // The form that versions before typed causes wrote.
         conn.execute("UPDATE _telegraft_sessions SET body = CAST('no part is here' AS BLOB)", []).unwrap();
         let text = Err(Rejection::module(Code::FailedPrecondition, "no part is here"));
-        assert_eq!(sessions.answer(&conn, 6, &call).unwrap(), Some(text));
+        assert_eq!(sessions.answer(&conn, 6, REMEMBERED, &call).unwrap(), Some(text));
         conn.execute("UPDATE _telegraft_sessions SET body = x'ff7f7f'", []).unwrap();
-        let fault = sessions.answer(&conn, 6, &call).unwrap_err();
+        let fault = sessions.answer(&conn, 6, REMEMBERED, &call).unwrap_err();
         assert!(fault.message.contains("unknown encoding"), "{fault}");
     }
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use anyhow::bail;
-use telegraft_machine::{MachineOptions, engine_name};
+use telegraft_machine::{MachineOptions, REMEMBERED, engine_name};
 use telegraft_ports::chain;
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::Index;
@@ -33,6 +33,7 @@ impl Machines {
             stop: crash.map(|crash| crash.stop(&record.name)),
             stands_in: stand_in.map(|by| by.after + 1..=by.through),
             commits_singly_through: if self.shared.crashes.was_in_commit(record.group) { last_index } else { 0 },
+            session_entries: Simulated::at_start().session_entries.unwrap_or(REMEMBERED),
             failpoint: Simulated::failpoint(),
             ..MachineOptions::default()
         })

@@ -2,7 +2,7 @@
 //! nothing unless the variable `TELEGRAFT_TEST_CONDITIONS` names a file, and then says so in its log. The file is TOML, and
 //! is read again and again, so that a test can change it while the host runs.
 
-use std::{fs, path::PathBuf};
+use std::{fs, num::NonZero, path::PathBuf, sync::LazyLock};
 
 use serde::Deserialize;
 use telegraft_machine::Failpoint;
@@ -20,6 +20,12 @@ pub struct Conditions {
     pub crash_on: Option<String>,
     /// How they do; see [`Failpoint::how`].
     pub crash_by: String,
+    /// Number of entries for which machines remember a session. This and the following are read [once](Simulated::at_start).
+    pub session_entries: Option<u64>,
+    /// Number of entries after which a write with a session expires.
+    pub expiry_entries: Option<u64>,
+    /// Number of awake nodes for each step by which ticks are stretched.
+    pub nodes_per_stretch: Option<NonZero<usize>>,
 }
 
 /// Where to read the simulated conditions.
@@ -34,6 +40,17 @@ impl Simulated {
             tracing::warn!("{VARIABLE} is set: this host simulates the conditions in {}", file.display());
         }
         Self(file)
+    }
+
+    /// The conditions that do not change while the process runs.
+    pub fn at_start() -> &'static Conditions {
+        static READ: LazyLock<Conditions> = LazyLock::new(|| {
+            let text = std::env::var_os(VARIABLE).and_then(|file| fs::read_to_string(file).ok()).unwrap_or_default();
+            toml::from_str(&text)
+                .inspect_err(|error| tracing::warn!(%error, "nothing is simulated"))
+                .unwrap_or_default()
+        });
+        &READ
     }
 
     /// The failpoint of a machine that starts now.

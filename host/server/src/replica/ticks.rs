@@ -7,6 +7,7 @@
 
 use std::{
     collections::BTreeMap,
+    num::NonZero,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -20,7 +21,10 @@ use tokio::sync::mpsc;
 use super::{inbox::Bell, state::GroupState};
 use crate::{
     host::state::{HostState, STRETCH_MAX},
-    process::faults::{Faults, spawn_task},
+    process::{
+        faults::{Faults, spawn_task},
+        simulated::Simulated,
+    },
 };
 
 /// Number of awake nodes above which each gets two ticks in one turn, which halves the cost of ticks.
@@ -84,7 +88,8 @@ struct Stretch {
 
 impl Stretch {
     fn update(&mut self, awake: usize, now: Instant) -> u32 {
-        let needed = u32::try_from(awake / NODES_PER_STRETCH).unwrap_or(u32::MAX).clamp(1, STRETCH_MAX);
+        let step = Simulated::at_start().nodes_per_stretch.map_or(NODES_PER_STRETCH, NonZero::get);
+        let needed = u32::try_from(awake / step).unwrap_or(u32::MAX).clamp(1, STRETCH_MAX);
         if needed >= self.factor || now - self.since >= STRETCH_HOLD {
             *self = Self { factor: needed.max(self.factor - 1), since: now };
         }

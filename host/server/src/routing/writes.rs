@@ -25,6 +25,7 @@ use super::{
 use crate::{
     admission::bounds::Bound,
     host::{condition, state::HostState},
+    process::simulated::Simulated,
     refusal::{Applied, Cause, INDEX_KEY, Refusal},
     replica::{
         inbox::{Answer, NodeHandle, Refused},
@@ -95,7 +96,7 @@ impl Attempts {
     /// The `expires_index` of the next attempt. The leader enforces it: this host may be cut off, and any attempt may be
     /// delayed on its way, while the machine forgets the session.
     fn expires_index(&self) -> Index {
-        let own = self.committed_before.saturating_add(EXPIRY_ENTRIES);
+        let own = self.committed_before.saturating_add(Simulated::at_start().expiry_entries.unwrap_or(EXPIRY_ENTRIES));
         match (self.has_session, self.clients_expiry) {
             (false, clients) => clients,
             (true, 0) => own,

@@ -9,22 +9,31 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
+use prost::Message as _;
 use telegraft_client::{Applied, Client, Code, Consistency, Error, Options};
-use telegraft_proto::kv::{GetReply, GetRequest, PutReply, PutRequest};
+use telegraft_proto::{
+    kv::{GetReply, GetRequest, PutReply, PutRequest},
+    v1::{WriteCall, telegraft_client::TelegraftClient},
+};
 use telegraft_sim::linearizability::{Call, History, Verdict, check};
+use tonic::{Request, metadata::MetadataValue, transport::Channel};
 
 use super::{
-    hosts::{ADMIN_TOKEN, Hosts, REVOCATION_TIME, address},
+    hosts::{ADMIN_TOKEN, Hosts, REVOCATION_TIME, SESSION_ENTRIES, address},
     names::{Content, NAMES, Name, Names, Op},
     stage::Stage,
 };
 
 /// The key that all clients write and read.
 const KEY: &str = "key";
+/// The method that writes a key.
+const PUT: &str = "kv.v1.Kv/Put";
 /// The number of the operator in the history. A client has that of its host.
 pub const OPERATOR: u8 = 0;
 /// The number of the client that knows all hosts.
 const ROAMING: u8 = 100;
+/// Time limit of a write that is sent only once.
+const PATIENCE: Duration = Duration::from_secs(15);
 
 /// A token that the operator may revoke.
 pub struct Guest {
@@ -52,7 +61,11 @@ pub fn connect(stage: &Stage, hosts: &[u8], token: &str) -> Result<Client> {
     let (timeout, attempt_timeout) = (Duration::from_millis(stage.pick(&[700, 3_000])), Duration::from_millis(400));
     let options =
         Options { token: Some(token.to_owned()), timeout, attempt_timeout, stream: stage.one_in(3), tls: None };
-    Ok(Client::new(hosts.iter().copied().map(address), options)?)
+    Ok(Client::new(hosts.iter().copied().map(address), options)?.with_expiry(SESSION_ENTRIES / 2))
+}
+
+fn put(value: u64) -> PutRequest {
+    PutRequest { key: KEY.to_owned(), value: value.to_be_bytes().to_vec().into() }
 }
 
 async fn get(client: &Client) -> Result<Content, Error> {
@@ -102,6 +115,59 @@ impl Clients {
         }
     }
 
+    /// Connects to a host without the library, which would give each write an expiry of its own.
+    pub async fn connect_plainly(&self, host: u8) -> Option<TelegraftClient<Channel>> {
+        let endpoint = Channel::from_shared(format!("http://{}", address(host))).ok()?;
+        endpoint.connect().await.ok().map(TelegraftClient::new)
+    }
+
+    /// Sends one write with a session to each name, once. The host retries it by itself for as long as it may.
+    pub fn write_patiently(self: &Rc<Self>, host: u8, connection: &TelegraftClient<Channel>) {
+        for (name, machine) in NAMES.into_iter().enumerate() {
+            let (this, mut connection, value) = (self.clone(), connection.clone(), self.next_value());
+            let mut request = Request::new(WriteCall {
+                machine: machine.to_owned(),
+                method: PUT.to_owned(),
+                payload: put(value).encode_to_vec().into(),
+                client_id: "patient".to_owned(),
+                request_id: value,
+                ..WriteCall::default()
+            });
+            request.set_timeout(PATIENCE);
+            self.stage.spawn(async move {
+                request
+                    .metadata_mut()
+                    .insert("authorization", MetadataValue::try_from(format!("Bearer {ADMIN_TOKEN}"))?);
+                let call = this.begin(host, Op::Put(name, value));
+                let reply = connection.client_request(request).await.map(tonic::Response::into_inner);
+                this.stage.note(format_args!("the patient client: put {machine}: {value}, {reply:?}"));
+                if let Ok(reply) = reply {
+                    this.end(call, Some(Content { value, version: PutReply::decode(reply.payload)?.version }));
+                }
+                Ok(())
+            });
+        }
+    }
+
+    /// Writes another key of each machine through these hosts, until it has forgotten all earlier sessions or a write fails.
+    pub async fn flood(&self, hosts: &[u8]) -> Result<()> {
+        let client = connect(&self.stage, hosts, ADMIN_TOKEN)?;
+        let request = PutRequest { key: "flood".to_owned(), ..PutRequest::default() };
+        for client in NAMES.map(|name| client.machine(name)) {
+            for _ in 0..=SESSION_ENTRIES {
+                if client.write::<PutReply>(PUT, &request).await.is_err() {
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn next_value(&self) -> u64 {
+        self.last_value.set(self.last_value.get() + 1);
+        self.last_value.get()
+    }
+
     fn now_us(&self) -> u64 {
         u64::try_from(self.stage.now().as_micros()).unwrap_or(u64::MAX)
     }
@@ -128,13 +194,11 @@ impl Clients {
         writes: bool,
         guest: Option<&Guest>,
     ) -> Result<Result<Content, Error>> {
-        let value = self.last_value.get() + 1;
-        self.last_value.set(value);
+        let value = self.next_value();
         let (op, began) = (if writes { Op::Put(name, value) } else { Op::Get(name) }, self.stage.now());
         let call = self.begin(number, op);
         let result = if writes {
-            let request = PutRequest { key: KEY.to_owned(), value: value.to_be_bytes().to_vec().into() };
-            client.write("kv.v1.Kv/Put", &request).await.map(|PutReply { version }| Content { value, version })
+            client.write(PUT, &put(value)).await.map(|PutReply { version }| Content { value, version })
         } else {
             get(&client.with_consistency(Consistency::Linearizable)).await
         };

@@ -5,17 +5,18 @@ use std::rc::Rc;
 use anyhow::Result;
 use nix::sys::signal::Signal;
 
-use super::{hosts::Hosts, stage::Stage, wires::Weather};
+use super::{clients::Clients, hosts::Hosts, stage::Stage, wires::Weather};
 use crate::plan::Fault;
 
 pub struct Faults {
     stage: Rc<Stage>,
     hosts: Rc<Hosts>,
+    clients: Rc<Clients>,
 }
 
 impl Faults {
-    pub fn new(stage: &Rc<Stage>, hosts: &Rc<Hosts>) -> Self {
-        Self { stage: stage.clone(), hosts: hosts.clone() }
+    pub fn new(stage: &Rc<Stage>, hosts: &Rc<Hosts>, clients: &Rc<Clients>) -> Self {
+        Self { stage: stage.clone(), hosts: hosts.clone(), clients: clients.clone() }
     }
 
     /// Begins a fault, at once or at some moment of the operation. It takes the first of the members.
@@ -29,10 +30,20 @@ impl Faults {
         self.stage.note(format_args!("FAULT: {fault:?}, for the hosts {few:?}"));
         let outward = few.iter().flat_map(|one| many.iter().map(move |other| (*one, *other)));
         let change = |weather| drop(hosts.wires.weather.send_replace(weather));
+        let both_ways = outward.clone().flat_map(|(a, b)| [(a, b), (b, a)]).collect();
         match fault {
             Fault::Afterward => {}
-            Fault::Split => change(Weather { cut: outward.flat_map(|(a, b)| [(a, b), (b, a)]).collect(), delay_ms: 2 }),
+            Fault::Split => change(Weather { cut: both_ways, delay_ms: 2 }),
             Fault::Mute => change(Weather { cut: outward.collect(), delay_ms: 2 }),
+            Fault::Forget => {
+                let connection = self.clients.connect_plainly(victim).await;
+                change(Weather { cut: outward.map(|(a, b)| (b, a)).collect(), delay_ms: 0 });
+                connection.iter().for_each(|connection| self.clients.write_patiently(victim, connection));
+                self.stage.pause(20..100).await;
+                change(Weather { cut: both_ways, delay_ms: 0 });
+                hosts.wires.reset.notify_waiters();
+                self.clients.flood(many).await?;
+            }
             Fault::Slow => change(Weather { delay_ms: self.stage.pick(&[10, 50, 200]), ..Weather::default() }),
             Fault::Reset => hosts.wires.reset.notify_waiters(),
             Fault::Pause => hosts.signal(victim, Signal::SIGSTOP)?,

@@ -24,7 +24,7 @@ use super::{
     stage::Stage,
     wires::{Wires, announced, listening},
 };
-use crate::plan::built;
+use crate::plan::{Plan, built};
 
 /// The folder of compiled modules, in a data folder and in the campaign's.
 pub const COMPILED: &str = "modules";
@@ -32,6 +32,8 @@ pub const COMPILED: &str = "modules";
 pub const ADMIN_TOKEN: &str = "the-admin-token-of-a-simulated-world";
 /// The time within which a revocation must take effect on all hosts.
 pub const REVOCATION_TIME: Duration = Duration::from_secs(3);
+/// Number of entries for which machines remember a session.
+pub const SESSION_ENTRIES: u64 = 48;
 
 #[derive(Default)]
 struct Host {
@@ -46,6 +48,8 @@ pub struct Hosts {
     pub wires: Rc<Wires>,
     program: PathBuf,
     settings: Vec<(&'static str, String)>,
+    /// Number of entries after which hosts let a write expire.
+    expiry_entries: u64,
     all: RefCell<BTreeMap<u8, Host>>,
     /// The hosts that belong to the cluster, as far as the operator knows.
     pub members: RefCell<Vec<u8>>,
@@ -62,6 +66,10 @@ fn data(host: u8) -> PathBuf {
     format!("host-{host}/data").into()
 }
 
+fn conditions_file(host: u8) -> String {
+    format!("host-{host}/conditions.toml")
+}
+
 /// Settings under which a world of seconds has snapshots, slow transfers, closed machines and compared replicas.
 fn settings(stage: &Stage) -> Vec<(&'static str, String)> {
     let one_of = |values: &[&'static str]| stage.pick(values).to_owned();
@@ -69,6 +77,8 @@ fn settings(stage: &Stage) -> Vec<(&'static str, String)> {
         ("TELEGRAFT_ACCESS_REQUIRED", one_of(&["true", "true", "false"])),
         ("TELEGRAFT_ACCESS_ADMIN_TOKEN_FILE", "admin.token".to_owned()),
         ("TELEGRAFT_ACCESS_REVOCATION_TIME", format!("{}ms", REVOCATION_TIME.as_millis())),
+        // Most turns of a world are ticks.
+        ("TELEGRAFT_RAFT_TICK", one_of(&["10ms", "25ms", "25ms", "25ms"])),
         ("TELEGRAFT_RAFT_READ", one_of(&["read-index", "lease"])),
         ("TELEGRAFT_SNAPSHOTS_ENTRIES", one_of(&["30", "100", "100000"])),
         ("TELEGRAFT_SNAPSHOTS_SEND_RATE_MAX", one_of(&["1MiB", "100MiB"])),
@@ -95,12 +105,14 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
 
 impl Hosts {
     /// Starts the first hosts, which belong to no cluster yet.
-    pub async fn start(stage: &Rc<Stage>, program: PathBuf, size: Option<u8>) -> Result<Rc<Self>> {
+    pub async fn start(stage: &Rc<Stage>, plan: &Plan) -> Result<Rc<Self>> {
         fs::write("admin.token", ADMIN_TOKEN)?;
-        let (wires, settings, size) = (Wires::new(stage), settings(stage), size.unwrap_or(stage.pick(&[3, 5])));
+        let (wires, settings, size) = (Wires::new(stage), settings(stage), plan.hosts.unwrap_or(stage.pick(&[3, 5])));
+        let (program, expiry_entries) = (plan.program()?, if plan.no_expiry { 1 << 20 } else { SESSION_ENTRIES / 2 });
         stage.note(format_args!("{size} hosts with {settings:?}"));
         let (all, members, engine) = Default::default();
-        let hosts = Rc::new(Self { stage: stage.clone(), wires, program, settings, all, members, engine });
+        let hosts =
+            Rc::new(Self { stage: stage.clone(), wires, program, settings, expiry_entries, all, members, engine });
         for _ in 0..size {
             let host = hosts.add().await?;
             hosts.members.borrow_mut().push(host);
@@ -123,8 +135,20 @@ impl Hosts {
         let host = u8::try_from(self.all.borrow().len() + 1)?;
         self.all.borrow_mut().insert(host, Host { engine: self.engine.get(), ..Host::default() });
         self.wipe(host)?;
+        fs::write(conditions_file(host), self.conditions())?;
         self.wires.lay(host).await?;
         Ok(host)
+    }
+
+    /// Draws a host's thresholds, which no world would reach otherwise (host/server/src/process/simulated.rs).
+    fn conditions(&self) -> String {
+        let conditions = [
+            format!("session_entries = {SESSION_ENTRIES}"),
+            format!("expiry_entries = {}", self.expiry_entries),
+            format!("nodes_per_stretch = {}", self.stage.pick(&[2, 100, 100, 100, 100, 100])),
+        ];
+        self.stage.note(format_args!("a new host has {conditions:?}"));
+        conditions.join("\n")
     }
 
     /// Gives a host that does not run a new disk.
@@ -178,6 +202,7 @@ impl Hosts {
         }
         let libraries = env::join_paths([env::var("LD_PRELOAD")?.into(), built("examples/libdisk_preload.so")?])?;
         command.envs(self.settings.iter().cloned()).env("LD_PRELOAD", libraries).env(DATA_VARIABLE, data(host));
+        command.env("TELEGRAFT_TEST_CONDITIONS", conditions_file(host));
         let ahead_ms = if self.stage.one_in(4) { self.stage.draw(|rng| rng.i64(-2_000..2_000)) } else { 0 };
         command.env(ADDRESS_VARIABLE, format!("127.0.0.{host}")).env(CLOCK_VARIABLE, ahead_ms.to_string());
         self.stage.note(format_args!("host {host} starts, with its clock {ahead_ms} ms ahead"));
@@ -245,12 +270,14 @@ impl Hosts {
         }
     }
 
-    /// Fails if a host has panicked at any time.
+    /// Fails if a host has panicked at any time, or has not understood its conditions.
     pub fn check_output(&self) -> Result<()> {
         for host in self.all.borrow().keys() {
             let output = fs::read_to_string(format!("host-{host}/host.log"))?;
-            if let Some(line) = output.lines().find(|line| line.contains("panicked at")) {
-                bail!("host {host} has panicked: {line}");
+            if let Some(line) =
+                output.lines().find(|line| line.contains("panicked at") || line.contains("nothing is simulated"))
+            {
+                bail!("host {host} has logged: {line}");
             }
         }
         Ok(())

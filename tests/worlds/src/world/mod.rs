@@ -57,13 +57,13 @@ pub fn run(plan: &Plan) -> Result<()> {
 async fn play(plan: &Plan, stage: Rc<Stage>) -> Result<()> {
     fs::write("kv.wasm", telegraft_modules::KV)?;
     fs::write("beacon.wasm", telegraft_modules::BEACON)?;
-    let hosts = Hosts::start(&stage, plan.program()?, plan.hosts).await?;
+    let hosts = Hosts::start(&stage, plan).await?;
     let operator = Operator::new(&stage, &hosts, plan.program()?);
     operator.create_cluster().await.context("creating the cluster")?;
     let clients = Clients::new(&stage, &hosts);
     let operations = Operations::prepare(&stage, &hosts, &operator, &clients).await.context("creating the machines")?;
     let signals = Signals::start(&stage, &hosts, &operator).await?;
-    let faults = Faults::new(&stage, &hosts);
+    let faults = Faults::new(&stage, &hosts, &clients);
     for _ in 0..plan.episodes {
         let (operation, fault) = (draw(&stage, &plan.operations), draw(&stage, &plan.faults));
         let episode = format!("{} with the fault {}", name(&operation), name(&fault));
