@@ -259,3 +259,35 @@ impl State {
 fn described(record: &MachineRecord) -> String {
     if record.group == DIRECTORY_GROUP { "the directory".to_owned() } else { format!("the machine {}", record.name) }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_removed_host_and_another_folder_with_a_members_id_are_refused() {
+        let mut state = State::default();
+        for (id, folder, now) in
+            [(1, "f1", HostState::Active), (2, "f2", HostState::Removed), (3, "", HostState::Active)]
+        {
+            state.put_host(HostRecord { id, folder_id: folder.to_owned(), state: now.into(), ..HostRecord::default() });
+        }
+        assert_eq!(state.check_caller(1, "f1"), Ok(()));
+        assert_eq!(state.check_caller(1, "new"), Err(NotMember::OtherFolder));
+        assert_eq!(state.check_caller(2, "f2"), Err(NotMember::Removed));
+        assert_eq!(state.check_caller(3, "f3"), Ok(()), "it was invited");
+        assert_eq!(state.check_caller(4, "f4"), Ok(()), "it may have joined since");
+    }
+
+    #[test]
+    fn a_first_voter_starts_its_replica_also_if_that_has_moved_meanwhile() {
+        let mut state = State::default();
+        let moved = MachineRecord { group: 5, voters: vec![2], first_voters: vec![1], ..MachineRecord::default() };
+        state.put_machine(moved);
+        assert_eq!(state.duty(1, 5, false, || Stored::Nothing), Some(Duty::Start));
+        assert_eq!(state.duty(1, 5, false, || Stored::Data), Some(Duty::Start));
+        assert_eq!(state.duty(1, 5, true, || Stored::Data), Some(Duty::Leave));
+        assert_eq!(state.duty(1, 5, false, || Stored::Promises), None, "it has left");
+        assert_eq!(state.duty(3, 5, false, || Stored::Nothing), None);
+    }
+}

@@ -140,3 +140,30 @@ pub(crate) fn is_last_heartbeat(message: &Message) -> bool {
 pub(crate) fn permits(message: &Message) -> bool {
     message.kind == MessageKind::HeartbeatResponse || is_last_heartbeat(message)
 }
+
+#[cfg(test)]
+mod tests {
+    use telegraft_raft::ProgressState;
+
+    use super::*;
+
+    #[test]
+    fn a_member_with_the_whole_log_is_told_unless_it_was_silent_for_two_intervals() {
+        let member = |active_before, recent_active| PeerProgress {
+            match_index: 7,
+            next_index: 8,
+            state: ProgressState::Replicate,
+            pending_snapshot: 0,
+            recent_active,
+            active_before,
+            is_learner: false,
+            paused: false,
+            inflights: 0,
+            inflights_full: false,
+        };
+        assert!(is_told(&member(false, true), 7));
+        assert!(is_told(&member(true, false), 7), "it is about to respond");
+        assert!(!is_told(&member(false, false), 7));
+        assert!(!is_told(&member(true, true), 8));
+    }
+}

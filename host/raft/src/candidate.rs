@@ -143,7 +143,9 @@ impl<S: Storage> Raft<S> {
 
 #[cfg(test)]
 mod tests {
-    use crate::{ConfState, Config, Entry, EntryKind, MemStorage, Message, MessageKind, Raft, Snapshot, SnapshotMeta};
+    use crate::{
+        ConfState, Config, Entry, EntryKind, MemStorage, Message, MessageKind, Raft, Role, Snapshot, SnapshotMeta,
+    };
 
     fn members() -> ConfState {
         ConfState { voters: vec![1, 2, 3], ..ConfState::default() }
@@ -176,6 +178,27 @@ mod tests {
         append_change(&mut raft, 0);
         ask(&mut raft, 5, 1);
         assert_eq!((raft.commit_index(), raft.term()), (1, 4));
+    }
+
+    #[test]
+    fn a_candidate_learns_from_a_refusal_that_a_change_is_committed() {
+        let mut raft = follower();
+        append_change(&mut raft, 0);
+        raft.campaign();
+        let refusal = Message { reject: true, ..Message::new(MessageKind::PreVoteResponse, 3, 1) };
+        raft.step(Message { term: raft.term(), commit: 1, reject_hint: 1, ..refusal }).unwrap();
+        assert_eq!((raft.commit_index(), raft.role()), (1, Role::Follower));
+    }
+
+    #[test]
+    fn a_candidate_of_an_earlier_term_is_told_the_term() {
+        let mut raft = follower();
+        raft.step(Message { term: 5, ..Message::new(MessageKind::Heartbeat, 2, 1) }).unwrap();
+        raft.step(Message { term: 3, ..Message::new(MessageKind::Vote, 4, 1) }).unwrap();
+        let ready = raft.ready();
+        let mut sent = ready.messages.iter().chain(&ready.messages_after_append);
+        let answer = sent.find(|message| message.to == 4).expect("an answer");
+        assert_eq!((answer.kind, answer.term, answer.reject), (MessageKind::PreVoteResponse, 5, true));
     }
 
     #[test]
