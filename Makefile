@@ -128,9 +128,9 @@ test-steps: setup announce ## Kill a host before and after each durable step of 
 	TELEGRAFT_TEST_ALL_STEPS=1 $(CARGO) test --release --workspace --test steps -- --nocapture
 
 .PHONY: sim
-sim: setup announce ## Run whole nodes through simulated faults: make sim SEEDS=200 [FIRST=SEED] [MACHINE=plain] [CLUSTER=1]
+sim: setup announce ## Run whole nodes through simulated faults: make sim SEEDS=200 [FIRST=SEED] [MACHINE=plain]
 	@$(CARGO) build --release --workspace --bin telegraft-sim
-	@$(SIM) run --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) --machine $(MACHINE) $(if $(CLUSTER),--cluster)
+	@$(SIM) run --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) --machine $(MACHINE)
 
 SIM_HOSTS = --bin telegraft --bin sim-hosts --example lockstep_preload --example disk_preload
 
@@ -147,10 +147,10 @@ sim-hosts-defects: setup announce ## Show that sim-hosts finds the known bugs of
 	tests/worlds/defects $(BIN)/sim-hosts $(BUILT_RELEASES)/021b4586/telegraft
 
 .PHONY: sim-replay
-sim-replay: setup announce ## Replay one simulated world and show every event: make sim-replay SEED=7 [KEEP=1,4] [MACHINE=plain] [CLUSTER=1]
+sim-replay: setup announce ## Replay one simulated world and show every event: make sim-replay SEED=7 [KEEP=1,4] [MACHINE=plain]
 	@test -n "$(SEED)" || { echo "Name the seed: make sim-replay SEED=7" >&2; exit 2; }
 	@$(CARGO) build --release --workspace --bin telegraft-sim
-	@$(SIM) replay --seed $(SEED) $(if $(KEEP),--keep $(KEEP)) $(if $(VOTERS),--voters $(VOTERS)) --machine $(MACHINE) $(if $(CLUSTER),--cluster)
+	@$(SIM) replay --seed $(SEED) $(if $(KEEP),--keep $(KEEP)) $(if $(VOTERS),--voters $(VOTERS)) --machine $(MACHINE)
 
 .PHONY: sim-speed
 sim-speed: setup announce ## Simulated seconds per second on one core, with and without the Wasm guest

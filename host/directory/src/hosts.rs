@@ -1,11 +1,8 @@
 //! What a host concludes from its copy of the directory: whose connections it accepts, which replicas it starts and removes,
-//! and whether it carries out an operator's request to drain or replace a host. Hosts and the simulator both ask these functions.
+//! and whether it carries out an operator's request to drain or replace a host.
 
 use telegraft_proto::internal::{HostRecord, HostState, MachineRecord};
-use telegraft_raft::{
-    ConfState, NodeId,
-    defects::{self, Defect},
-};
+use telegraft_raft::{ConfState, NodeId};
 
 use crate::{
     audit::actor_name,
@@ -127,15 +124,11 @@ impl State {
     /// Returns why the caller must be refused.
     pub fn check_caller(&self, id: NodeId, folder_id: &str) -> Result<(), NotMember> {
         let Some(known) = self.hosts.get(&id) else { return Ok(()) };
-        if known.state() == HostState::Removed && !defects::active(Defect::RemovedHostAdmitted) {
+        if known.state() == HostState::Removed {
             return Err(NotMember::Removed);
         }
         let is_its_folder = known.folder_id.is_empty() || known.folder_id == folder_id;
-        if is_its_folder || defects::active(Defect::LostFolderKeepsItsId) {
-            Ok(())
-        } else {
-            Err(NotMember::OtherFolder)
-        }
+        if is_its_folder { Ok(()) } else { Err(NotMember::OtherFolder) }
     }
 
     /// What host `own` must do with a group, whose replica there `runs` or not. `stored` tells what its data folder has of the group.
@@ -148,10 +141,8 @@ impl State {
             // The group's other members may still need it. A new group needs its first voters even to replace them.
             Some(record) => match stored() {
                 Stored::Data => Some(Duty::Start),
-                Stored::Nothing if !defects::active(Defect::FirstVoterNeverStarts) => {
-                    record.first_voters.contains(&own).then_some(Duty::Start)
-                }
-                Stored::Nothing | Stored::Promises => None,
+                Stored::Nothing => record.first_voters.contains(&own).then_some(Duty::Start),
+                Stored::Promises => None,
             },
         }
     }

@@ -8,10 +8,7 @@
 use std::{cmp::Reverse, collections::BTreeSet};
 
 use telegraft_proto::internal::MachineRecord;
-use telegraft_raft::{
-    ConfChangeKind, ConfChangeSingle, ConfChangeV2, ConfState, Index, NodeId,
-    defects::{self, Defect},
-};
+use telegraft_raft::{ConfChangeKind, ConfChangeSingle, ConfChangeV2, ConfState, Index, NodeId};
 
 /// Number of entries by which a learner's log may be behind the leader's when the learner becomes a voter. The learner
 /// gets that many within a heartbeat or two.
@@ -94,8 +91,7 @@ impl Leader<'_> {
         let is_up = |id: &&NodeId| **id == self.id || (self.match_index)(**id).is_some();
         // Number of further voters that may fail; `None` if too many have.
         let margin = |voters: &BTreeSet<NodeId>| voters.iter().filter(is_up).count().checked_sub(voters.len() / 2 + 1);
-        let keeps = after.iter().all(|id| is_up(&id)) || margin(&after) >= margin(&before).or(Some(0));
-        keeps || defects::active(Defect::ChangeWithoutMajorityUp)
+        after.iter().all(|id| is_up(&id)) || margin(&after) >= margin(&before).or(Some(0))
     }
 }
 

@@ -113,9 +113,8 @@ impl Quiescence {
 
 /// Whether `member` gets the last heartbeat of a leader whose log ends at `last`. One that is left out campaigns.
 pub(crate) fn is_told(member: &PeerProgress, last: Index) -> bool {
-    // Class 113: at the beginning of a check-quorum interval, the slowest member has not responded yet.
-    let active_before = member.active_before && !defects::active(Defect::QuiescentWithoutTelling);
-    (member.recent_active || active_before) && member.match_index == last
+    // At the beginning of a check-quorum interval, the slowest member has not responded yet.
+    (member.recent_active || member.active_before) && member.match_index == last
 }
 
 /// The message that wakes `to` if it leads.

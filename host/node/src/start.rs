@@ -89,7 +89,7 @@ pub fn prepare_log(log: &impl Storage, beginning: Beginning<'_>) -> Result<Vec<L
     // The commit index is written without a sync, together with the next entries. After a power loss the machine's
     // index may be higher.
     let mut needed = HardState { commit: stored.commit.max(applied), ..stored };
-    if let Some(promised) = promised.filter(|_| !defects::active(Defect::PromisesForgotten)) {
+    if let Some(promised) = promised {
         // So it casts no vote twice, and the current leader, which may count on entries that are gone, is replaced.
         needed = at_least(needed, promised.term + 1);
     }

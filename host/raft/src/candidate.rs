@@ -118,8 +118,7 @@ impl<S: Storage> Raft<S> {
             && self.log.term(m.commit) == Ok(m.reject_hint)
             // Not while a snapshot is being installed: the entries before it cannot be read.
             && self.log.applied() + 1 >= self.log.first_index()
-            && self.log.has_conf_change_through(m.commit)
-            && !defects::active(Defect::CommittedChangeForgotten);
+            && self.log.has_conf_change_through(m.commit);
         if is_news {
             self.log.commit_to(m.commit);
         }

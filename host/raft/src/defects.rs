@@ -56,14 +56,6 @@ pub enum Defect {
     SnapshotOfStaleTerm,
     ArrivedSnapshotRemoved,
     QuiescentWithoutMember,
-    LostFolderKeepsItsId,
-    PromisesForgotten,
-    RemovedHostAdmitted,
-    ChangeWithoutMajorityUp,
-    CommittedChangeForgotten,
-    FirstVoterNeverStarts,
-    QuiescentWithoutTelling,
-    StaleCandidateIgnored,
 }
 
 #[cfg(feature = "defects")]

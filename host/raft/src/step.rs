@@ -94,8 +94,7 @@ impl<S: Storage> Raft<S> {
                 let answer = self.message(MessageKind::AppendResponse, m.from);
                 self.send(answer);
             }
-            // Class 114: a new voter never catches up with the term of a candidate that does not know it.
-            MessageKind::Vote if !self.config.answer_stale || defects::active(Defect::StaleCandidateIgnored) => {}
+            MessageKind::Vote if !self.config.answer_stale => {}
             // Not a `VoteResponse`: the sender may campaign in the current term by now, and would count it as a refusal.
             MessageKind::PreVote | MessageKind::Vote => {
                 let answer = self.message(MessageKind::PreVoteResponse, m.from);

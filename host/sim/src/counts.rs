@@ -26,20 +26,11 @@ pub enum Counted {
     RolledBack,
     KeptStatePutBack,
     RowChangeReceived,
-    HostJoined,
-    HostDrained,
-    HostRemoved,
-    DiskLost,
-    HostMoved,
-    MachineCreated,
-    MachineDropped,
-    ReplicaGivenUp,
-    ReplicaReturned,
 }
 
 impl Counted {
     /// Everything that is counted, with its name in reports.
-    pub const ALL: [(Counted, &str); 29] = [
+    pub const ALL: [(Counted, &str); 20] = [
         (Self::Compaction, "compactions"),
         (Self::SnapshotWritten, "snapshots kept as files"),
         (Self::SnapshotStreamed, "snapshots streamed"),
@@ -60,21 +51,7 @@ impl Counted {
         (Self::RolledBack, "modules rolled back"),
         (Self::KeptStatePutBack, "kept states put back"),
         (Self::RowChangeReceived, "row changes received"),
-        (Self::HostJoined, "hosts joined"),
-        (Self::HostDrained, "hosts drained"),
-        (Self::HostRemoved, "hosts removed"),
-        (Self::DiskLost, "disks lost"),
-        (Self::HostMoved, "addresses changed"),
-        (Self::MachineCreated, "machines created"),
-        (Self::MachineDropped, "machines dropped"),
-        (Self::ReplicaGivenUp, "replicas given up"),
-        (Self::ReplicaReturned, "replicas returned"),
     ];
-
-    /// Whether this happens only in the worlds of whole clusters.
-    pub fn needs_cluster(self) -> bool {
-        self >= Self::HostJoined
-    }
 }
 
 /// How often each thing has happened.

@@ -18,16 +18,10 @@ pub struct Class {
     pub machine: MachineKind,
     /// Number of voters in these worlds; 0: the seed decides.
     pub voters: u64,
-    /// Whether these worlds are whole clusters.
-    pub cluster: bool,
 }
 
 const fn class(number: u32, name: &'static str, defect: Defect) -> Class {
-    Class { number, name, defect, machine: MachineKind::Plain, voters: 0, cluster: false }
-}
-
-const fn cluster(class: Class) -> Class {
-    Class { cluster: true, ..class }
+    Class { number, name, defect, machine: MachineKind::Plain, voters: 0 }
 }
 
 const fn wasm(class: Class) -> Class {
@@ -73,38 +67,6 @@ pub const FOUND_HERE: &[Class] = &[
         "a group becomes quiescent without a member that is behind, and does not know that it votes",
         Defect::QuiescentWithoutMember,
     )),
-    cluster(class(
-        107,
-        "a host that has lost its disk takes part again under its old id",
-        Defect::LostFolderKeepsItsId,
-    )),
-    cluster(class(
-        108,
-        "a replica that returns to a host forgets what the earlier one promised",
-        Defect::PromisesForgotten,
-    )),
-    cluster(class(109, "the messages of a removed host are accepted", Defect::RemovedHostAdmitted)),
-    cluster(class(
-        110,
-        "a voter leaves although the others have no majority that is up",
-        Defect::ChangeWithoutMajorityUp,
-    )),
-    cluster(class(
-        111,
-        "no leader, because a voter does not know that a change is committed",
-        Defect::CommittedChangeForgotten,
-    )),
-    cluster(class(
-        112,
-        "a first voter whose replica moves before it has started never starts it",
-        Defect::FirstVoterNeverStarts,
-    )),
-    cluster(class(
-        113,
-        "a group becomes quiescent without telling a member that is about to respond",
-        Defect::QuiescentWithoutTelling,
-    )),
-    cluster(class(114, "a candidate of an earlier term is not told the term", Defect::StaleCandidateIgnored)),
 ];
 
 /// Finds the class whose defect has this name.

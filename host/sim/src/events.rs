@@ -138,10 +138,7 @@ impl World {
     /// Lets a host notice which others are silent.
     fn listen(&mut self, node: NodeId) {
         let speaks = |(id, process): (&NodeId, &Process)| {
-            let runs = match &self.hosted {
-                Some(hosted) => hosted.up.contains(id),
-                None => process.running.is_some() && process.paused_until <= self.now,
-            };
+            let runs = process.running.is_some() && process.paused_until <= self.now;
             (*id, runs && self.network.carries(*id, node))
         };
         let others: Vec<_> = self.processes.iter().filter(|(id, _)| **id != node).map(speaks).collect();

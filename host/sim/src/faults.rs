@@ -163,7 +163,7 @@ impl World {
         }
     }
 
-    pub(crate) fn resolve(&mut self, target: Target) -> NodeId {
+    fn resolve(&mut self, target: Target) -> NodeId {
         let leader = self.leader();
         match target {
             Target::Node(id) => id,
@@ -199,7 +199,7 @@ impl World {
         process.paused_until = 0;
         process.down_until = process.down_until.max(until);
         let until = process.down_until;
-        self.restart_at(node, until, power);
+        self.at(until, Event::Restart(node));
     }
 
     pub(crate) fn links(&mut self, cut: &Cut) -> BTreeSet<(NodeId, NodeId)> {

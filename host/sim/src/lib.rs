@@ -35,7 +35,6 @@
 //! | `clients.rs`, `requests.rs` | what clients request and record; how requests and replies travel |
 //! | `subscribers.rs`, `live.rs`, `alarms.rs`, `scripts.rs` | subscribers and their turns; leaders that fire alarms; the writes that cause both |
 //! | `driver.rs`, `external.rs` | the world for external drivers: their modules, faults on request; their clients |
-//! | `cluster/` | whole clusters: a world for the directory and for each machine, on hosts that come and go |
 //! | `judge/`, `linearizability/` | the checkers |
 //! | `defects.rs` | known bugs that can be reintroduced, to verify that the checkers find them |
 
@@ -45,8 +44,6 @@
 mod alarms;
 mod backups;
 pub mod clients;
-#[cfg(feature = "campaigns")]
-pub mod cluster;
 pub mod counts;
 #[cfg(feature = "defects")]
 pub mod defects;

@@ -107,7 +107,7 @@ impl World {
     }
 
     /// Describes what the group has not reached yet; `None` once it has converged.
-    pub(crate) fn missing(&self) -> Option<String> {
+    fn missing(&self) -> Option<String> {
         let Some(leader) = self.leader() else { return Some("there is no leader".to_owned()) };
         if let Some(number) = (0..self.clients.len()).find(|number| self.clients[*number].is_busy()) {
             return Some(format!("client {number} waits for a reply"));

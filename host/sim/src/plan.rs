@@ -94,29 +94,6 @@ pub enum Harm {
     Flipped,
 }
 
-/// What happens to a cluster as a whole. A number chooses among the hosts or machines that there are at that time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Happening {
-    /// A new host asks to join.
-    Join,
-    /// An operator drains a host.
-    Drain(u64),
-    /// An operator resumes a host that drains.
-    Resume(u64),
-    /// An operator removes a host, which keeps running.
-    Remove(u64),
-    /// A host loses its disk, and starts again with an empty one. An operator replaces it after this time.
-    LoseDisk(u64, Micros),
-    /// A host starts again at another address.
-    Move(u64),
-    /// An operator creates a machine with this number of replicas.
-    Create(u32),
-    /// An operator drops a machine.
-    Drop(u64),
-    /// An operator balances the replicas.
-    Balance,
-}
-
 /// A fault, or an action of an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "the names are self-explanatory")]
@@ -146,7 +123,6 @@ pub enum Fault {
     RollBack { to_kept_state: bool, after: Micros },
     WatchTables,
     SnapshotWhenRestored,
-    Cluster(Happening),
 }
 
 /// A fault and its time.

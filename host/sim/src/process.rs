@@ -12,8 +12,8 @@ use std::{
 use bytes::Bytes;
 use telegraft_machine::engine_name;
 use telegraft_node::{
-    AppliedEntry, Backlog, Beginning, Input, Node, NodeConfig, Promised, ReadOutcome, Responder, UnusableLog,
-    WriteOutcome, prepare_log,
+    AppliedEntry, Backlog, Beginning, Input, Node, NodeConfig, ReadOutcome, Responder, UnusableLog, WriteOutcome,
+    prepare_log,
 };
 use telegraft_ports::{LogFault, LogWrite, MachineFault, Ports, WaitsFor, chain};
 use telegraft_proto::internal::SnapshotInfo;
@@ -201,10 +201,6 @@ pub struct Process {
     pub may_rebuild: bool,
     /// The engine of the node's version.
     pub engine: String,
-    /// The promises of an earlier replica that the node's host has given up.
-    pub promised: Option<Promised>,
-    /// Whether the node begins the first election of a new group at once.
-    pub campaigns_first: bool,
     /// Ticks since the host of each other node was last heard from; see [`Process::hear`].
     silences: BTreeMap<NodeId, u32>,
 }
@@ -250,8 +246,6 @@ impl Process {
             machine_durable: 0,
             may_rebuild: false,
             engine: engine_name().to_owned(),
-            promised: None,
-            campaigns_first: false,
             silences: BTreeMap::new(),
         }
     }
@@ -278,7 +272,7 @@ impl Process {
         };
         let (applied, restored_from) = (machine.applied_index(), machine.restored_from());
         // The disk was created with the first voters.
-        let beginning = Beginning { first_voters: &[], applied, restored_from, promised: self.promised };
+        let beginning = Beginning { first_voters: &[], applied, restored_from, promised: None };
         for write in prepare_log(&self.disk, beginning)? {
             self.disk.write(&[write]).and_then(|()| self.disk.sync())?;
         }
@@ -299,13 +293,9 @@ impl Process {
             async_storage_writes: true,
             read_only: ReadOnly::Safe,
             applied,
-            given_up: self.promised.unwrap_or_default().last_entry,
             ..Config::new(self.id, settings.seed ^ (self.id << 32) ^ self.incarnation)
         };
-        let mut raft = Raft::new(config, self.disk.clone())?;
-        if self.campaigns_first && (raft.last_index(), raft.term()) == (0, 0) {
-            raft.campaign();
-        }
+        let raft = Raft::new(config, self.disk.clone())?;
         let lease =
             Duration::from_micros(u64::from(ELECTION_TICKS - 1) * TICK * (1_000_000 - LEASE_DRIFT_PPM) / 1_000_000);
         let config = NodeConfig {

@@ -1,14 +1,13 @@
 //! Runs one seed from beginning to end.
 
 use crate::{
-    cluster::{self, Cluster},
     guests::{disk, modules},
     judge::Violation,
     panics::caught,
     plan::{self, Planned},
     second,
     settings::{MachineKind, Settings},
-    trace::{Digest, Trace},
+    trace::Digest,
     world::{Tally, World},
 };
 
@@ -21,8 +20,6 @@ pub struct Run {
     pub machine: MachineKind,
     /// Number of first voters; 0 lets the seed decide.
     pub voters: u64,
-    /// Whether the world is a whole cluster instead of one group.
-    pub cluster: bool,
     /// Numbers of the plan's faults to keep; `None`: all.
     pub keep: Option<Vec<usize>>,
     /// Whether a readable trace is recorded.
@@ -32,23 +29,19 @@ pub struct Run {
 impl Run {
     /// The run of a seed with all of its faults and without a trace.
     pub fn of(seed: u64, machine: MachineKind) -> Self {
-        Run { seed, machine, voters: 0, cluster: false, keep: None, trace: false }
+        Run { seed, machine, voters: 0, keep: None, trace: false }
     }
 
     /// The settings of the world.
     pub fn settings(&self) -> Settings {
-        match self.cluster {
-            true => cluster::plan::settings(self.seed, self.machine),
-            false => Settings::draw(self.seed, self.machine, self.voters),
-        }
+        Settings::draw(self.seed, self.machine, self.voters)
     }
 
     /// The faults of the plan. Those that are left out are `None`.
     pub fn plan(&self) -> Vec<Option<Planned>> {
         let kept = |number: &usize| self.keep.as_ref().is_none_or(|keep| keep.contains(number));
         let settings = self.settings();
-        let further = if self.cluster { cluster::plan::draw(&settings) } else { second::draw(&settings) };
-        let all = plan::draw(&settings).into_iter().chain(further).enumerate();
+        let all = plan::draw(&settings).into_iter().chain(second::draw(&settings)).enumerate();
         all.map(|(number, planned)| kept(&number).then_some(planned)).collect()
     }
 
@@ -57,9 +50,6 @@ impl Run {
         let mut command = format!("make sim-replay SEED={}", self.seed);
         if self.machine == MachineKind::Plain {
             command += " MACHINE=plain";
-        }
-        if self.cluster {
-            command += " CLUSTER=1";
         }
         if self.voters != 0 {
             command += &format!(" VOTERS={}", self.voters);
@@ -90,7 +80,7 @@ pub struct Report {
 pub use crate::panics::keep_panics_quiet;
 
 impl Run {
-    /// Creates the world of the seed, as one group.
+    /// Creates the world of the seed.
     ///
     /// # Errors
     /// Fails if the Wasm engine does not start, or if there is no space for the machines' files.
@@ -105,13 +95,9 @@ impl Run {
     /// # Errors
     /// Those of [`Run::world`].
     pub fn report(&self) -> anyhow::Result<Report> {
-        let (ended, tally, mut trace) = if self.cluster {
-            let mut cluster = Cluster::new(self.settings(), self.plan(), self.trace)?;
-            (caught(|| cluster.run()), cluster.tally(), cluster.into_trace())
-        } else {
-            let mut world = self.world()?;
-            (caught(|| world.run()), world.tally(), std::mem::replace(&mut world.trace, Trace::new(false)))
-        };
+        let mut world = self.world()?;
+        let ended = caught(|| world.run());
+        let (tally, mut trace) = (world.tally(), world.trace);
         let violation = match ended {
             Ok(ended) => ended.err(),
             Err(what) => Some(Violation { checker: 'P', what: format!("panic: {what}") }),

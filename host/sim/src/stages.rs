@@ -133,7 +133,7 @@ impl World {
         }
         if runs {
             self.input(to, Input::Peer(message));
-        } else if self.hosted.as_ref().is_none_or(|hosted| !hosted.up.contains(&to)) && self.rng.u8(..10) == 0 {
+        } else if self.rng.u8(..10) == 0 {
             self.input(from, Input::Unreachable(to));
         }
         Ok(())
@@ -190,7 +190,7 @@ impl World {
         let Some(process) = self.processes.get_mut(&node) else { return };
         process.stop();
         let back = process.down_until.max(self.now + 100_000);
-        self.restart_at(node, back, false);
+        self.at(back, Event::Restart(node));
     }
 
     /// Starts the machine stage on its next job, if it is idle.

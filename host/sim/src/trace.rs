@@ -10,15 +10,13 @@ pub struct Trace {
     digest: u64,
     events: u64,
     lines: Option<Vec<String>>,
-    /// The group of a cluster that the next lines are about.
-    pub(crate) group: Option<u64>,
 }
 
 impl Trace {
     /// Creates an empty record. `keep` says whether lines are recorded.
     pub fn new(keep: bool) -> Self {
         // FNV-1a, 64 bits (RFC 9923): fast, and the same on every platform.
-        Trace { digest: 0xcbf2_9ce4_8422_2325, events: 0, lines: keep.then(Vec::new), group: None }
+        Trace { digest: 0xcbf2_9ce4_8422_2325, events: 0, lines: keep.then(Vec::new) }
     }
 
     /// Adds an event to the digest. The numbers must distinguish it from all other events.
@@ -36,8 +34,7 @@ impl Trace {
         if let Some(lines) = &mut self.lines {
             let mut text = String::new();
             // Writing to a string does not fail.
-            let group = self.group.map_or_else(String::new, |group| format!("group {group}: "));
-            let _ = write!(text, "{:>10.6}  {group}{}", at as f64 / 1e6, line());
+            let _ = write!(text, "{:>10.6}  {}", at as f64 / 1e6, line());
             lines.push(text);
         }
     }

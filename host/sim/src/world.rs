@@ -1,10 +1,7 @@
 //! The state of a world: its time, its randomness, its nodes and clients, and one queue of events in the order of
 //! simulated time. `events.rs` processes them.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    rc::Rc,
-};
+use std::{collections::BTreeMap, rc::Rc};
 
 use fastrand::Rng;
 use telegraft_machine::Window;
@@ -104,15 +101,6 @@ pub struct Modules {
     pub foreign: &'static [u8],
 }
 
-/// What connects a world with the others of its cluster: its nodes are replicas on hosts, which start and stop them.
-#[derive(Default)]
-pub(crate) struct Hosted {
-    /// The hosts that run and are not paused.
-    pub up: BTreeSet<NodeId>,
-    /// The nodes that have crashed, which ends their hosts: until when they are down, and whether they have lost power.
-    pub crashed: Vec<(NodeId, Micros, bool)>,
-}
-
 /// A fault that isolates leaders as soon as they are elected.
 pub(crate) struct Isolation {
     /// The fault's number.
@@ -186,8 +174,6 @@ pub struct World {
     /// The backups so far, with their indexes.
     pub(crate) backups: Vec<(Index, Vec<u8>)>,
     pub(crate) counts: Counts,
-    /// `None` unless the world is a group of a cluster.
-    pub(crate) hosted: Option<Hosted>,
 }
 
 impl World {
@@ -211,7 +197,7 @@ impl World {
     }
 
     /// The operator, who first installs the module, and the other clients.
-    pub(crate) fn clients_of(settings: &Settings, modules: Modules) -> Vec<Client> {
+    fn clients_of(settings: &Settings, modules: Modules) -> Vec<Client> {
         let mut clients: Vec<_> = (0..=settings.clients as usize).map(|number| Client::new(number, settings)).collect();
         if settings.machine == MachineKind::Wasm {
             let mut script = upload(modules.store, 64 << 10);
@@ -272,7 +258,6 @@ impl World {
             upgrade: None,
             backups: Vec::new(),
             counts: Counts::default(),
-            hosted: None,
             settings,
         })
     }
@@ -314,14 +299,6 @@ impl World {
 
     pub(crate) fn after(&mut self, delay: Micros, event: Event) {
         self.at(self.now + delay, event);
-    }
-
-    /// Has a node that has just crashed started again at `at`.
-    pub(crate) fn restart_at(&mut self, node: NodeId, at: Micros, has_lost_power: bool) {
-        match &mut self.hosted {
-            Some(hosted) => hosted.crashed.push((node, at, has_lost_power)),
-            None => self.at(at, Event::Restart(node)),
-        }
     }
 
     /// The process of a node, if one is running.

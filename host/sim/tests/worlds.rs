@@ -30,7 +30,6 @@ fn regressions() -> Vec<Regression> {
         let run = match machine {
             "plain" => Run::of(seed, MachineKind::Plain),
             "wasm" => Run::of(seed, MachineKind::Wasm),
-            "cluster" => cluster(seed, MachineKind::Plain),
             other => panic!("there is no machine {other:?}"),
         };
         Regression { run: Run { voters: voters.parse().expect("a number of voters"), ..run }, bug: bug.to_owned() }
@@ -117,31 +116,10 @@ fn snapshots_are_streamed_and_machines_are_repaired_restored_and_upgraded() {
     let first = worlds_about(Focus::Elections).next();
     let both = worlds_about(Focus::Repair).zip(worlds_about(Focus::Upgrade)).flat_map(<[Run; 2]>::from);
     let mut worlds = first.into_iter().chain(both).take(200);
-    until_all_happened(&mut worlds, |what| !what.needs_cluster());
-}
-
-/// Runs worlds until each of these things has happened in one of them.
-fn until_all_happened(worlds: &mut dyn Iterator<Item = Run>, is_wanted: fn(Counted) -> bool) {
     let mut counts = Counts::default();
-    while let Some((_, missing)) = Counted::ALL.iter().find(|(what, _)| is_wanted(*what) && counts.of(*what) == 0) {
+    while let Some((_, missing)) = Counted::ALL.iter().find(|(what, _)| counts.of(*what) == 0) {
         let Some(world) = worlds.next() else { fail(&format!("there are no {missing} in these worlds:\n{counts}")) };
         counts.add(&assert_passes(&world).tally.counts);
-    }
-}
-
-fn cluster(seed: u64, machine: MachineKind) -> Run {
-    Run { cluster: true, ..Run::of(seed, machine) }
-}
-
-#[test]
-fn hosts_come_and_go_and_replicas_move() {
-    until_all_happened(&mut (1..=200).map(|seed| cluster(seed, MachineKind::Plain)), Counted::needs_cluster);
-}
-
-#[test]
-fn a_cluster_gives_the_same_events_twice() {
-    for world in [cluster(1, MachineKind::Plain), cluster(2, MachineKind::Wasm)] {
-        assert_eq!(assert_passes(&world).digest, run(&Run { trace: true, ..world }).digest);
     }
 }
 

@@ -42,9 +42,6 @@ pub struct Arguments {
     /// Number of voters in every world; 0: the seed decides
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(0..=9))]
     voters: u64,
-    /// Simulate whole clusters: hosts that come and go, the directory, and several machines.
-    #[arg(long, conflicts_with = "voters")]
-    cluster: bool,
     /// Of these seeds, run only those whose second period of faults has this subject
     #[arg(long, value_enum, value_delimiter = ',')]
     focus: Vec<Focus>,
@@ -64,8 +61,7 @@ pub fn run(arguments: &Arguments) -> Result<bool> {
         bail!("--first {first} and --seeds {} go beyond the largest seed, {}", arguments.seeds, u64::MAX);
     };
     if !arguments.json {
-        let what = if arguments.cluster { "clusters" } else { "nodes" };
-        println!("seeds {first} to {last}, {what} with {}", describe(machine));
+        println!("seeds {first} to {last}, nodes with {}", describe(machine));
     }
     let begun = Instant::now();
     let (tally, ran, failed) = all(arguments, first, machine)?;
@@ -134,7 +130,6 @@ fn all(arguments: &Arguments, first: u64, machine: MachineKind) -> Result<(Tally
             }
             let run = Run {
                 voters: arguments.voters,
-                cluster: arguments.cluster,
                 ..Run::of(first.wrapping_add(number.wrapping_mul(arguments.step)), machine)
             };
             bar.inc(1);

@@ -141,7 +141,7 @@ fn hunt(class: &Class, arguments: &Arguments, mut done: impl FnMut()) -> Result<
     for time in 0..arguments.times {
         let first = 1 + time * arguments.seeds;
         for seed in first..first + arguments.seeds {
-            let run = Run { voters: class.voters, cluster: class.cluster, ..Run::of(seed, class.machine) };
+            let run = Run { voters: class.voters, ..Run::of(seed, class.machine) };
             defects::choose(Some(class.defect));
             let report = run.report();
             defects::choose(None);

@@ -16,9 +16,6 @@ pub struct Arguments {
     /// Number of voters in the world; 0: the seed decides
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u64).range(0..=9))]
     voters: u64,
-    /// Simulate a whole cluster: hosts that come and go, the directory, and several machines.
-    #[arg(long, conflicts_with = "voters")]
-    cluster: bool,
     /// Numbers of the faults to keep, for example `1,4,9`, or `none`. By default all.
     #[arg(long)]
     keep: Option<String>,
@@ -52,8 +49,7 @@ pub fn run(arguments: &Arguments) -> Result<bool> {
             class.ok_or_else(|| anyhow::anyhow!("there is no class {number}"))?.defect,
         ));
     }
-    let mut run =
-        Run { voters: arguments.voters, cluster: arguments.cluster, keep, ..Run::of(arguments.seed, machine) };
+    let mut run = Run { voters: arguments.voters, keep, ..Run::of(arguments.seed, machine) };
     if arguments.shrink {
         run = shrink(run.report()?, |_, _| ())?.run;
     }

@@ -13,8 +13,6 @@
 //! | **X** | the clients' history is linearizable; other reads are of the state at their index | `after.rs` |
 //! | **N** | each subscriber receives each of its events once, in order, however often it resumes | `live.rs` |
 //! | **A** | each alarm fires once, in its turn, and not early | `live.rs` |
-//! | **I** | a host's id belongs to one data folder: a folder that takes the place of a lost one never takes part under its id | `cluster/replicas.rs` |
-//! | **R** | a removed host that keeps running causes no election | `cluster/phases.rs` |
 //! | **V** | the group recovers after the faults have ended | the world, in its last phase |
 //! | **P** | no panic; no node stops without a cause in the simulated world | the world |
 

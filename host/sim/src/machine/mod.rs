@@ -93,7 +93,4 @@ pub trait MachineDisk {
     /// not made durable, some of the newest are lost; `rng` decides how many. The first lost one may be partly on the
     /// disk.
     fn lose_power(&mut self, rng: &mut fastrand::Rng);
-
-    /// Replaces the disk with an empty one. The machine's process must have ended.
-    fn wipe(&mut self);
 }

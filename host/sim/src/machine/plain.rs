@@ -122,11 +122,6 @@ impl MachineDisk for PlainDisk {
         state.undo_to(kept);
         state.make_durable();
     }
-
-    fn wipe(&mut self) {
-        // Create a new state: if the old process still runs, it keeps the old disk.
-        self.state = Arc::default();
-    }
 }
 
 impl Machine for PlainMachine {

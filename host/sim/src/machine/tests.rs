@@ -323,21 +323,6 @@ fn the_digest_distinguishes_states_and_not_their_histories() {
 }
 
 #[test]
-fn a_wiped_disk_is_empty() {
-    for (name, disk) in disks() {
-        let mut disk = disk();
-        let mut machine = disk.open().unwrap();
-        machine.apply(&prologue()).unwrap();
-        machine.make_durable().unwrap();
-        drop(machine);
-        disk.wipe();
-        let mut machine = disk.open().unwrap();
-        assert_eq!(machine.applied_index(), 0, "{name}");
-        assert_eq!(machine.apply(&prologue()).unwrap().len(), 2, "{name}");
-    }
-}
-
-#[test]
 fn a_gap_is_a_fault_and_old_entries_are_skipped() {
     for (name, disk) in disks() {
         let mut disk = disk();

@@ -195,12 +195,6 @@ impl MachineDisk for WasmDisk {
         remove(&self.path("machine.db-shm"));
         self.lost_power = true;
     }
-
-    fn wipe(&mut self) {
-        self.folder = folder().expect("there is room for a simulated disk");
-        self.synced = Synced::default();
-        self.lost_power = false;
-    }
 }
 
 fn remove(path: &Path) {
