@@ -26,11 +26,13 @@
 //! | `unknowns.rs` | the operations of unknown outcome, by what they ask for |
 //! | `explanation.rs` | where and why a history stops being linearizable, in readable form |
 //! | `kv.rs` | the model of the key-value module |
+//! | `names.rs` | the model of calls by a machine's name |
 
 mod explanation;
 mod history;
 pub mod kv;
 mod model;
+pub mod names;
 mod placing;
 mod search;
 mod unknowns;
