@@ -51,13 +51,14 @@ pub fn no_crash_has_damaged_data(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Waits until all replicas of each machine have applied the same entries, and compares their state digests.
+/// Waits until all replicas of each machine have applied the same entries, and compares their state digests. `named`
+/// are the machines of `names.rs`.
 ///
 /// # Errors
 ///
 /// If the replicas do not reach the same index, or their states differ. The latter is not retried, because it must
 /// never occur.
-pub async fn replicas_are_equal(cluster: &Cluster) -> Result<()> {
+pub async fn replicas_are_equal(cluster: &Cluster, named: &[&str]) -> Result<()> {
     let found = until("digests of one index", PATIENCE, async || {
         let mut found: BTreeMap<String, Vec<(u64, u64, String)>> = BTreeMap::new();
         for id in cluster.ids() {
@@ -65,10 +66,13 @@ pub async fn replicas_are_equal(cluster: &Cluster) -> Result<()> {
                 found.entry(machine.machine).or_default().push((machine.applied_index, id, machine.digest));
             }
         }
-        for name in MACHINES.into_iter().chain([LIVE]) {
+        for name in MACHINES.into_iter().chain([LIVE]).chain(named.iter().copied()) {
             let replicas = found.get(name).with_context(|| format!("no replica of {name}"))?;
+            ensure!(replicas.len() > 1, "{name}: {replicas:?}");
+        }
+        for (name, replicas) in &found {
             let indexes: BTreeSet<u64> = replicas.iter().map(|(index, ..)| *index).collect();
-            ensure!(replicas.len() > 1 && indexes.len() == 1, "{name}: {replicas:?}");
+            ensure!(indexes.len() == 1, "{name}: {replicas:?}");
         }
         Ok(found)
     })

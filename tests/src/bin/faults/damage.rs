@@ -6,19 +6,17 @@ use std::{fs, path::Path};
 use anyhow::{Context, Result, ensure};
 use fastrand::Rng;
 use telegraft_disk::FileKind;
-use telegraft_proto::v1::{HostStatus, ListMachines};
+use telegraft_proto::v1::{HostStatus, MachineInfo};
 use telegraft_tests::{
     client::{ATTEMPT, HostClient},
     cluster::Cluster,
     polling::{PATIENCE, until},
 };
-use tokio::time::timeout;
-use tonic::{Request, metadata::MetadataValue};
 
 use crate::{
     checks::{DAMAGE_BEGINS, DAMAGE_ENDS, reports_damage},
     load::MAIN,
-    operations::{compact, remove_databases, replace, stop},
+    operations::{compact, machines, remove_databases, replace, stop},
     plan::Damage,
 };
 
@@ -85,15 +83,14 @@ pub async fn inflict(cluster: &mut Cluster, damage: Damage, host: u64, rng: &mut
     process.note(DAMAGE_ENDS)
 }
 
-/// A host's status, once it has only replicas that stay. It removes one that was moved to another host a moment after the move.
+/// A host's status, once it has only replicas that stay. It removes the others a moment after they were moved or dropped.
 async fn settled(host: &HostClient) -> Result<HostStatus> {
-    until("the host to remove the replicas that were moved", PATIENCE, async || {
-        let mut list = Request::new(ListMachines::default());
-        list.metadata_mut().insert("telegraft-consistency", MetadataValue::from_static("linearizable"));
-        let machines = timeout(ATTEMPT, host.machines().list(list)).await??.into_inner().machines;
+    until("the host to remove the replicas that were moved or dropped", PATIENCE, async || {
+        let machines = machines(host, ATTEMPT).await?;
         let status = host.status(false).await?;
-        for moved in machines.iter().filter(|one| one.name != MAIN && !one.voters.contains(&status.host_id)) {
-            ensure!(status.machines.iter().all(|replica| replica.machine != moved.name), "it still has {}", moved.name);
+        for replica in status.machines.iter().filter(|replica| replica.machine != MAIN) {
+            let stays = |one: &MachineInfo| one.name == replica.machine && one.voters.contains(&status.host_id);
+            ensure!(machines.iter().any(stays), "it still has {}", replica.machine);
         }
         Ok(status)
     })

@@ -308,11 +308,11 @@ fn name(key: u64) -> String {
 }
 
 /// Whether the module itself has refused the call, with this code.
-fn is_rejection(status: &Status, code: Code) -> bool {
+pub fn is_rejection(status: &Status, code: Code) -> bool {
     status.code() == code && reason(status).is_some_and(|(reason, _)| reason == "REJECTED")
 }
 
 /// Whether the host says that the write was not applied, and will not be.
-fn is_not_applied(status: &Status) -> bool {
+pub fn is_not_applied(status: &Status) -> bool {
     reason(status).is_some_and(|(_, metadata)| metadata.get("applied").is_some_and(|applied| applied == "no"))
 }

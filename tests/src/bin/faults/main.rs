@@ -11,6 +11,7 @@
 //! | `damage.rs` | damaged files that a host must notice |
 //! | `load.rs` | the clients, and what they see |
 //! | `live.rs` | subscribers and alarms, and their checks |
+//! | `names.rs` | machines that are renamed and replaced, their clients, and their check |
 //! | `checks.rs` | what must hold after a round |
 //! | `report.rs` | the output |
 
@@ -22,6 +23,7 @@ mod failpoints;
 mod faults;
 mod live;
 mod load;
+mod names;
 mod operations;
 mod plan;
 mod points;
@@ -38,8 +40,9 @@ const USAGE: &str = "\
 usage: faults [--rounds N] [--seed SEED] [--only TEXT | --ignore-log-syncs] [--proxies] [--json]
 
 Kills, pauses and cuts off the hosts of real clusters under load, and lets their disks fail, while an operator changes
-them. Checks that no acknowledged write is lost, that the clients' history is linearizable, that all replicas are
-equal, that subscribers receive each event once, and that each alarm fires once.
+them. Checks that no acknowledged write is lost, that the clients' history is linearizable, also by the names of machines
+that are renamed and replaced, that all replicas are equal, that subscribers receive each event once, and that each
+alarm fires once.
 
   --rounds N    number of rounds, each with a cluster of its own (default: 5)
   --seed SEED   seed of the first round; the others follow it (default: drawn at random, and printed)

@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use fastrand::Rng;
-use telegraft_proto::v1::Role;
+use telegraft_proto::v1::{ListMachines, MachineInfo, Role};
 use telegraft_tests::{
     client::HostClient,
     cluster::Cluster,
@@ -18,7 +18,8 @@ use telegraft_tests::{
     http,
     polling::{INTERVAL, PATIENCE, until},
 };
-use tokio::task::JoinHandle;
+use tokio::{task::JoinHandle, time::timeout};
+use tonic::{Request, metadata::MetadataValue};
 
 use crate::{
     checks::{DAMAGE_BEGINS, DAMAGE_ENDS},
@@ -30,7 +31,7 @@ use crate::{
 pub const MODULE_FILE: &str = "kv.wasm";
 
 /// Time limit for a command to succeed, from before the end of a fault.
-const COMMAND: Duration = Duration::from_secs(90);
+pub const COMMAND: Duration = Duration::from_secs(90);
 /// How long one attempt of a command waits for a host.
 const ATTEMPT: &str = "4s";
 
@@ -166,16 +167,33 @@ fn others(cluster: &Cluster, host: u64) -> Result<Vec<HostClient>> {
 pub async fn succeed(hosts: &[HostClient], command: &[String]) -> Result<()> {
     let begun = Instant::now();
     for host in hosts.iter().cycle() {
-        let host = host.address().to_string();
-        let target = ["--host", &host, "--timeout", ATTEMPT].map(str::to_owned);
-        let Ran { code, stdout, stderr } = telegraft(&[&target, command].concat()).await?;
-        if code == 0 {
-            return Ok(());
-        }
-        ensure!(begun.elapsed() < COMMAND, "telegraft {} fails: {stdout}{stderr}", command.join(" "));
+        let Err(error) = attempt(host, command).await? else { return Ok(()) };
+        ensure!(begun.elapsed() < COMMAND, error);
         tokio::time::sleep(INTERVAL).await;
     }
     bail!("there are no hosts")
+}
+
+/// Runs a command once. The inner error is its failure.
+///
+/// # Errors
+///
+/// If it cannot be run, or does not end.
+pub async fn attempt(host: &HostClient, command: &[String]) -> Result<Result<()>> {
+    let target = ["--host", &host.address().to_string(), "--timeout", ATTEMPT].map(str::to_owned);
+    let Ran { code, stdout, stderr } = telegraft(&[&target, command].concat()).await?;
+    Ok(if code == 0 { Ok(()) } else { Err(anyhow!("telegraft {} fails: {stdout}{stderr}", command.join(" "))) })
+}
+
+/// The cluster's machines, as a majority confirms them.
+///
+/// # Errors
+///
+/// If the host fails, or does not answer `within` this time.
+pub async fn machines(host: &HostClient, within: Duration) -> Result<Vec<MachineInfo>> {
+    let mut list = Request::new(ListMachines::default());
+    list.metadata_mut().insert("telegraft-consistency", MetadataValue::from_static("linearizable"));
+    Ok(timeout(within, host.machines().list(list)).await??.into_inner().machines)
 }
 
 /// Waits until all hosts run, all replicas are where they belong, and `telegraft status` finds no problem.

@@ -196,6 +196,31 @@ impl Operation {
     }
 }
 
+/// How an operator gives a name another machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// `telegraft restore --replace`.
+    Restore,
+    /// `telegraft machine rename`.
+    Rename,
+    /// `telegraft machine rename --replace`.
+    RenameOver,
+}
+
+impl Change {
+    /// All changes. Every round has each of them once.
+    pub const ALL: [Self; 3] = [Self::Restore, Self::Rename, Self::RenameOver];
+
+    /// The change in words.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Restore => "replace a machine by a backup",
+            Self::Rename => "rename a machine",
+            Self::RenameOver => "rename a machine over another",
+        }
+    }
+}
+
 /// Damage that a host must notice.
 #[derive(Clone, Copy, Debug)]
 pub struct Damage {
@@ -246,7 +271,7 @@ impl DiskFault {
     }
 }
 
-/// Faults that begin and end together, an operation, or both at once; or only the fault of a disk.
+/// Faults that begin and end together, an operation and a change of names, or some of these; or only the fault of a disk.
 #[derive(Clone, Debug, Default)]
 pub struct Step {
     /// Time under load before it.
@@ -256,6 +281,7 @@ pub struct Step {
     /// How long the faults last.
     pub lasts: Duration,
     pub operation: Option<Operation>,
+    pub change: Option<Change>,
     pub disk: Option<DiskFault>,
 }
 
@@ -266,14 +292,16 @@ impl Step {
         Self { pause, faults: vec![fault], lasts, ..Self::default() }
     }
 
-    /// A step for each fault, operation, failpoint and damage whose name contains `text`.
+    /// A step for each fault, operation, change, failpoint and damage whose name contains `text`.
     pub fn named(text: &str) -> Vec<Self> {
         let faults = Fault::ALL.into_iter().filter(|fault| fault.name().contains(text));
         let operations = Operation::ALL.into_iter().filter(|operation| operation.name().contains(text));
+        let changes = Change::ALL.into_iter().filter(|change| change.name().contains(text));
         let disks = DiskFault::all().filter(|fault| fault.name().contains(text));
         faults
             .map(Self::of)
             .chain(operations.map(|operation| Self { operation: Some(operation), ..Self::default() }))
+            .chain(changes.map(|change| Self { change: Some(change), ..Self::default() }))
             .chain(disks.map(|fault| Self { disk: Some(fault), ..Self::default() }))
             .collect()
     }
@@ -316,6 +344,10 @@ impl Plan {
                 steps.push(Step { operation: Some(operation), ..Step::default() });
             }
         }
+        // The last two steps with faults have no operation, which could remove the only copy of a machine that is being restored.
+        for (step, change) in steps[..FAULTS].iter_mut().rev().zip(Change::ALL) {
+            step.change = Some(change);
+        }
         rng.shuffle(&mut steps);
         for step in &mut steps {
             step.pause = Duration::from_millis(rng.u64(PAUSE_MS));
@@ -343,6 +375,24 @@ fn of_turn<T: Copy>(all: &[T], seed: u64, count: usize) -> impl Iterator<Item = 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::points::Occasion;
+
+    #[test]
+    fn every_round_replaces_a_host_and_has_each_change_once_during_a_fault() {
+        for seed in 0..200 {
+            let steps = Plan::of(seed).steps;
+            for change in Change::ALL {
+                let with_it: Vec<&Step> = steps.iter().filter(|step| step.change == Some(change)).collect();
+                let [step] = with_it[..] else { panic!("{change:?} with seed {seed}") };
+                assert!(!step.faults.is_empty() && (change != Change::Restore || step.operation.is_none()), "{step:?}");
+            }
+            // A host reaches these failpoints while it replaces one.
+            let joins = |step: &Step| {
+                matches!(step.disk, Some(DiskFault::Failpoint(Point { occasion: Occasion::Join, .. }, _)))
+            };
+            assert!(steps.iter().any(joins), "seed {seed}");
+        }
+    }
 
     #[test]
     fn five_consecutive_seeds_have_every_fault_and_operation() {

@@ -13,7 +13,7 @@ use crate::{
     faults::Struck,
     live::Checked,
     load::Observed,
-    plan::{Damage, DiskFault, Fault, Operation, Plan, Step},
+    plan::{Change, Damage, DiskFault, Fault, Operation, Plan, Step},
     points::{FAILURES, POINTS, cells},
 };
 
@@ -34,17 +34,20 @@ pub struct Report {
     unknown: usize,
     /// Number of acknowledged writes that were looked for on every host.
     written_once: usize,
+    /// Number of calls and changes that were checked by name.
+    by_name: usize,
     live: Checked,
 }
 
 impl Report {
     /// Begins a campaign. With `json`, only its last line is printed.
     pub fn new(json: bool) -> Self {
+        let operations = Operation::ALL.map(Operation::name).into_iter().chain(Change::ALL.map(Change::name));
         Self {
             json,
             begun: Instant::now(),
             faults: Fault::ALL.iter().map(|fault| (fault.name().to_owned(), 0)).collect(),
-            operations: Operation::ALL.iter().map(|operation| (operation.name().to_owned(), 0)).collect(),
+            operations: operations.map(|name| (name.to_owned(), 0)).collect(),
             damage: Damage::ALL.iter().map(|damage| (damage.to_string(), 0)).collect(),
             failpoints: cells().map(|(point, failure)| (point.with(failure).to_string(), 0)).collect(),
             passed: 0,
@@ -52,6 +55,7 @@ impl Report {
             checked: 0,
             unknown: 0,
             written_once: 0,
+            by_name: 0,
             live: Checked::default(),
         }
     }
@@ -97,7 +101,23 @@ impl Report {
                 text += &format!(" ({host})");
             }
         }
+        if let Some(change) = step.change {
+            text += if step.faults.is_empty() { "" } else { "; with it: " };
+            text += change.name();
+        }
         self.say(&text);
+    }
+
+    /// Counts a change of names that is done, after so many commands have `failed`.
+    pub fn changed(&mut self, at: Duration, change: Change, failed: usize) {
+        *self.operations.entry(change.name().to_owned()).or_default() += 1;
+        self.say(&format!("  {:5.1} s  done: {}; failed commands: {failed}", at.as_secs_f64(), change.name()));
+    }
+
+    /// Counts the calls and changes of a round that were checked by name.
+    pub fn named(&mut self, operations: usize) {
+        self.say(&format!("           {operations} operations checked by name"));
+        self.by_name += operations;
     }
 
     /// Announces the fault of a host's disk.
@@ -175,6 +195,7 @@ impl Report {
                 "seconds": self.begun.elapsed().as_secs_f64(), "faults": self.faults, "operations": self.operations,
                 "damage": self.damage, "failpoints": self.failpoints,
                 "checked": self.checked, "unknown": self.unknown, "written_once": self.written_once,
+                "by_name": self.by_name,
                 "events": self.live.events, "streams": self.live.streams, "alarms": self.live.alarms,
             });
             println!("{line}");
@@ -192,6 +213,7 @@ impl Report {
             "\n{} operations of clients checked, {} of unknown outcome; {} acknowledged writes found on every host",
             self.checked, self.unknown, self.written_once
         );
+        println!("{} operations checked by name, on machines that were renamed and replaced", self.by_name);
         let Checked { events, streams, alarms } = self.live;
         println!("{events} events received once and in order, in {streams} streams; {alarms} alarms fired once");
         // Again, for those who see only the end of the output.

@@ -12,6 +12,7 @@ use crate::{
     faults::Struck,
     live::{LIVE, Live},
     load::{Load, MAIN, SECOND},
+    names::Named,
     operations::{Begun, MODULE_FILE, complete, leader, succeed},
     plan::{DiskFault, Plan, Step},
     report::Report,
@@ -73,6 +74,7 @@ async fn begin(cluster: &mut Cluster) -> Result<()> {
 }
 
 async fn steps(cluster: &mut Cluster, plan: &Plan, seed: u64, report: &mut Report) -> Result<()> {
+    let mut named = Named::start(cluster, seed).await.context("creating the machines that change their names")?;
     let (load, live) = (Load::start(cluster.clients(), seed), Live::start(cluster.clients(), seed));
     let mut rng = Rng::with_seed(seed);
     for step in &plan.steps {
@@ -81,15 +83,17 @@ async fn steps(cluster: &mut Cluster, plan: &Plan, seed: u64, report: &mut Repor
         let rng = &mut rng.fork();
         match step.disk {
             Some(fault) => play_disk_fault(cluster, fault, &load, rng, report).await?,
-            None => play_step(cluster, step, &load, rng, report).await?,
+            None => play_step(cluster, step, &load, &mut named, rng, report).await?,
         }
     }
     complete(cluster).await?;
     load.until_served().await?;
-    let (observed, checked) = tokio::join!(load.end(), live.end());
+    let machines = named.machines();
+    let (observed, checked, by_name) = tokio::join!(load.end(), live.end(), named.end(cluster));
     let observed = observed?;
     report.live(checked?);
-    checks::replicas_are_equal(cluster).await?;
+    report.named(by_name?);
+    checks::replicas_are_equal(cluster, &machines).await?;
     checks::no_write_is_lost(cluster, &observed).await?;
     checks::no_crash_has_damaged_data(cluster)?;
     report.observed(&observed);
@@ -116,11 +120,21 @@ async fn play_disk_fault(
     Ok(())
 }
 
-async fn play_step(cluster: &mut Cluster, step: &Step, load: &Load, rng: &mut Rng, report: &mut Report) -> Result<()> {
+async fn play_step(
+    cluster: &mut Cluster,
+    step: &Step,
+    load: &Load,
+    named: &mut Named,
+    rng: &mut Rng,
+    report: &mut Report,
+) -> Result<()> {
     if step.operation.is_some_and(|operation| operation.needs_all_hosts()) {
         complete(cluster).await?;
     }
     let order = order(cluster, rng).await?;
+    if let Some(change) = step.change {
+        named.begin(change).await;
+    }
     let begun = Instant::now();
     let struck: Vec<Struck> =
         step.faults.iter().map(|fault| Struck::begin(cluster, *fault, &order, rng)).collect::<Result<_>>()?;
@@ -143,6 +157,10 @@ async fn play_step(cluster: &mut Cluster, step: &Step, load: &Load, rng: &mut Rn
     }
     if let Some(operation) = operation {
         operation.end(cluster).await?;
+    }
+    if let Some(change) = step.change {
+        let failed = named.complete().await?;
+        report.changed(load.elapsed(), change, failed);
     }
     Ok(())
 }
