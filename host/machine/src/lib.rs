@@ -147,6 +147,6 @@ pub use self::{
     },
 };
 pub use telegraft_sqlite::{
-    CHANGES_PREFIX, Rows, THREAD_STACK_BYTES, Value, files::free_bytes, keep_less_memory, return_free_memory,
-    stop_counting_memory,
+    CHANGES_PREFIX, CHECKPOINT_BYTES, Rows, THREAD_STACK_BYTES, Value, files::free_bytes, keep_less_memory,
+    return_free_memory, stop_counting_memory,
 };

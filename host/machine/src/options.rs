@@ -62,9 +62,9 @@ pub struct MachineOptions {
     pub forgets_modules: bool,
     /// Maximum number of idle database connections that are kept open for reads. Each has an open file or two.
     pub idle_readers_max: usize,
-    /// Whether a thread of its own copies the database's write-ahead log into the database file. Otherwise, the applying
-    /// thread does it now and then after a commit.
-    pub shortens_wal_aside: bool,
+    /// Growth of the database's write-ahead log at which a thread of its own copies it into the database file; on a host,
+    /// [`CHECKPOINT_BYTES`](crate::CHECKPOINT_BYTES). With `None`, the applying thread does that now and then after a commit.
+    pub checkpoint_bytes: Option<u64>,
     /// The modules that the cluster keeps for all machines. `None` if the machine is alone, as in tests.
     pub modules: Option<Arc<dyn ModuleStore>>,
     /// Where the machine halts, because the host has crashed there.
@@ -88,7 +88,7 @@ impl Default for MachineOptions {
             free_bytes: telegraft_sqlite::files::free_bytes,
             forgets_modules: true,
             idle_readers_max: IDLE_READERS_MAX,
-            shortens_wal_aside: false,
+            checkpoint_bytes: None,
             modules: None,
             stop: None,
             stands_in: None,

@@ -16,6 +16,7 @@ use telegraft_ports::{Cancellation, MachineFault, cause::BadOutput};
 
 use crate::{
     bounds::{FUNCTION_ARGUMENTS_MAX, SCHEMA_BYTES_PER_STEP, SQL_BYTES_MAX, VALUE_BYTES_HOST},
+    checkpointer::Checkpointer,
     checksums,
     cost::{compiling::Definitions, keys::Keys, offsets::Offsets, reach::REACH_MIN, temporary},
     effects::Effects,
@@ -25,7 +26,7 @@ use crate::{
     outputs::Output,
     policy::{self, Mode, Policy},
     stamp::Stamp,
-    wal::{self, Wal, checkpoint},
+    wal::{Job, checkpoint},
 };
 
 /// Maximum number of compiled statements that are cached per connection.
@@ -58,7 +59,7 @@ pub struct Database {
     /// The call that the connection is lent to.
     pub(crate) call: Option<Call>,
     /// Set if a thread keeps the WAL short. Dropped after the connection.
-    wal: Option<Wal>,
+    checkpointer: Option<Checkpointer>,
 }
 
 /// State that lives as long as a transaction.
@@ -213,7 +214,7 @@ impl Database {
             schema: Schema::default(),
             transaction: Transaction::default(),
             call: None,
-            wal: None,
+            checkpointer: None,
         })
     }
 
@@ -226,7 +227,7 @@ impl Database {
     /// does not fail: it ends early, and may not have synced anything. In that case frames are left, and the WAL itself
     /// is synced here. This is sufficient, because SQLite recovers the commits from the WAL after a power loss.
     pub fn make_durable(&mut self) -> Result<(), MachineFault> {
-        self.wal.as_mut().map_or(Ok(()), Wal::wait)?;
+        self.await_checkpointer()?;
         let (busy, frames, moved) = checkpoint(&self.conn, "PASSIVE")?;
         if !busy && frames == moved {
             return Ok(());
@@ -244,7 +245,7 @@ impl Database {
     /// Moves all data into the database file, syncs it, and truncates the WAL to zero bytes. No other connection may be
     /// reading.
     pub fn empty_wal(&mut self) -> Result<(), MachineFault> {
-        self.wal.as_mut().map_or(Ok(()), Wal::wait)?;
+        self.await_checkpointer()?;
         let (busy, frames, moved) = checkpoint(&self.conn, "TRUNCATE")?;
         if busy || frames != 0 || moved != 0 {
             return Err(MachineFault::new(format!(
@@ -274,29 +275,35 @@ impl Database {
     }
 
     /// Call this after a commit to keep the WAL short: a thread copies its pages into the database file, so that later
-    /// commits do not have to. Returns whether all commits now survive a power loss, as after [`Self::make_durable`].
+    /// commits do not have to, whenever it has grown by the `checkpoint_bytes` of the first call. Returns whether all commits now
+    /// survive a power loss, as after [`Self::make_durable`].
     ///
     /// # Errors
     ///
     /// If that failed earlier. The database must not be used any more.
-    pub fn shorten_wal(&mut self) -> Result<bool, MachineFault> {
+    pub fn shorten_wal(&mut self, checkpoint_bytes: u64) -> Result<bool, MachineFault> {
         // If the file cannot be opened again, for example for lack of descriptors, the writer copies all pages.
-        let copy_file = |path: &Path, writer: &wal::Writer| {
-            Database::open_wal(path, OpenFlags::empty()).ok().map(|other| wal::copy(&other.conn, writer)).transpose()
+        let run_job = |path: &Path, job: &Job| {
+            Database::open_wal(path, OpenFlags::empty()).ok().map(|other| job.run(&other.conn)).transpose()
         };
-        self.wal.get_or_insert_with(|| Wal::watch(&self.conn)).shorten(&self.conn, copy_file)
+        let start = || Checkpointer::new(&self.conn, checkpoint_bytes, run_job);
+        self.checkpointer.get_or_insert_with(start).after_commit(&self.conn)
+    }
+
+    fn await_checkpointer(&mut self) -> Result<(), MachineFault> {
+        self.checkpointer.as_mut().map_or(Ok(None), Checkpointer::wait).map(drop)
     }
 
     /// Whether the thread of [`Self::shorten_wal`] has copied all commits that it could. The open transaction should end soon
     /// then, because the writer waits for the disk while it copies that transaction's pages.
     #[must_use]
     pub fn wal_awaits_commit(&self) -> bool {
-        self.wal.as_ref().is_some_and(Wal::awaits_commit)
+        self.checkpointer.as_ref().is_some_and(Checkpointer::awaits_commit)
     }
 
     /// Closes the connection. If it is the last one, SQLite removes the WAL.
     pub fn close(mut self) -> Result<(), MachineFault> {
-        self.wal.as_mut().map_or(Ok(()), Wal::wait)?;
+        self.await_checkpointer()?;
         self.conn.close().map_err(|(_, e)| fault("cannot close the database", e))
     }
 
@@ -472,15 +479,16 @@ impl Database {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::checkpointer::tests::TURN;
 
-    /// Commits rows of 400 kB, one at a time.
+    /// Commits rows of 400 kB, one at a time, with a WAL checkpoint for about every ten.
     fn write(database: &mut Database, rows: u32) {
         database.host().execute_batch("CREATE TABLE IF NOT EXISTS _telegraft_t (data)").unwrap();
         for _ in 0..rows {
             database.begin().unwrap();
             database.host().execute("INSERT INTO _telegraft_t VALUES (zeroblob(400000))", []).unwrap();
             database.commit().unwrap();
-            database.shorten_wal().unwrap();
+            database.shorten_wal(4 << 20).unwrap();
         }
     }
 
@@ -491,75 +499,26 @@ mod tests {
 
     #[test]
     fn the_wal_and_the_page_cache_stay_small_while_the_writer_writes() {
-        let folder = tempfile::tempdir().unwrap();
+        let (_turn, folder) = (TURN.lock(), tempfile::tempdir().unwrap());
         let path = folder.path().join("machine.db");
         let mut database = Database::open_writer(&path).unwrap();
-        write(&mut database, 300);
+        write(&mut database, 60);
         let wal_bytes = std::fs::metadata(with_suffix(&path, "-wal")).unwrap().len();
-        assert!(wal_bytes < 66 << 20, "{wal_bytes}");
+        assert!(wal_bytes < 9 << 20, "{wal_bytes}");
         assert!(database.status(ffi::SQLITE_DBSTATUS_CACHE_USED).unwrap() <= CACHE_BYTES_KEPT);
         database.close().unwrap();
-        assert_eq!(rows(&path), 300);
-    }
-
-    #[test]
-    fn the_wal_begins_at_its_start_soon_after_a_read_that_was_in_the_way() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("machine.db");
-        let mut database = Database::open_writer(&path).unwrap();
-        write(&mut database, 1);
-        let reader = Database::open_reader(&path).unwrap();
-        reader.host().execute_batch("BEGIN; SELECT count(*) FROM _telegraft_t").unwrap();
-        while !database.wal.as_ref().unwrap().is_retrying() {
-            write(&mut database, 1);
-        }
-        drop(reader);
-        write(&mut database, 2);
-        let (_, pages, _) = checkpoint(&database.conn, "PASSIVE").unwrap();
-        assert!(pages < 200, "{pages}");
-    }
-
-    #[test]
-    fn the_writer_leaves_the_pages_behind_a_long_read_to_a_thread() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("machine.db");
-        let size = |path: &Path| std::fs::metadata(path).unwrap().len();
-        let is_copying = |database: &Database| database.wal.as_ref().unwrap().is_copying();
-        let mut database = Database::open_writer(&path).unwrap();
-        write(&mut database, 1);
-        let reader = Database::open_reader(&path).unwrap();
-        reader.host().execute_batch("BEGIN; SELECT count(*) FROM _telegraft_t").unwrap();
-        // The read is in the way of two threads.
-        for copying in [true, false, true, false] {
-            while is_copying(&database) != copying {
-                write(&mut database, 1);
-            }
-        }
-        drop(reader);
-        let before = size(&path);
-        write(&mut database, 1);
-        assert_eq!(size(&path), before, "the writer has copied pages");
-
-        while !database.wal.as_ref().unwrap().is_retrying() {
-            write(&mut database, 1);
-        }
-        write(&mut database, 1);
-        let (_, pages, _) = checkpoint(&database.conn, "PASSIVE").unwrap();
-        assert!(pages < 200, "{pages}");
+        assert_eq!(rows(&path), 60);
     }
 
     #[test]
     fn commits_are_made_durable_while_a_thread_copies_pages() {
-        let folder = tempfile::tempdir().unwrap();
+        let (_turn, folder) = (TURN.lock(), tempfile::tempdir().unwrap());
         let (path, copy) = (folder.path().join("machine.db"), folder.path().join("copy.db"));
         let mut database = Database::open_writer(&path).unwrap();
-        let mut written = 0;
-        while !database.wal.as_ref().is_some_and(Wal::is_copying) {
-            write(&mut database, 1);
-            written += 1;
-        }
+        // The last one starts the thread.
+        write(&mut database, 11);
         database.make_durable().unwrap();
         std::fs::copy(&path, &copy).unwrap();
-        assert_eq!(rows(&copy), written, "the database file alone has all rows");
+        assert_eq!(rows(&copy), 11, "the database file alone has all rows");
     }
 }

@@ -33,7 +33,7 @@
 //! | `effects` | the rows that an entry has changed, as the pre-update hook sees them |
 //! | `functions` | the SQL functions that a guest may call, and who computes each |
 //! | `policy` | the statements that a guest may run: the authorizer and the other hooks |
-//! | `wal` | copies the write-ahead log into the database file, on a thread of its own |
+//! | `wal`, `checkpointer` | copying the write-ahead log into the database file; when, and on which thread |
 //! | `connection` | one connection: how it is opened, and lent to a guest |
 //! | `statement`, [`copy()`] | running a guest's statement; copying a database |
 //!
@@ -48,6 +48,7 @@ mod answer;
 mod background;
 mod bounds;
 mod call;
+mod checkpointer;
 pub mod checksums;
 mod connection;
 mod copy;
@@ -84,6 +85,7 @@ pub use stack::{STACK_BYTES, THREAD_STACK_BYTES, on_large_stack};
 pub use stamp::Stamp;
 pub use tables::is_without_rowid;
 pub use value::{Rows, StoreError, Value};
+pub use wal::CHECKPOINT_BYTES;
 
 /// Version of this crate's results. Raised with every change that could change a result; a part of the engine's name.
 pub const SETTINGS: u32 = 6;

@@ -383,7 +383,9 @@ impl Core {
             now.live.write(self.conn()?)?;
         }
         self.database_mut()?.commit()?;
-        if self.options.shortens_wal_aside && self.database_mut()?.shorten_wal()? {
+        if let Some(bytes) = self.options.checkpoint_bytes
+            && self.database_mut()?.shorten_wal(bytes)?
+        {
             self.open.durable = now.meta.applied;
         }
         // The log cannot replace this state after a power loss: its entries need an engine that soon no host has.

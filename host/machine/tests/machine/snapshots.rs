@@ -364,13 +364,13 @@ fn what_is_made_durable_does_not_need_the_wal() {
 
 #[test]
 fn a_busy_machine_becomes_durable_without_being_asked_unless_a_reader_is_in_the_way() {
-    let mut rig = Rig::probe().reopen_with(MachineOptions { shortens_wal_aside: true, ..Default::default() });
+    let mut rig = Rig::probe().reopen_with(MachineOptions { checkpoint_bytes: Some(4 << 20), ..Default::default() });
     rig.one(call("exec", "CREATE TABLE large(v)")).unwrap();
     let write = |rig: &mut Rig| rig.one(call("exec", "INSERT INTO large VALUES (zeroblob(400000))")).unwrap();
     let reader = rusqlite::Connection::open(rig.dir.join("machine.db")).unwrap();
     reader.execute_batch("BEGIN; SELECT count(*) FROM t").unwrap();
     // Enough for two WAL checkpoints.
-    (0..200).for_each(|_| drop(write(&mut rig)));
+    (0..45).for_each(|_| drop(write(&mut rig)));
     assert_eq!(rig.machine.durable_index(), 0);
     reader.execute_batch("COMMIT").unwrap();
     for _ in 0..400 {
@@ -386,10 +386,10 @@ fn a_busy_machine_becomes_durable_without_being_asked_unless_a_reader_is_in_the_
 
 #[test]
 fn the_open_transaction_ends_when_the_wal_has_been_copied() {
-    let mut rig = Rig::probe().reopen_with(MachineOptions { shortens_wal_aside: true, ..Default::default() });
+    let mut rig = Rig::probe().reopen_with(MachineOptions { checkpoint_bytes: Some(4 << 20), ..Default::default() });
     rig.one(call("exec", "CREATE TABLE large(v)")).unwrap();
     // More pages than a thread begins with, in one transaction.
-    rig.batch((0..90).map(|_| call("exec", "INSERT INTO large VALUES (zeroblob(400000))")));
+    rig.batch((0..12).map(|_| call("exec", "INSERT INTO large VALUES (zeroblob(400000))")));
     let visible = rig.machine.visible_index();
     // Too few to fill a transaction.
     for _ in 0..3_000 {

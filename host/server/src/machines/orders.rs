@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use anyhow::bail;
-use telegraft_machine::{MachineOptions, REMEMBERED, engine_name};
+use telegraft_machine::{CHECKPOINT_BYTES, MachineOptions, REMEMBERED, engine_name};
 use telegraft_ports::chain;
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::Index;
@@ -28,7 +28,7 @@ impl Machines {
         let stand_in = stand_in.filter(|by| by.host == host.id() && by.engine == engine_name());
         Ok(MachineOptions {
             idle_readers_max: connections::idle_readers(&host.settings.machine),
-            shortens_wal_aside: true,
+            checkpoint_bytes: Some(Simulated::at_start().checkpoint_bytes.unwrap_or(CHECKPOINT_BYTES)),
             modules: Some(self.modules.clone()),
             stop: crash.map(|crash| crash.stop(&record.name)),
             stands_in: stand_in.map(|by| by.after + 1..=by.through),

@@ -26,6 +26,8 @@ pub struct Conditions {
     pub expiry_entries: Option<u64>,
     /// Number of awake nodes for each step by which ticks are stretched.
     pub nodes_per_stretch: Option<NonZero<usize>>,
+    /// Growth of a machine's WAL at which a WAL checkpoint begins, in bytes. Its steps and limits scale with it.
+    pub checkpoint_bytes: Option<u64>,
 }
 
 /// Where to read the simulated conditions.

@@ -18,6 +18,16 @@ pub(super) struct System {
 
 pub(super) static SYSTEM: OnceLock<System> = OnceLock::new();
 
+/// The place of what this layer keeps about an open file, after what the system keeps. `T` is at most as large as a pointer.
+///
+/// # Safety
+///
+/// SQLite must have allocated the file for this layer, which has asked for that room.
+pub(super) unsafe fn place<T>(file: *mut sqlite3_file) -> *mut T {
+    // SAFETY: see above.
+    unsafe { file.byte_add(SYSTEM.get().map_or(0, |system| system.file_bytes)).cast() }
+}
+
 /// A part of a database that does not fit its checksum, with its number, from 1.
 #[derive(Clone, Copy)]
 pub(crate) enum Damaged {

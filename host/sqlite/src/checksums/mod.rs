@@ -32,20 +32,17 @@ use rusqlite::{
 };
 
 pub(crate) use self::layer::take_damaged;
-use self::layer::{Damaged, PAGE_BYTES, SYSTEM, System};
-use crate::pace;
+use self::layer::{Damaged, PAGE_BYTES, SYSTEM, System, place};
 
 const SUM_BYTES: usize = 4;
 
 static METHODS: OnceLock<Methods> = OnceLock::new();
 
-/// The I/O methods of database files. A file's pointer to its methods is also all that this layer knows about it.
+/// The I/O methods of database files. The [`place`] of such a file has a `bool`: whether its header was seen, and has room for
+/// checksums.
 struct Methods {
     system: &'static sqlite3_io_methods,
-    /// For a file whose header has not been seen, or has no room for checksums.
-    plain: sqlite3_io_methods,
-    /// The same functions, for a file with checksums.
-    checked: sqlite3_io_methods,
+    ours: sqlite3_io_methods,
 }
 
 fn sum(number: u64, content: &[u8]) -> [u8; SUM_BYTES] {
@@ -119,17 +116,18 @@ pub(crate) fn reserve(conn: &Connection) {
 #[must_use]
 pub fn are_in(conn: &Connection) -> bool {
     let mut file: *mut sqlite3_file = ptr::null_mut();
-    // SAFETY: as in `reserve`. SQLite writes a pointer to its open file, which lives as long as the connection.
-    let theirs = unsafe {
+    // SAFETY: as in `reserve`. SQLite writes a pointer to its open file, which lives as long as the connection. A file
+    // with our methods was opened by `open`.
+    unsafe {
         ffi::sqlite3_file_control(
             conn.handle(),
             c"main".as_ptr(),
             ffi::SQLITE_FCNTL_FILE_POINTER,
             (&raw mut file).cast(),
         );
-        file.as_ref().map(|file| file.pMethods)
-    };
-    METHODS.get().is_some_and(|methods| theirs == Some(&raw const methods.checked))
+        let theirs = file.as_ref().map(|file| file.pMethods);
+        METHODS.get().is_some_and(|methods| theirs == Some(&raw const methods.ours)) && *place::<bool>(file)
+    }
 }
 
 /// Makes this layer the default for all connections that this process opens from now on. Opening a [`Database`](crate::Database)
@@ -182,12 +180,13 @@ unsafe extern "C" fn open(
             xDeviceCharacteristics: Some(characteristics),
             ..*system
         };
-        let methods = METHODS.get_or_init(|| Methods { system, plain: ours, checked: ours });
+        let methods = METHODS.get_or_init(|| Methods { system, ours });
         if !ptr::eq(methods.system, system) {
             // The copy of the methods would not fit. SQLite closes the file.
             return ffi::SQLITE_CANTOPEN;
         }
-        (*file).pMethods = &raw const methods.plain;
+        place::<bool>(file).write(false);
+        (*file).pMethods = &raw const methods.ours;
         code
     }
 }
@@ -197,20 +196,18 @@ unsafe extern "C" fn open(
 ///
 /// # Safety
 ///
-/// The file must be open.
-unsafe fn page_of(file: *mut sqlite3_file, methods: &'static Methods, bytes: &[u8], offset: i64) -> Option<u64> {
+/// The file must have been opened as a database by [`open`].
+unsafe fn page_of(file: *mut sqlite3_file, bytes: &[u8], offset: i64) -> Option<u64> {
     // SAFETY: SQLite uses a file on one thread at a time.
-    let current = unsafe { &mut (*file).pMethods };
-    if offset == 0 && says_checksums(bytes) {
-        *current = &raw const methods.checked;
-    }
-    let is_page = ptr::eq(*current, &raw const methods.checked) && bytes.len() == PAGE_BYTES;
+    let has_checksums = unsafe { &mut *place::<bool>(file) };
+    *has_checksums |= offset == 0 && says_checksums(bytes);
+    let is_page = *has_checksums && bytes.len() == PAGE_BYTES;
     is_page.then(|| offset.unsigned_abs() / PAGE_BYTES as u64 + 1)
 }
 
 /// Reads as the system does, and checks a page. One that the file lacks is damaged too: SQLite would take it for zeros.
 unsafe extern "C" fn read(file: *mut sqlite3_file, to: *mut c_void, amount: c_int, offset: sqlite3_int64) -> c_int {
-    let Some((methods, reads)) = METHODS.get().and_then(|methods| Some((methods, methods.system.xRead?))) else {
+    let Some(reads) = METHODS.get().and_then(|methods| methods.system.xRead) else {
         return ffi::SQLITE_IOERR_READ;
     };
     // SAFETY: the arguments are SQLite's, passed on unchanged. The system fills the whole buffer, after a short read with zeros.
@@ -220,7 +217,7 @@ unsafe extern "C" fn read(file: *mut sqlite3_file, to: *mut c_void, amount: c_in
             return code;
         }
         let bytes = slice::from_raw_parts(to.cast::<u8>(), usize::try_from(amount).unwrap_or(0));
-        (code, bytes, page_of(file, methods, bytes, offset))
+        (code, bytes, page_of(file, bytes, offset))
     };
     match number.zip(bytes.split_last_chunk()) {
         Some((number, (content, stored))) if sum(number, content) != *stored => Damaged::Page(number).report(),
@@ -228,28 +225,26 @@ unsafe extern "C" fn read(file: *mut sqlite3_file, to: *mut c_void, amount: c_in
     }
 }
 
-/// Writes as the system does; a page with its checksum. A thread with a [`pace`] syncs the file in steps.
+/// Writes as the system does; a page with its checksum.
 unsafe extern "C" fn write(
     file: *mut sqlite3_file,
     from: *const c_void,
     amount: c_int,
     offset: sqlite3_int64,
 ) -> c_int {
-    let system = METHODS.get().and_then(|methods| Some((methods, methods.system.xWrite?, methods.system.xSync?)));
-    let Some((methods, writes, syncs)) = system else {
+    let Some(writes) = METHODS.get().and_then(|methods| methods.system.xWrite) else {
         return ffi::SQLITE_IOERR_WRITE;
     };
     // SAFETY: SQLite passes an open file and a buffer of this length. The copy has the same length.
     unsafe {
         let bytes = slice::from_raw_parts(from.cast::<u8>(), usize::try_from(amount).unwrap_or(0));
-        let code = match page_of(file, methods, bytes, offset).zip(<[u8; PAGE_BYTES]>::try_from(bytes).ok()) {
+        match page_of(file, bytes, offset).zip(<[u8; PAGE_BYTES]>::try_from(bytes).ok()) {
             Some((number, mut page)) => {
                 seal_page(number, &mut page);
                 writes(file, page.as_ptr().cast(), amount, offset)
             }
             None => writes(file, from, amount, offset),
-        };
-        if code == ffi::SQLITE_OK { pace::wrote(bytes.len(), || syncs(file, ffi::SQLITE_SYNC_NORMAL)) } else { code }
+        }
     }
 }
 

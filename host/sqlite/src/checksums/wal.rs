@@ -15,7 +15,7 @@ use std::{
 use parking_lot::Mutex;
 use rusqlite::ffi::{self, sqlite3_file, sqlite3_filename, sqlite3_int64, sqlite3_io_methods};
 
-use super::layer::{Damaged, PAGE_BYTES, SYSTEM};
+use super::layer::{Damaged, PAGE_BYTES, place};
 
 /// Bytes before the first frame, and before the page in each frame.
 const HEAD_BYTES: usize = 32;
@@ -60,16 +60,6 @@ impl Sums {
     }
 }
 
-/// The place of a file's sums, after what the system keeps about it.
-///
-/// # Safety
-///
-/// SQLite must have allocated the file for this layer, which has asked for that room.
-unsafe fn place(file: *mut sqlite3_file) -> *mut Arc<Sums> {
-    // SAFETY: see above.
-    unsafe { file.byte_add(SYSTEM.get().map_or(0, |system| system.file_bytes)).cast() }
-}
-
 /// Gives a WAL that the system has just opened our methods. Returns SQLite's code; after an error, SQLite closes the file.
 ///
 /// # Safety
@@ -87,7 +77,7 @@ pub(super) unsafe fn watch(name: sqlite3_filename, file: *mut sqlite3_file) -> c
         }
         let id = (found.dev(), found.ino());
         let new = || Arc::new(Sums { id, of_frames: Mutex::default() });
-        place(file).write(Arc::clone(OPEN.lock().entry(id).or_insert_with(new)));
+        place::<Arc<Sums>>(file).write(Arc::clone(OPEN.lock().entry(id).or_insert_with(new)));
         (*file).pMethods = ours;
     }
     ffi::SQLITE_OK
@@ -95,7 +85,7 @@ pub(super) unsafe fn watch(name: sqlite3_filename, file: *mut sqlite3_file) -> c
 
 unsafe extern "C" fn close(file: *mut sqlite3_file) -> c_int {
     // SAFETY: `watch` has written the value, and SQLite closes a file once.
-    let sums = unsafe { place(file).read() };
+    let sums = unsafe { place::<Arc<Sums>>(file).read() };
     let mut open = OPEN.lock();
     if Arc::strong_count(&sums) == 2 {
         open.remove(&sums.id);
@@ -119,7 +109,7 @@ unsafe extern "C" fn read(file: *mut sqlite3_file, to: *mut c_void, amount: c_in
         if code != ffi::SQLITE_OK && code != ffi::SQLITE_IOERR_SHORT_READ {
             return code;
         }
-        (code, slice::from_raw_parts(to.cast::<u8>(), usize::try_from(amount).unwrap_or(0)), &*place(file))
+        (code, slice::from_raw_parts(to.cast::<u8>(), usize::try_from(amount).unwrap_or(0)), &*place::<Arc<Sums>>(file))
     };
     match page_in(bytes, offset) {
         Some((frame, page)) if bytes.len() == FRAME_BYTES => sums.record(frame, page),
@@ -141,7 +131,7 @@ unsafe extern "C" fn write(
     unsafe {
         let bytes = slice::from_raw_parts(from.cast::<u8>(), usize::try_from(amount).unwrap_or(0));
         if let Some((frame, page)) = page_in(bytes, offset) {
-            (*place(file)).record(frame, page);
+            (*place::<Arc<Sums>>(file)).record(frame, page);
         }
         writes(file, from, amount, offset)
     }

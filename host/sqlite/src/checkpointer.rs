@@ -1,0 +1,249 @@
+//! [`Checkpointer`] keeps the write-ahead log (WAL) short while the writer hardly waits for the disk. A thread with a connection of
+//! its own copies most pages into the database file. The writer copies only those of its last transaction, and can then begin the
+//! WAL from its start: SQLite does that only in a transaction that began with all pages copied and no reader in the WAL.
+//!
+//! The state changes after a commit of the writer:
+//!
+//! | from | to | when |
+//! |---|---|---|
+//! | idle, blocked, finishing | copying | the WAL has grown by [`Sizes::begin`] |
+//! | copying | finishing | the thread has ended, or the WAL has grown by [`Sizes::max`] and the writer has waited for it |
+//! | copying | blocked | the same, but a read has kept the thread from getting further than the last attempt |
+//! | finishing | blocked | reads have kept the WAL from beginning at its start for [`FINISHING_COMMITS`] |
+//! | finishing, blocked | idle | the WAL has begun from its start |
+//!
+//! If no thread can be had, the writer goes on to finishing at [`Sizes::max`], and so copies all pages itself.
+//!
+//! No state is needed after a crash: until the WAL begins from its start it has every page that was copied, and SQLite syncs the
+//! database file before that. The writer runs a checkpoint only after it has joined the thread, so it never reports as durable
+//! what the thread has not synced, or has failed to sync.
+
+use std::{
+    mem,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    },
+    thread::{self, JoinHandle},
+};
+
+use rusqlite::Connection;
+use telegraft_ports::MachineFault;
+
+use crate::{
+    stack::THREAD_STACK_BYTES,
+    wal::{Job, Length, Sizes, checkpoint},
+};
+
+/// Number of further commits after which the writer copies its pages if the WAL has not begun from its start.
+const FINISHING_COMMITS: u32 = 32;
+
+/// Maximum number of threads of this process that copy pages. Each has three open files. Only half of them pause: the others end
+/// soon, so that further writers get a thread too.
+const THREADS_MAX: usize = 4;
+
+/// Number of threads that copy pages.
+static THREADS: AtomicUsize = AtomicUsize::new(0);
+
+/// How many of the WAL's pages a thread has left in the database file; `None` if it could not open that file.
+type Copied = Result<Option<i64>, MachineFault>;
+
+/// Opens another connection to a database file, and runs the job on it.
+pub(crate) type RunJob = fn(&Path, &Job) -> Copied;
+
+enum State {
+    /// The WAL is short.
+    Idle,
+    /// A thread copies pages, or has ended and waits for the next commit. It may follow an attempt that was blocked.
+    Copying(Copier, Option<Attempt>),
+    /// The writer copies the pages of each commit, until the WAL begins from its start.
+    Finishing { attempt: Attempt, commits_left: u32 },
+    /// A reader needs an older state, as that of a snapshot does. The pages behind it are left to the next thread: if the read
+    /// ended now, the writer would have to copy all pages since it began.
+    Blocked(Attempt),
+}
+
+/// An attempt to empty the WAL, which has not begun from its start since.
+#[derive(Clone, Copy)]
+struct Attempt {
+    /// Number of pages in the WAL when the writer took over from the thread.
+    pages: i64,
+    /// Number of pages that are in the database file.
+    copied: i64,
+}
+
+impl State {
+    fn attempt(&self) -> Option<Attempt> {
+        match *self {
+            State::Idle => None,
+            State::Copying(_, attempt) => attempt,
+            State::Finishing { attempt, .. } | State::Blocked(attempt) => Some(attempt),
+        }
+    }
+
+    /// Separates the thread from the state that is left without it.
+    fn without_copier(self) -> (State, Option<Copier>) {
+        match self {
+            State::Copying(copier, attempt) => (attempt.map_or(State::Idle, State::Blocked), Some(copier)),
+            other => (other, None),
+        }
+    }
+}
+
+/// Runs the WAL checkpoints of a writing connection.
+pub(crate) struct Checkpointer {
+    state: State,
+    sizes: Sizes,
+    length: Length,
+    run_job: RunJob,
+    /// Whether the last thread was too slow for the writer. Then the next one does not pause at all.
+    was_outrun: bool,
+}
+
+impl Checkpointer {
+    /// Replaces SQLite's own checkpoints on this connection. The result must live until the connection is closed.
+    pub(crate) fn new(conn: &Connection, checkpoint_bytes: u64, run_job: RunJob) -> Checkpointer {
+        let (sizes, length) = (Sizes::of(checkpoint_bytes), Length::watch(conn));
+        Checkpointer { state: State::Idle, sizes, length, run_job, was_outrun: false }
+    }
+
+    /// Takes the next step. Returns whether all pages are in the database file and synced, which makes all commits durable.
+    ///
+    /// # Errors
+    ///
+    /// If this step or the thread has failed: what it should have synced may be lost.
+    pub(crate) fn after_commit(&mut self, conn: &Connection) -> Result<bool, MachineFault> {
+        let pages = self.length.pages();
+        if self.state.attempt().is_some_and(|attempt| pages <= attempt.pages) {
+            // The WAL has begun from its start.
+            match &mut self.state {
+                State::Copying(_, attempt) => *attempt = None,
+                state => *state = State::Idle,
+            }
+        }
+        let last = self.state.attempt();
+        let new = pages - last.map_or(0, |attempt| attempt.pages);
+        match &self.state {
+            State::Copying(copier, _) => {
+                // A thread that also has to copy the pages behind a long read gets more time.
+                let behind = last.map_or(0, |attempt| attempt.pages - attempt.copied);
+                if copier.has_ended() || new >= self.sizes.max().max(behind / 2) {
+                    return self.take_over(conn, pages, new);
+                }
+                if new >= self.sizes.hurry() {
+                    copier.hurry();
+                }
+            }
+            _ if new >= self.sizes.max() => return self.take_over(conn, pages, new),
+            _ if new >= self.sizes.begin => {
+                self.state = match self.start_copier(conn, new) {
+                    Some(copier) => State::Copying(copier, last),
+                    None => last.map_or(State::Idle, State::Blocked),
+                };
+            }
+            &State::Finishing { attempt, commits_left } => return self.finish(conn, attempt.pages, commits_left - 1),
+            State::Idle | State::Blocked(_) => {}
+        }
+        Ok(false)
+    }
+
+    /// Whether the thread has ended. The sooner the writer commits then, the fewer pages it has to copy itself.
+    pub(crate) fn awaits_commit(&self) -> bool {
+        matches!(&self.state, State::Copying(copier, _) if copier.has_ended())
+    }
+
+    /// Waits until no pages are being copied. SQLite runs only one WAL checkpoint at a time.
+    pub(crate) fn wait(&mut self) -> Copied {
+        let copier;
+        (self.state, copier) = mem::replace(&mut self.state, State::Idle).without_copier();
+        copier.map_or(Ok(None), Copier::join)
+    }
+
+    fn start_copier(&self, conn: &Connection, new: i64) -> Option<Copier> {
+        let (path, slot) = (PathBuf::from(conn.path()?), Slot::take()?);
+        let hurries = self.was_outrun || new >= self.sizes.hurry() || !slot.may_pause;
+        let (hurry, run_job) = (Arc::new(AtomicBool::new(hurries)), self.run_job);
+        let job = Job { sizes: self.sizes, length: self.length.clone(), hurry: hurry.clone() };
+        // The connection reads the guest's schema, which needs a large stack.
+        let thread = thread::Builder::new().name("tg-checkpoint".to_owned()).stack_size(THREAD_STACK_BYTES);
+        let thread = thread.spawn(move || {
+            let _slot = slot;
+            run_job(&path, &job)
+        });
+        Some(Copier { thread: thread.ok()?, hurry })
+    }
+
+    /// Has the writer continue where the thread ends, if there is one. `new` of the WAL's `pages` came after the last attempt.
+    fn take_over(&mut self, conn: &Connection, pages: i64, new: i64) -> Result<bool, MachineFault> {
+        let copied = self.wait()?;
+        self.was_outrun = new >= self.sizes.hurry();
+        match self.state.attempt() {
+            Some(last) if copied == Some(last.copied) => {
+                self.state = State::Blocked(Attempt { pages, ..last });
+                Ok(false)
+            }
+            _ => self.finish(conn, pages, FINISHING_COMMITS),
+        }
+    }
+
+    /// Copies the remaining pages on the writer's connection, for the attempt that began at `pages`.
+    fn finish(&mut self, conn: &Connection, pages: i64, commits_left: u32) -> Result<bool, MachineFault> {
+        let (busy, frames, copied) = checkpoint(conn, "PASSIVE")?;
+        let attempt = Attempt { pages, copied };
+        self.state =
+            if commits_left > 0 { State::Finishing { attempt, commits_left } } else { State::Blocked(attempt) };
+        Ok(!busy && frames == copied)
+    }
+}
+
+impl Drop for Checkpointer {
+    fn drop(&mut self) {
+        // The file may be replaced next.
+        let _ = self.wait();
+    }
+}
+
+/// A thread that runs a [`Job`].
+struct Copier {
+    thread: JoinHandle<Copied>,
+    hurry: Arc<AtomicBool>,
+}
+
+impl Copier {
+    fn has_ended(&self) -> bool {
+        self.thread.is_finished()
+    }
+
+    /// Ends its pauses.
+    fn hurry(&self) {
+        self.hurry.store(true, Relaxed);
+    }
+
+    fn join(self) -> Copied {
+        self.hurry();
+        let panicked = |_| Err(MachineFault::new("the thread that shortens the write-ahead log panicked"));
+        self.thread.join().unwrap_or_else(panicked)
+    }
+}
+
+/// Counts a thread among the [`THREADS`] until it is dropped.
+struct Slot {
+    may_pause: bool,
+}
+
+impl Slot {
+    fn take() -> Option<Slot> {
+        let others = THREADS.fetch_update(Relaxed, Relaxed, |now| (now < THREADS_MAX).then_some(now + 1)).ok()?;
+        Some(Slot { may_pause: others < THREADS_MAX / 2 })
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        THREADS.fetch_sub(1, Relaxed);
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;
