@@ -109,6 +109,7 @@ pub use self::{
     apply::{
         machine::SqliteMachine,
         outputs::{can_be_watched, sql_value},
+        policy::CommitPolicy,
     },
     crashes::{Failpoint, Stop, entry_being_applied, mark_skipped, set_entry_being_applied},
     modules::catalog::{MODULES_MAX, NAMES_MAX, UPLOADS_MAX},

@@ -9,7 +9,8 @@
 //! [`reuse::audit`].
 //!
 //! Most pages that an entry changes are changed again by the next ones, so the fewer commits, the less is written.
-//! [`Machine::apply_ahead`] therefore leaves the transaction open for the next batch ([`open`]).
+//! [`Machine::apply_ahead`] therefore leaves the transaction open for the next batch ([`open`]), within the limits of
+//! the [`policy`].
 
 mod alarms;
 mod checkpoints;
@@ -19,6 +20,7 @@ mod limits;
 pub(crate) mod machine;
 mod open;
 pub(crate) mod outputs;
+pub(crate) mod policy;
 mod reuse;
 mod run;
 

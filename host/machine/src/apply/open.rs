@@ -6,19 +6,8 @@ use telegraft_ports::{MachineFault, Outcome};
 use telegraft_proto::internal::command::Body;
 use telegraft_raft::{Entry, Index};
 
+use super::policy::CommitPolicy;
 use crate::core::batch::Batch;
-
-/// Maximum number of entries in a transaction that is left open, for a small and for a large machine. If SQLite aborts it, all
-/// of them are applied again. With more, less is written to disk for each entry, but a host needs more memory.
-const OPEN_ENTRIES_SMALL: usize = 4_600;
-const OPEN_ENTRIES_LARGE: usize = 9_200;
-
-/// Between these, the limit is one entry for so many logical bytes of the machine's data. Each commit of a large machine changes
-/// more pages, because its B-trees are deeper, and the memory for more entries is small compared with its data.
-const DATA_BYTES_PER_ENTRY: u64 = 16 << 10;
-
-/// Maximum size of these entries and their replies, in bytes. They are kept until the commit.
-const OPEN_BYTES_MAX: usize = 4 << 20;
 
 /// Entries to apply. After a batch, the part that an open transaction has applied is kept for the next batch.
 #[derive(Default)]
@@ -91,11 +80,7 @@ impl Run {
 
     /// Whether the open transaction is to be committed although more entries could join it.
     pub fn is_complete(&self) -> bool {
-        let data_bytes = self.batch.as_ref().map_or(0, |batch| batch.meta().data_bytes);
-        let by_data = usize::try_from(data_bytes / DATA_BYTES_PER_ENTRY).unwrap_or(usize::MAX);
-        self.extent.must_commit
-            || self.outcomes.len() - self.extent.begun >= by_data.clamp(OPEN_ENTRIES_SMALL, OPEN_ENTRIES_LARGE)
-            || self.extent.bytes >= OPEN_BYTES_MAX
+        self.extent.must_commit || CommitPolicy::is_full(self.outcomes.len() - self.extent.begun, self.extent.bytes)
     }
 
     /// The entries that the open transaction has applied, and their outcomes.

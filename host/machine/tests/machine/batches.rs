@@ -234,23 +234,8 @@ fn a_transaction_stays_open_only_for_a_limited_number_of_writes() {
     let mut rig = Rig::probe();
     rig.ahead([insert(0), set(Default::default())]);
     assert_eq!(rig.number(ROWS), 1, "the limits are not a client's write");
-    (1..5_000).for_each(|key| drop(rig.ahead([insert(key)])));
-    assert_eq!(rig.number(ROWS), 1 + 4_600);
-}
-
-#[test]
-fn the_transaction_of_a_large_machine_takes_more_writes() {
-    let mut rig = Rig::probe();
-    rig.one(call("exec", "CREATE TABLE ballast (v)")).unwrap();
-    let mut keys = 0..;
-    // First 100 MiB, which allow 6,400 writes, and 8 more for their own rows. Then 200 MiB, which reach the maximum.
-    for expected in [6_408, 9_200] {
-        for _ in 0..200 {
-            rig.one(call("exec", "INSERT INTO ballast VALUES (zeroblob(512 * 1024))")).unwrap();
-        }
-        // This waits for a WAL checkpoint, whose end would cause a commit.
-        let committed = rig.machine.make_durable().unwrap();
-        keys.by_ref().take(9_500).for_each(|key| drop(rig.ahead([insert(key)])));
-        assert_eq!(rig.machine.visible_index() - committed, expected);
-    }
+    // Each command has a little more than a tenth of the byte limit.
+    let large = |key| call("exec", format!("INSERT INTO t VALUES ({key}, 'v'){}", " ".repeat(420_000)));
+    (1..15).for_each(|key| drop(rig.ahead([large(key)])));
+    assert_eq!(rig.machine.applied_index() - rig.machine.visible_index(), 4);
 }

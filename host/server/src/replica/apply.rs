@@ -1,6 +1,6 @@
 //! Passes committed entries to a group's machine, all waiting entries at once, and publishes the results to the rest of
-//! the host. Writes are answered when they are applied. Their transaction is committed when a read needs it, or a moment
-//! later, together with further writes.
+//! the host. Writes are answered when they are applied. Their transaction is committed when a read needs it, or at a limit
+//! of the [`CommitPolicy`], together with further writes.
 
 use std::{
     collections::VecDeque,
@@ -16,6 +16,7 @@ use std::{
 use bytes::Bytes;
 use futures::future::OptionFuture;
 use prost::Message as _;
+use telegraft_machine::CommitPolicy;
 use telegraft_node::{AppliedEntry, Backlog, Due};
 use telegraft_ports::Machine;
 use telegraft_proto::{
@@ -46,20 +47,6 @@ const SLICE: Duration = Duration::from_millis(20);
 /// Maximum size, in bytes, of a command that is decoded to see whether it is a checkpoint or a digest report. These
 /// have about 60 bytes.
 const VERIFICATION_BYTES_MAX: usize = 128;
-
-/// Time after which the open transaction is committed, as soon as no batch runs. A crash before that only makes the host
-/// apply its entries again.
-const AHEAD_MAX: Duration = Duration::from_millis(250);
-
-/// Number of entries in the open transaction from which it stays open for [`BUSY_AHEAD_MAX`] instead. The longer it is open,
-/// the more entries share the pages that its commit writes.
-const BUSY_ENTRIES: u64 = 256;
-const BUSY_AHEAD_MAX: Duration = Duration::from_secs(3);
-
-/// Time for which a transaction stays open for each of the host's machines that has one, if that is longer, and its maximum. A
-/// commit costs more than a write, and among many machines, each gets its writes one by one.
-const AHEAD_PER_TRANSACTION: Duration = Duration::from_millis(5);
-const SHARED_AHEAD_MAX: Duration = Duration::from_secs(5);
 
 /// Pause before a machine that lacks a module tries the next entry again. The directory, which has the modules, is applied
 /// independently of the machine's group.
@@ -98,7 +85,7 @@ pub async fn apply_loop(
                 continue;
             }
             Some(()) = OptionFuture::from(applier.commit_due.as_mut().map(|due| &mut due.timer)) => {
-                applier.show_unless_busy()?;
+                applier.show_if_old()?;
                 continue;
             }
             () = tokio::time::sleep(MODULE_PAUSE), if applier.machine.missing().is_some() => MachineWork::Apply(Vec::new()),
@@ -173,27 +160,20 @@ struct Applier {
     commit_due: Option<CommitDue>,
 }
 
-/// When the open transaction is to be committed, although no read needs it.
+/// When the open transaction reaches its age limit.
 struct CommitDue {
+    begun: tokio::time::Instant,
+    /// Ends at the limit that the transaction had when this was set. It may have grown since.
     timer: Pin<Box<Sleep>>,
-    was_postponed: bool,
     _counted: Uncommitted,
 }
 
 impl CommitDue {
     fn new(open: &OpenMachines) -> Self {
-        Self {
-            timer: Box::pin(tokio::time::sleep(AHEAD_MAX)),
-            was_postponed: false,
-            _counted: open.begin_transaction(),
-        }
+        let begun = tokio::time::Instant::now();
+        let timer = Box::pin(tokio::time::sleep_until(begun + CommitPolicy::age_max(0, 0)));
+        Self { begun, timer, _counted: open.begin_transaction() }
     }
-}
-
-/// How long a transaction with so many entries stays open, on a host with so many `transactions`.
-fn open_for(entries: u64, transactions: u32) -> Duration {
-    let own = if entries >= BUSY_ENTRIES { BUSY_AHEAD_MAX } else { AHEAD_MAX };
-    (AHEAD_PER_TRANSACTION * transactions).clamp(own, SHARED_AHEAD_MAX)
 }
 
 impl Applier {
@@ -279,16 +259,14 @@ impl Applier {
         Ok(())
     }
 
-    /// Commits a transaction that is due, or postpones that once if it has many entries, or the host many transactions.
-    fn show_unless_busy(&mut self) -> Result<(), Fault> {
+    /// Commits the open transaction, unless its age limit has grown beyond the timer that has ended.
+    fn show_if_old(&mut self) -> Result<(), Fault> {
         let entries = self.machine.applied_index().saturating_sub(self.machine.visible_index());
-        let longer = open_for(entries, self.open.transactions()) - AHEAD_MAX;
-        let Some(due) = self.commit_due.as_mut().filter(|due| !longer.is_zero() && !due.was_postponed) else {
-            return self.show();
-        };
-        let later = due.timer.deadline() + longer;
-        due.timer.as_mut().reset(later);
-        due.was_postponed = true;
+        let age_max = CommitPolicy::age_max(entries, self.open.transactions());
+        match &mut self.commit_due {
+            Some(due) if due.begun + age_max > due.timer.deadline() => due.timer.as_mut().reset(due.begun + age_max),
+            _ => self.show()?,
+        }
         Ok(())
     }
 

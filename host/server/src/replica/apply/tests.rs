@@ -199,16 +199,6 @@ fn answers_that_are_missing_without_a_reason_are_a_fault() {
 }
 
 #[test]
-fn a_transaction_stays_open_longer_if_it_has_many_entries_or_the_host_many_transactions() {
-    let open = OpenMachines::new(1);
-    let counted: Vec<_> = (0..400).map(|_| open.begin_transaction()).collect();
-    assert_eq!(open_for(1, open.transactions()), Duration::from_secs(2));
-    drop(counted);
-    assert_eq!([1, BUSY_ENTRIES].map(|entries| open_for(entries, open.transactions())), [AHEAD_MAX, BUSY_AHEAD_MAX]);
-    assert_eq!(open_for(BUSY_ENTRIES, 10_000), SHARED_AHEAD_MAX);
-}
-
-#[test]
 fn checkpoints_and_their_answers_are_no_work() {
     let group = GroupState::new(1, 0);
     let seen = |index, body: Option<Body>| {
