@@ -22,7 +22,6 @@ use tonic::transport::server::Connected;
 
 use super::{
     batches::Batches,
-    coalesce::Coalescer,
     handshakes::{Accepted, Handshakes, Presented},
     remote::Remote,
 };
@@ -180,7 +179,6 @@ pub struct Connection {
     /// When the connection is closed if nothing more can be written to it.
     stalled: Option<Pin<Box<Sleep>>>,
     batches: Batches,
-    coalescer: Coalescer,
     _place: Place,
 }
 
@@ -196,7 +194,6 @@ impl Connection {
             heard: 0,
             stalled: None,
             batches: Batches::default(),
-            coalescer: Coalescer::default(),
             _place: place,
         }
     }
@@ -252,7 +249,6 @@ impl Connection {
     fn written(&mut self, cx: &mut Context<'_>, poll: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         if poll.is_ready() {
             self.stalled = None;
-            self.coalescer.written();
         }
         self.unless_stalled(cx, poll)
     }
@@ -290,9 +286,6 @@ impl AsyncRead for Connection {
 
 impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        if self.coalescer.defers(bytes.len(), cx) {
-            return Poll::Pending;
-        }
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
         self.written(cx, written)
     }
@@ -302,12 +295,6 @@ impl AsyncWrite for Connection {
         cx: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        // A second part is a message that the transport has not copied to its buffer. It adds nothing behind that.
-        if let [bytes] = parts
-            && self.coalescer.defers(bytes.len(), cx)
-        {
-            return Poll::Pending;
-        }
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
         self.written(cx, written)
     }
@@ -378,28 +365,5 @@ mod tests {
             let read = tokio::time::timeout(Duration::from_secs(30), connection.read_u8()).await;
             assert_eq!(read.unwrap().unwrap(), b'b');
         }
-    }
-
-    #[tokio::test]
-    async fn a_small_write_lets_the_tasks_that_are_ready_run_first() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let silence = Silence::AtFirst(Duration::from_secs(60));
-        let (mut connection, _) = Incoming::new(listener, Port::new("client", 2), silence).next().await;
-        connection.stream.socket().writable().await.unwrap();
-        let writes = async move {
-            for (bytes, waits) in [(1, true), (1, true), (4_096, false)] {
-                let other = tokio::spawn(async {});
-                connection.write_all(&vec![0; bytes]).await.unwrap();
-                assert_eq!(other.is_finished(), waits, "{bytes} bytes");
-            }
-            // HTTP/2 writes like this.
-            for (parts, waits) in [(1, true), (2, false)] {
-                let other = tokio::spawn(async {});
-                assert_eq!(connection.write_vectored(&[io::IoSlice::new(b"a"); 2][..parts]).await.unwrap(), parts);
-                assert_eq!(other.is_finished(), waits, "{parts} parts");
-            }
-        };
-        tokio::spawn(writes).await.unwrap();
     }
 }

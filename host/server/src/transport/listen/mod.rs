@@ -2,7 +2,6 @@
 //! of the transport.
 
 mod batches;
-mod coalesce;
 mod handshakes;
 mod incoming;
 mod remote;
