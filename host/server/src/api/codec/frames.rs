@@ -32,12 +32,6 @@ pub fn framed(flags: u8, message: &[u8]) -> Bytes {
     frame.freeze()
 }
 
-/// The message in `bytes`, if they are exactly one that is not compressed.
-pub fn only_message(bytes: &Bytes) -> Option<Bytes> {
-    let (&[flags, length @ ..], message) = bytes.split_first_chunk::<HEAD_BYTES>()?;
-    (flags == PLAIN && u32::from_be_bytes(length) as usize == message.len()).then(|| bytes.slice(HEAD_BYTES..))
-}
-
 /// The refusal of a message that is longer than `bytes_max`, as it was sent or after decompression.
 pub fn too_long(bytes_max: usize) -> Refusal {
     Refusal::bad_call(format!(

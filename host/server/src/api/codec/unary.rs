@@ -5,10 +5,10 @@ use std::{convert::Infallible, future::ready};
 
 use axum::body::Body;
 use bytes::{Buf, BufMut, Bytes};
-use futures::{StreamExt as _, stream};
+use futures::stream;
 use http::{HeaderMap, HeaderValue, header::CONTENT_TYPE};
-use http_body::{Body as _, Frame};
-use http_body_util::{BodyExt as _, BodyStream, StreamBody};
+use http_body::Frame;
+use http_body_util::StreamBody;
 use tonic::{
     Request, Response, Status, Streaming,
     codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
@@ -18,7 +18,7 @@ use tonic::{
 
 use super::{
     compression::GRPC_ENCODING,
-    frames::{PLAIN, framed, only_message},
+    frames::{PLAIN, framed},
 };
 use crate::api::request::taking_compressed;
 
@@ -28,44 +28,15 @@ use crate::api::request::taking_compressed;
 ///
 /// Returns the response to a request that cannot be read.
 pub async fn read(request: http::Request<Body>, bytes_max: usize) -> Result<Request<Bytes>, http::Response<Body>> {
-    let (head, body) = request.into_parts();
-    let body = match head.headers.contains_key(GRPC_ENCODING) {
-        true => body,
-        false => match in_one_part(body, bytes_max).await {
-            Ok(message) => return Ok(Request::from_http(http::Request::from_parts(head, message))),
-            Err(body) => body,
-        },
-    };
-    Box::pin(decode(http::Request::from_parts(head, body), bytes_max)).await
-}
-
-/// The message of a body whose first part is exactly that message, as in most requests. Any other body is returned.
-async fn in_one_part(mut body: Body, bytes_max: usize) -> Result<Bytes, Body> {
-    let Some(first) = body.frame().await else { return Err(Body::empty()) };
-    // A part keeps the connection's whole buffer in memory.
-    let first = first.map(|frame| frame.map_data(|data| Bytes::copy_from_slice(&data)));
-    let message = first.as_ref().ok().and_then(Frame::data_ref).and_then(only_message);
-    let mut second = None;
-    if let Some(message) = message.filter(|message| message.len() <= bytes_max) {
-        second = body.frame().await;
-        // Some clients end a request with an empty part.
-        let is_end = |frame: &Frame<Bytes>| frame.data_ref().is_some_and(Bytes::is_empty) && body.is_end_stream();
-        if second.as_ref().is_none_or(|second| second.as_ref().is_ok_and(is_end)) {
-            return Ok(message);
-        }
-    }
-    Err(Body::new(StreamBody::new(stream::iter([first].into_iter().chain(second)).chain(BodyStream::new(body)))))
-}
-
-/// Has tonic read a request of any form. It offers that only together with a call.
-async fn decode(request: http::Request<Body>, bytes_max: usize) -> Result<Request<Bytes>, http::Response<Body>> {
+    // tonic reads a request only together with a call.
     let mut decoded = None;
     let take = tower::service_fn(|request| {
         decoded = Some(request);
         ready(Ok(Response::new(Bytes::new())))
     });
-    let response =
-        taking_compressed!(Grpc::new(BytesCodec)).max_decoding_message_size(bytes_max).unary(take, request).await;
+    let mut server = taking_compressed!(Grpc::new(BytesCodec)).max_decoding_message_size(bytes_max);
+    // In a box, so that a call does not hold the decoder's memory while it waits.
+    let response = Box::pin(server.unary(take, request)).await;
     decoded.ok_or_else(|| response.map(Body::new))
 }
 
