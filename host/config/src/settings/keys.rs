@@ -117,7 +117,7 @@ keys! {
     "overload.idle_time", overload.idle_time, duration, "TIME", "Time after which an idle HTTP/1.1 connection is closed; keep it above that of a load balancer";
     "overload.queue_time_max", overload.queue_time_max, duration, "TIME", "Expected time in a machine's queue above which calls of busy connections are refused";
     "overload.short_errors", overload.short_errors, boolean, "BOOL", "Cut the messages of gRPC errors to about 1,000 characters, so that they pass through nginx with its defaults";
-    "overload.urgent_threads", overload.urgent_threads, boolean, "BOOL", "The threads of consensus ask for a short time slice, and for normal priority if the host's is lower; those of reads interrupt no others";
+    "overload.urgent_threads", overload.urgent_threads, boolean, "BOOL", "The threads of consensus ask for normal priority if the host's is lower; those of reads interrupt no others";
     "events.subscribers_max", events.subscribers_max, count, "N", "Subscribers of all machines on this host";
     "events.topics_max", events.topics_max, count, "N", "Topics and prefixes of one subscription";
     "events.subscriber_bytes_max", events.subscriber_bytes_max, size, "SIZE", "Bytes of events in one subscriber's queue, beyond which it reads them from the database";

@@ -1,14 +1,10 @@
 //! Precedence for the threads that consensus depends on: the I/O threads, which run the turns and carry the peers' messages,
 //! and the log thread. If a busy computer lets them wait for an election timeout, the group elects another leader.
 //!
-//! They ask Linux for a short time slice, with which they run sooner after a wake-up (sched_setattr(2), since Linux 6.12).
-//! In a process with a lowered priority they also return to the normal one, as far as the system permits.
-//! The threads for reads do the opposite, and let the running thread finish its slice.
+//! In a process with a lowered priority they return to the normal one, as far as the system permits (sched_setattr(2)).
+//! The threads for reads give way instead: when they are woken, they let the running thread finish its time slice.
 
 use std::{cell::Cell, sync::OnceLock};
-
-/// The time slice of urgent threads, in nanoseconds. The kernel's own is at least 700 µs.
-const SLICE_NS: u64 = 500_000;
 
 /// The nice value of the process. Not set if threads are to be left as they are.
 static USUAL_NICE: OnceLock<i32> = OnceLock::new();
@@ -29,7 +25,7 @@ pub fn become_urgent() {
     if let Some(&usual) = USUAL_NICE.get()
         && !IS_URGENT.replace(true)
     {
-        let nice = (usual.min(0)..=usual).find(|nice| system::schedule(Policy::Normal, *nice, SLICE_NS));
+        let nice = (usual.min(0)..=usual).find(|nice| system::schedule(Policy::Normal, *nice));
         tracing::debug!(?nice, "a thread has asked for precedence");
     }
 }
@@ -37,7 +33,7 @@ pub fn become_urgent() {
 /// Gives up what a new thread has inherited from an urgent one.
 pub fn become_usual() {
     if let Some(&usual) = USUAL_NICE.get() {
-        system::schedule(Policy::Normal, usual, 0);
+        system::schedule(Policy::Normal, usual);
     }
 }
 
@@ -45,7 +41,7 @@ pub fn become_usual() {
 /// calls that have arrived, instead of switching threads for each.
 pub fn become_patient() {
     if let Some(&usual) = USUAL_NICE.get() {
-        system::schedule(Policy::Batch, usual, 0);
+        system::schedule(Policy::Batch, usual);
     }
 }
 
@@ -80,13 +76,13 @@ mod system {
         (result == 0 && now.sched_policy == NORMAL.sched_policy).then_some(now.sched_nice)
     }
 
-    /// Sets this thread's policy, nice value and time slice; 0 is the kernel's own slice. Returns whether that was permitted.
-    pub fn schedule(policy: Policy, nice: i32, slice_ns: u64) -> bool {
+    /// Sets this thread's policy and nice value. Returns whether that was permitted.
+    pub fn schedule(policy: Policy, nice: i32) -> bool {
         let sched_policy = match policy {
             Policy::Normal => NORMAL.sched_policy,
             Policy::Batch => libc::SCHED_BATCH as u32,
         };
-        let mut wanted = libc::sched_attr { sched_policy, sched_nice: nice, sched_runtime: slice_ns, ..NORMAL };
+        let mut wanted = libc::sched_attr { sched_policy, sched_nice: nice, ..NORMAL };
         // SAFETY: the call uses one structure, which is complete and lives on this stack; 0 is the calling thread.
         unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw mut wanted, 0) == 0 }
     }
@@ -98,7 +94,7 @@ mod system {
         None
     }
 
-    pub fn schedule(_policy: super::Policy, _nice: i32, _slice_ns: u64) -> bool {
+    pub fn schedule(_policy: super::Policy, _nice: i32) -> bool {
         false
     }
 }
