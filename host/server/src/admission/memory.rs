@@ -53,8 +53,6 @@ pub struct Account {
     refusals: Mutex<Option<Refusals>>,
     /// Whether there are `refusals`, so that the usual call takes no lock.
     has_refusals: AtomicBool,
-    /// Whether one of them was repeated since the socket was last read.
-    was_refused: AtomicBool,
     is_closed: AtomicBool,
     /// The task that reads and writes the socket.
     socket: AtomicWaker,
@@ -64,8 +62,8 @@ impl Account {
     /// Creates the account of a new connection. That of a peer carries the calls of many clients, so it has only the bound of
     /// the host, and is never closed.
     pub fn new(bounds: Arc<Bounds>, is_peer: bool) -> Arc<Self> {
-        let (held, calls, refusals, has_refusals, was_refused, is_closed, socket) = Default::default();
-        Arc::new(Self { bounds, is_peer, held, calls, refusals, has_refusals, was_refused, is_closed, socket })
+        let (held, calls, refusals, has_refusals, is_closed, socket) = Default::default();
+        Arc::new(Self { bounds, is_peer, held, calls, refusals, has_refusals, is_closed, socket })
     }
 
     /// An empty account of the same kind, for a call that is not to count with the others of this connection.
@@ -122,16 +120,6 @@ impl Account {
         let mut kept = self.refusals.lock();
         self.has_refusals.store(refusals.is_some(), Relaxed);
         *kept = refusals;
-    }
-
-    /// Tells the task that reads the socket that a refusal was repeated.
-    pub fn note_refusal(&self) {
-        self.was_refused.store(true, Relaxed);
-    }
-
-    /// Whether a refusal was repeated since the last call of this function.
-    pub fn take_refusal(&self) -> bool {
-        self.was_refused.load(Relaxed) && self.was_refused.swap(false, Relaxed)
     }
 
     /// A charge of no bytes, which can grow.

@@ -21,7 +21,6 @@ use tokio::{
 use tonic::transport::server::Connected;
 
 use super::{
-    batches::Batches,
     handshakes::{Accepted, Handshakes, Presented},
     remote::Remote,
 };
@@ -178,7 +177,6 @@ pub struct Connection {
     heard: usize,
     /// When the connection is closed if nothing more can be written to it.
     stalled: Option<Pin<Box<Sleep>>>,
-    batches: Batches,
     _place: Place,
 }
 
@@ -193,7 +191,6 @@ impl Connection {
             end: Some(Box::pin(tokio::time::sleep(most))),
             heard: 0,
             stalled: None,
-            batches: Batches::default(),
             _place: place,
         }
     }
@@ -205,22 +202,6 @@ impl Connection {
             _ if self.heard + bytes < PREFACE_BYTES => self.heard += bytes,
             _ => self.end = None,
         }
-    }
-
-    /// Reads, unless the connection has to wait for its next batch.
-    fn read_in_batches(&mut self, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if self.remote.account().take_refusal() {
-            self.batches.refused();
-        }
-        if self.batches.is_paused(self.stream.socket(), cx) {
-            return Poll::Pending;
-        }
-        let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
-        match read {
-            Poll::Ready(_) => self.batches.read(),
-            Poll::Pending => self.batches.drained(self.stream.socket(), cx),
-        }
-        read
     }
 
     /// Fails an operation that has to wait if the host has closed the connection.
@@ -268,7 +249,7 @@ impl AsyncRead for Connection {
             presented.check()?;
         }
         let before = buffer.filled().len();
-        let read = self.read_in_batches(cx, buffer);
+        let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
         if read.is_ready() {
             self.is_heard(buffer.filled().len() - before);
         } else if self.end.as_mut().is_some_and(|end| end.as_mut().poll(cx).is_ready()) {
@@ -315,7 +296,6 @@ impl AsyncWrite for Connection {
 
 #[cfg(test)]
 mod tests {
-    use futures::FutureExt as _;
     use tokio::{
         io::{AsyncReadExt as _, AsyncWriteExt as _},
         net::TcpStream,
@@ -342,28 +322,5 @@ mod tests {
         assert_eq!(second.read_u8().await.unwrap(), b'b');
         assert!(second.end.is_none(), "from here on it may be silent");
         assert_eq!(second.read_u8().await.unwrap(), b'b');
-    }
-
-    #[tokio::test]
-    async fn what_arrives_after_a_refusal_is_read_after_a_pause() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        client.set_nodelay(true).unwrap();
-        let silence = Silence::AtFirst(Duration::from_secs(60));
-        let (mut connection, _) = Incoming::new(listener, Port::new("client", 2), silence).next().await;
-        for is_refused in [false, true] {
-            client.write_all(b"a").await.unwrap();
-            assert_eq!(connection.read_u8().await.unwrap(), b'a');
-            if is_refused {
-                connection.remote.account().note_refusal();
-            }
-            // Timers fire only when this task waits.
-            assert!(connection.read_u8().now_or_never().is_none());
-            let mut cx = Context::from_waker(std::task::Waker::noop());
-            assert_eq!(connection.batches.is_paused(connection.stream.socket(), &mut cx), is_refused);
-            client.write_all(b"b").await.unwrap();
-            let read = tokio::time::timeout(Duration::from_secs(30), connection.read_u8()).await;
-            assert_eq!(read.unwrap().unwrap(), b'b');
-        }
     }
 }

@@ -1,7 +1,6 @@
 //! Binds the host's sockets, before anything else is touched, and serves them until the host stops. Owns the settings
 //! of the transport.
 
-mod batches;
 mod handshakes;
 mod incoming;
 mod remote;

@@ -101,7 +101,6 @@ pub fn refuse(request: &mut Request<Body>) -> Option<BoxFuture<'static, Result<R
     too_long(&*refused.machine.upgrade()?, refused.is_read, account, headers)?;
     let charge = account.call(CALL_BYTES).ok()?;
 
-    account.note_refusal();
     account.bounds().count(Bound::QueueTime, "calls are refused, because they would wait too long");
     refused.meters.started.fetch_add(1, Relaxed);
     refused.meters.handled[Code::ResourceExhausted as usize].fetch_add(1, Relaxed);
