@@ -94,9 +94,8 @@ async fn the_benchmark_offers_a_multiple_of_the_capacity_and_reports_the_goodput
     cluster.passed()
 }
 
-/// Only a refusal that has passed all layers has a drawn request id.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_does_not_pause_gets_its_refusal_repeated_unless_a_call_has_time_to_wait() -> Result<()> {
+async fn a_call_of_a_module_s_method_is_refused_behind_a_long_queue_unless_it_has_time_to_wait() -> Result<()> {
     let cluster = cluster_with(1, "", telegraft_modules::KV).await?;
     let kv = KvClient::new(cluster.client(1)?.channel());
     let body = framed(&PutRequest { key: "k".into(), ..PutRequest::default() })?;
@@ -118,22 +117,18 @@ async fn a_client_that_does_not_pause_gets_its_refusal_repeated_unless_a_call_ha
             }
         });
     }
-    let repeated = until("a repeated refusal", PATIENCE * 2, async || {
-        put(&hasty).await?;
+    let refused = until("a refusal", PATIENCE * 2, async || {
         let status = put(&hasty).await?.context("the write was applied")?;
-        ensure!(
-            status.code() == Code::ResourceExhausted && !status.metadata().contains_key("x-request-id"),
-            "{status:?}"
-        );
+        ensure!(status.code() == Code::ResourceExhausted, "{status:?}");
         Ok(status)
     });
-    let repeated = tokio::select! {
-        repeated = repeated => repeated?,
+    let refused = tokio::select! {
+        refused = refused => refused?,
         Some(failed) = patient.join_next() => return failed?,
     };
-    is_overload(&repeated)?;
-    ensure!(repeated.message().contains("half of its time limit"), "{repeated:?}");
-    ensure!(metric(&cluster, 1, "refused_total{bound=\"queue_time\"}").await? >= 2);
+    is_overload(&refused)?;
+    ensure!(refused.message().contains("half of its time limit"), "{refused:?}");
+    ensure!(metric(&cluster, 1, "refused_total{bound=\"queue_time\"}").await? >= 1);
     // The same connection, method and machine.
     hasty.time_limit = Some("600S");
     let refusal = put(&hasty).await?;

@@ -6,7 +6,6 @@
 //! Shared-Memory Packet Switches", 1998).
 
 use std::{
-    any::Any,
     sync::{
         Arc,
         atomic::{
@@ -18,7 +17,6 @@ use std::{
 };
 
 use futures::task::AtomicWaker;
-use parking_lot::Mutex;
 use telegraft_config::settings::format_size;
 
 use super::bounds::{Bound, Bounds};
@@ -40,9 +38,6 @@ pub enum Weight {
     Heavy,
 }
 
-/// Refusals that a connection gets again without further work. Only the API knows their form.
-pub type Refusals = Arc<dyn Any + Send + Sync>;
-
 /// What one connection holds.
 pub struct Account {
     bounds: Arc<Bounds>,
@@ -50,9 +45,6 @@ pub struct Account {
     held: AtomicU64,
     /// Number of calls under way.
     calls: AtomicU64,
-    refusals: Mutex<Option<Refusals>>,
-    /// Whether there are `refusals`, so that the usual call takes no lock.
-    has_refusals: AtomicBool,
     is_closed: AtomicBool,
     /// The task that reads and writes the socket.
     socket: AtomicWaker,
@@ -62,8 +54,8 @@ impl Account {
     /// Creates the account of a new connection. That of a peer carries the calls of many clients, so it has only the bound of
     /// the host, and is never closed.
     pub fn new(bounds: Arc<Bounds>, is_peer: bool) -> Arc<Self> {
-        let (held, calls, refusals, has_refusals, is_closed, socket) = Default::default();
-        Arc::new(Self { bounds, is_peer, held, calls, refusals, has_refusals, is_closed, socket })
+        let (held, calls, is_closed, socket) = Default::default();
+        Arc::new(Self { bounds, is_peer, held, calls, is_closed, socket })
     }
 
     /// An empty account of the same kind, for a call that is not to count with the others of this connection.
@@ -108,18 +100,6 @@ impl Account {
             self.bounds.streams_full.fetch_add(1, Relaxed);
         }
         Ok(charge)
-    }
-
-    /// The refusals that the connection keeps.
-    pub fn refusals(&self) -> Option<Refusals> {
-        self.has_refusals.load(Relaxed).then(|| self.refusals.lock().clone())?
-    }
-
-    /// Replaces the refusals that the connection keeps.
-    pub fn keep_refusals(&self, refusals: Option<Refusals>) {
-        let mut kept = self.refusals.lock();
-        self.has_refusals.store(refusals.is_some(), Relaxed);
-        *kept = refusals;
     }
 
     /// A charge of no bytes, which can grow.

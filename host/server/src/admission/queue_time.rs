@@ -81,28 +81,19 @@ impl QueueTime {
     ) -> Result<Admitted<'_>, Refusal> {
         let ahead = self.waiting.fetch_add(1, Relaxed);
         let admitted = Admitted { queue: self, ahead, since: now };
-        let Some(wait) = self.too_long(ahead, (bounds, weight), now, deadline) else { return Ok(admitted) };
-        let refusal = wait.refusal();
+        let Some(refusal) = self.refusal(ahead, (bounds, weight), now, deadline) else { return Ok(admitted) };
         bounds.count(Bound::QueueTime, &refusal.message);
         Err(refusal)
     }
 
-    /// Why [`Self::admit`] would refuse a call now. Counts nothing.
-    pub fn would_refuse(&self, bounds: &Bounds, weight: Weight, deadline: impl FnOnce() -> Instant) -> Option<Wait> {
-        let ahead = self.waiting.load(Relaxed);
-        if ahead < SHORT_QUEUE || self.each_ns.load(Relaxed) == 0 {
-            return None;
-        }
-        self.too_long(ahead, (bounds, weight), Instant::now(), deadline())
-    }
-
-    fn too_long(
+    /// The refusal of a call behind so many others, if it would wait too long.
+    fn refusal(
         &self,
         ahead: u64,
         (bounds, weight): (&Bounds, Weight),
         now: Instant,
         deadline: Instant,
-    ) -> Option<Wait> {
+    ) -> Option<Refusal> {
         if ahead < SHORT_QUEUE {
             return None;
         }
@@ -116,7 +107,11 @@ impl QueueTime {
         } else {
             return None;
         };
-        Some(Wait { expected, ahead, limit })
+        let ms = expected.as_millis();
+        let message =
+            format!("the call would wait about {ms} ms behind {ahead} others, more than {limit}: try again later");
+        // Soon enough that the queue is not empty by then.
+        Some(Refusal::new(Cause::Overloaded, message).with_retry_after(expected / 4))
     }
 
     fn each_ns(&self, now: Instant) -> u64 {
@@ -130,24 +125,6 @@ impl QueueTime {
 
 fn nanoseconds(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
-}
-
-/// A time in the queue that is too long.
-pub struct Wait {
-    expected: Duration,
-    ahead: u64,
-    limit: &'static str,
-}
-
-impl Wait {
-    /// The refusal of the call.
-    pub fn refusal(&self) -> Refusal {
-        let (ms, Self { ahead, limit, .. }) = (self.expected.as_millis(), self);
-        let message =
-            format!("the call would wait about {ms} ms behind {ahead} others, more than {limit}: try again later");
-        // Soon enough that the queue is not empty by then.
-        Refusal::new(Cause::Overloaded, message).with_retry_after(self.expected / 4)
-    }
 }
 
 /// A call that waits, until this is dropped.

@@ -27,10 +27,7 @@ use crate::{
             unary,
         },
         events::subscriptions::{OfMethod, POSITION_METADATA, respond},
-        front::admission::{
-            account_of, arrived,
-            early::{self, CONSISTENCY},
-        },
+        front::admission::{account_of, arrived},
         request::{message_bytes_max, timeout},
     },
     machines::Machines,
@@ -44,6 +41,8 @@ const CLIENT_ID: &str = "telegraft-client-id";
 const REQUEST_ID: &str = "telegraft-request-id";
 /// Metadata of a write: the log index from which it is refused, as `INDEX` or `INDEX@ORIGIN`.
 const EXPIRES_INDEX: &str = "telegraft-expires-index";
+/// Metadata of a read: `local`, `linearizable` or `at-least:INDEX`.
+pub const CONSISTENCY: &str = "telegraft-consistency";
 /// Metadata of a reply: the log index at which the call was applied or read.
 const INDEX: &str = "telegraft-index";
 
@@ -90,15 +89,6 @@ impl NativeService {
         let (consistency, min_index, origin) =
             if is_query { consistency(request.metadata())? } else { (Consistency::Local, 0, "") };
         let (machine, origin) = (machine.to_owned(), origin.to_owned());
-        // A read that waits for an index may not be in the queue.
-        if consistency != Consistency::AtLeast {
-            early::keep(
-                &calls.machine,
-                (&method, is_query),
-                account_of(request.extensions())?,
-                request.metadata().as_ref(),
-            );
-        }
         let reply = if is_query {
             let call = ReadCall {
                 machine,

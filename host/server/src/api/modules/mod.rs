@@ -33,9 +33,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use self::trial_report::{dry_run_report, rehearsal_message};
 use super::{
-    calls::client::Calls,
+    calls::{client::Calls, native::CONSISTENCY},
     cluster::{access::check_signature, audit::Action},
-    front::admission::early::CONSISTENCY,
     record::module_info,
     request::{read_blocking, timeout},
 };

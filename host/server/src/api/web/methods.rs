@@ -16,12 +16,15 @@ use tonic::{Status, body::Body};
 use super::{head::Head, inside::Inside, json::check_maps};
 use crate::{
     api::{
-        calls::{client::Calls, native},
+        calls::{
+            client::Calls,
+            native::{self, CONSISTENCY},
+        },
         codec::{
             aside,
             frames::{Frames, PLAIN, framed},
         },
-        front::{admission::early::CONSISTENCY, naming},
+        front::naming,
         standard::descriptors,
     },
     machines::Machines,

@@ -169,9 +169,9 @@ impl Service<Request<Body>> for Web {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
         if is_grpc(&request) {
-            admission::early::refuse(&mut request).unwrap_or_else(|| self.pass_on(request))
+            self.pass_on(request)
         } else {
             admission::translated(request, |request| self.answer(request))
         }

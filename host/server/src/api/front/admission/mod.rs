@@ -1,7 +1,6 @@
 //! The first thing that a client's call meets: the bounds of metadata, memory and transfer times
 //! (docs/operating/overload.md). A call counts for its connection from its headers until the transport has sent its reply.
 
-pub mod early;
 mod reply;
 pub mod request;
 
