@@ -234,7 +234,6 @@ impl Applier {
         }
         self.group.positions.durable.store(self.machine.durable_index(), Relaxed);
         let visible = self.machine.visible_index();
-        self.open.committed(visible.saturating_sub(self.group.applied_index()));
         if self.group.applied.send_if_modified(|now| mem::replace(now, visible) != visible) {
             self.commit_due = None;
         }

@@ -1,6 +1,6 @@
 //! The machines whose files are open. An open machine needs memory and three files or more, so their number is limited;
 //! an idle one is closed, and opened again when it is used. Owns the limit, the choice of the machine to close, and when the
-//! memory that machines have freed is returned to the operating system.
+//! memory of closed machines is returned to the operating system.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -8,7 +8,7 @@ use std::{
         Arc,
         atomic::{AtomicU32, AtomicUsize, Ordering::Relaxed},
     },
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use parking_lot::{Mutex, MutexGuard};
@@ -32,10 +32,6 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const CLOSED_MIN: usize = 32;
 /// Number of searches between two returns of memory.
 const RETURN_ROUNDS: u32 = 5;
-/// Number of entries from which the memory of their transaction is worth returning.
-const LARGE_COMMIT_ENTRIES: u64 = 1_000;
-/// Time without such a commit after which it is returned. Under load, the next transaction needs it again.
-const RETURN_AFTER: Duration = Duration::from_secs(2);
 
 /// The open machines of a host. Cheap to clone.
 #[derive(Clone)]
@@ -55,8 +51,6 @@ struct State {
     open: BTreeMap<u64, Arc<GroupState>>,
     /// Machines that wait to be opened, the oldest first. Each has its place in `open` when it is told.
     waiting: VecDeque<(Arc<GroupState>, oneshot::Sender<()>)>,
-    /// The time of the last large commit, until its memory is returned.
-    large_commit: Option<Instant>,
 }
 
 /// A machine's place among the open ones. Dropping it lets another machine be opened.
@@ -91,18 +85,6 @@ impl OpenMachines {
     /// Number of machines with an open transaction.
     pub fn transactions(&self) -> u32 {
         self.0.transactions.load(Relaxed)
-    }
-
-    /// Notes that a machine has committed so many entries at once.
-    pub fn committed(&self, entries: u64) {
-        if entries >= LARGE_COMMIT_ENTRIES {
-            self.lock().large_commit = Some(Instant::now());
-        }
-    }
-
-    /// Whether the last large commit is long enough ago at `now`. True at most once after each such commit.
-    fn has_load_ended(&self, now: Instant) -> bool {
-        self.lock().large_commit.take_if(|at| now.saturating_duration_since(*at) >= RETURN_AFTER).is_some()
     }
 
     /// Returns a place if there is room for another machine.
@@ -141,7 +123,7 @@ impl OpenMachines {
     pub async fn close_idle(self) {
         for round in (0..RETURN_ROUNDS).cycle() {
             beat::wait(INTERVAL).await;
-            if self.has_load_ended(Instant::now()) || (round == 0 && self.0.closed.load(Relaxed) >= CLOSED_MIN) {
+            if round == 0 && self.0.closed.load(Relaxed) >= CLOSED_MIN {
                 self.0.closed.store(0, Relaxed);
                 drop(tokio::task::spawn_blocking(telegraft_machine::return_free_memory).await);
             }
@@ -207,17 +189,6 @@ mod tests {
 
     use super::*;
     use crate::replica::files::Asked;
-
-    #[test]
-    fn memory_is_returned_once_when_large_commits_have_ended() {
-        let (machines, before) = (OpenMachines::new(1), Instant::now());
-        let has_ended = || machines.has_load_ended(Instant::now() + RETURN_AFTER);
-        machines.committed(LARGE_COMMIT_ENTRIES - 1);
-        assert!(!has_ended());
-        machines.committed(LARGE_COMMIT_ENTRIES);
-        assert!(!machines.has_load_ended(before + RETURN_AFTER / 2));
-        assert_eq!([has_ended(), has_ended()], [true, false]);
-    }
 
     #[tokio::test]
     async fn the_least_recently_used_machine_makes_room() {
