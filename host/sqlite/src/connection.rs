@@ -42,8 +42,6 @@ const CACHE_BYTES_KEPT: i32 = 4 << 20;
 
 /// Page cache of each reading connection, in KiB.
 const CACHE_KIB_READER: i32 = 8 << 10;
-/// The same while it reads each page only once.
-const CACHE_KIB_SCAN: i32 = 256;
 
 /// A SQLite connection with the hooks that limit and record a guest's statements.
 pub struct Database {
@@ -311,17 +309,6 @@ impl Database {
     /// in a comment if necessary.
     pub fn host(&self) -> &Connection {
         &self.conn
-    }
-
-    /// Runs `scan`, which reads each page once. A reading connection keeps few of them meanwhile.
-    pub(crate) fn scanning<T>(&self, scan: impl FnOnce() -> rusqlite::Result<T>) -> rusqlite::Result<T> {
-        if !self.conn.is_readonly(rusqlite::MAIN_DB)? {
-            return scan();
-        }
-        self.conn.pragma_update(None, "cache_size", -CACHE_KIB_SCAN)?;
-        let scanned = scan();
-        let restored = self.conn.pragma_update(None, "cache_size", -CACHE_KIB_READER);
-        scanned.and_then(|scanned| restored.map(|()| scanned))
     }
 
     /// Begins a transaction that may write.

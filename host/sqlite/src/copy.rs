@@ -82,34 +82,12 @@ pub fn copy(from: &Database, path: &Path, options: &CopyOptions<'_>) -> Result<b
         to.close().map_err(|(_, e)| e)?;
         Ok(Ok(last))
     };
-    let copied =
-        from.scanning(copy).map_err(|error| fault(&format!("cannot copy the database for {purpose}"), error))?;
+    let copied = copy().map_err(|error| fault(&format!("cannot copy the database for {purpose}"), error))?;
     match copied.map_err(|error| file_fault("write", path, error))? {
         None => Ok(false),
         Some(StepResult::Done) => Ok(true),
         Some(step) => {
             Err(MachineFault::new(format!("the database could not be copied for {purpose}: it is busy ({step:?})")))
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use rusqlite::ffi;
-
-    use super::*;
-
-    #[test]
-    fn a_copy_does_not_fill_the_page_cache_of_its_reader() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("machine.db");
-        let writer = Database::open_writer(&path).unwrap();
-        writer.host().execute_batch("CREATE TABLE _telegraft_t AS SELECT zeroblob(4000000) AS b").unwrap();
-        let reader = Database::open_reader(&path).unwrap();
-        let cache_size = || reader.host().pragma_query_value(None, "cache_size", |row| row.get::<_, i32>(0)).unwrap();
-        let before = cache_size();
-        assert!(copy(&reader, &folder.path().join("copy.db"), &CopyOptions::at_once("a test")).unwrap());
-        assert!(reader.status(ffi::SQLITE_DBSTATUS_CACHE_USED).unwrap() < 1 << 20);
-        assert_eq!(cache_size(), before);
     }
 }
