@@ -92,6 +92,8 @@ pub enum Operation {
     Drain,
     /// Adds a host, or removes one
     Resize,
+    /// Gives a host another address, or adds one if it is among the first three
+    Move,
     /// Replaces a host that has lost its disk
     Replace,
     /// Starts a copy of a host's disk, and restarts the host

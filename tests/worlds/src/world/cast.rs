@@ -1,9 +1,8 @@
 //! The hosts and the machine that an episode is about. Drawn blindly, a fault would seldom hit where the operation is weakest.
 
-use super::{
-    names::{NAMES, Name},
-    stage::Stage,
-};
+use telegraft_sim::linearizability::names::{NAMES, Name};
+
+use super::stage::Stage;
 
 pub struct Cast {
     /// The machine.

@@ -15,12 +15,14 @@ use telegraft_proto::{
     kv::{GetReply, GetRequest, PutReply, PutRequest},
     v1::{WriteCall, telegraft_client::TelegraftClient},
 };
-use telegraft_sim::linearizability::{Call, History, Verdict, check};
+use telegraft_sim::linearizability::{
+    Call, History, Verdict, check,
+    names::{Content, NAMES, Name, Names, Op},
+};
 use tonic::{Request, metadata::MetadataValue, transport::Channel};
 
 use super::{
     hosts::{ADMIN_TOKEN, Hosts, REVOCATION_TIME, SESSION_ENTRIES, address},
-    names::{Content, NAMES, Name, Names, Op},
     stage::Stage,
 };
 

@@ -178,7 +178,6 @@ impl Hosts {
         let other = self.add().await?;
         copy(&data(host), &data(other))?;
         self.run(other)?;
-        self.allow_to_end(other);
         Ok(other)
     }
 

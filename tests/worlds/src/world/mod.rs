@@ -7,7 +7,6 @@
 //! | `wires.rs` | the links between hosts |
 //! | `hosts.rs` | their processes and disks |
 //! | `operator.rs` | the commands that are run |
-//! | `names.rs` | what calls by a machine's name may return |
 //! | `clients.rs` | the calls, and their history |
 //! | `signals.rs` | alarms, a subscription and a webhook |
 //! | `cast.rs` | the hosts and the machine of an episode |
@@ -17,7 +16,6 @@ mod cast;
 mod clients;
 mod faults;
 mod hosts;
-mod names;
 mod operations;
 mod operator;
 mod signals;

@@ -10,13 +10,15 @@ use std::{
 use anyhow::{Context as _, Result};
 use serde_json::Value;
 use telegraft_proto::kv::{PutReply, PutRequest};
-use telegraft_sim::linearizability::Call;
+use telegraft_sim::linearizability::{
+    Call,
+    names::{Content, NAMES, Name, Op},
+};
 
 use super::{
     cast::Cast,
     clients::{Clients, Guest, OPERATOR, connect},
     hosts::{ADMIN_TOKEN, Hosts, REVOCATION_TIME},
-    names::{Content, NAMES, Name, Op},
     operator::Operator,
     stage::Stage,
 };
@@ -142,7 +144,8 @@ impl Operations {
                 self.run(&format!("cluster drain {id}")).await;
                 return Ok(Some(Rest::Resume(id)));
             }
-            Operation::Resize => return self.resize(other, id).await,
+            Operation::Move if other > 3 => return self.move_host(other).await,
+            Operation::Resize | Operation::Move => return self.resize(other, id).await,
             Operation::Replace => return self.replace(other, id).await,
             Operation::Clone => return self.hosts.kill(other).map(|()| None),
             Operation::Upgrade => return self.upgrade(other, cast),
@@ -181,6 +184,15 @@ impl Operations {
         Ok(Some(Rest::Retire(host, id, "remove")))
     }
 
+    /// Takes a host's disk to a computer with another address.
+    async fn move_host(&self, host: u8) -> Result<Option<Rest>> {
+        self.hosts.kill(host)?;
+        let new = self.hosts.run_copy_of(host).await?;
+        self.hosts.members.borrow_mut().iter_mut().filter(|member| **member == host).for_each(|member| *member = new);
+        self.clients.start(Some(new))?;
+        Ok(None)
+    }
+
     async fn replace(&self, host: u8, id: u64) -> Result<Option<Rest>> {
         self.hosts.kill(host)?;
         self.hosts.wipe(host)?;
@@ -196,6 +208,7 @@ impl Operations {
             return Ok(None);
         }
         let copy = self.hosts.run_copy_of(cast.subject).await?;
+        self.hosts.allow_to_end(copy);
         self.stage.pause(4_000..6_000).await;
         Ok(Some(Rest::Copy(copy)))
     }
