@@ -30,6 +30,9 @@ async fn the_reference_has_every_metric() -> Result<()> {
     at(cluster.client(1)?, &["--json", "webhook", "create", "idle", "http://127.0.0.1:1"]).await?.json()?;
     let rows = until("a sample of each metric", PATIENCE, async || {
         let (page, mut rows) = (get(&cluster, 1, "/metrics").await?.body, BTreeMap::new());
+        for late in ["telegraft_peer_round_trip_seconds_count{", "telegraft_webhook_failing{", "telegraft_raft_term{"] {
+            ensure!(page.contains(late), "no {late}");
+        }
         for (name, help) in page.lines().filter_map(|line| line.strip_prefix("# HELP ")?.split_once(' ')) {
             let kind =
                 page.lines().find_map(|line| line.strip_prefix(&format!("# TYPE {name} "))).context("no type")?;

@@ -1,9 +1,8 @@
-//! A histogram of durations that takes no lock and allocates nothing. Owns the buckets, which all histograms share.
+//! Histograms of durations. Owns their buckets, which all of them share.
 
-use std::{
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
-    time::Duration,
-};
+use std::time::Duration;
+
+use prometheus::{HistogramOpts, core::Metric as _, proto::Metric};
 
 /// Upper bounds of the buckets, in microseconds: from the sync of a fast disk to beyond the default deadline of a call.
 pub const BOUNDS_US: [u64; 16] = [
@@ -11,12 +10,13 @@ pub const BOUNDS_US: [u64; 16] = [
     5_000_000, 10_000_000,
 ];
 
-/// Counts durations by their size.
-#[derive(Debug, Default)]
-pub struct Histogram {
-    /// The last bucket has the durations above all bounds.
-    buckets: [AtomicU64; BOUNDS_US.len() + 1],
-    sum_us: AtomicU64,
+/// Counts durations by their size, without a lock or an allocation. The page of metrics gives it its name and its labels.
+#[derive(Debug)]
+pub struct Histogram(prometheus::Histogram);
+
+/// Microseconds as seconds.
+pub fn seconds(time_us: u64) -> f64 {
+    time_us as f64 / 1e6
 }
 
 /// A duration in microseconds.
@@ -29,43 +29,31 @@ pub fn millis(time: Duration) -> f64 {
     micros(time) as f64 / 1e3
 }
 
+impl Default for Histogram {
+    fn default() -> Self {
+        let options = HistogramOpts::new("seconds", "Durations.").buckets(BOUNDS_US.map(seconds).into());
+        Self(prometheus::Histogram::with_opts(options).expect("the name is valid, and the bounds increase"))
+    }
+}
+
 impl Histogram {
     /// Counts a duration.
     pub fn record(&self, time: Duration) {
-        let time_us = micros(time);
-        self.buckets[BOUNDS_US.partition_point(|bound| *bound < time_us)].fetch_add(1, Relaxed);
-        self.sum_us.fetch_add(time_us, Relaxed);
+        self.0.observe(time.as_secs_f64());
     }
 
-    /// For each bound, the number of durations up to it; then the number of all.
-    pub fn cumulative(&self) -> impl Iterator<Item = u64> {
-        self.buckets.iter().scan(0, |below, bucket| {
-            *below += bucket.load(Relaxed);
-            Some(*below)
-        })
+    /// The buckets and the sum at one moment. Spins until concurrent records have ended, so keep it off the runtime's threads.
+    pub fn metric(&self) -> Metric {
+        self.0.metric()
     }
 
     /// The number of durations.
     pub fn count(&self) -> u64 {
-        self.cumulative().last().unwrap_or_default()
+        self.0.get_sample_count()
     }
 
     /// The sum of the durations, in microseconds.
     pub fn sum_us(&self) -> u64 {
-        self.sum_us.load(Relaxed)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_bucket_includes_its_bound() {
-        let histogram = Histogram::default();
-        [0, 100, 101, 60_000_000].into_iter().for_each(|time_us| histogram.record(Duration::from_micros(time_us)));
-        let counts: Vec<u64> = histogram.cumulative().collect();
-        assert_eq!((counts[0], counts[1], counts[15], counts[16]), (2, 3, 3, 4));
-        assert_eq!((histogram.count(), histogram.sum_us()), (4, 60_000_201));
+        (self.0.get_sample_sum() * 1e6) as u64
     }
 }

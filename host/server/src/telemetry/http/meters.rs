@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
-use super::page::{Page, labels};
+use super::page::{Labels, Page, labels};
 use crate::{
     machines::{Machines, overview::Overview},
     telemetry::{
@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// Writes these metrics.
-pub fn render(machines: &Machines, overview: &Overview, page: &mut Page<'_>) {
+pub fn render(machines: &Machines, overview: &Overview, page: &mut Page) {
     of_machines(overview, page);
     of_logs(machines, page);
     of_calls(page);
@@ -21,7 +21,7 @@ pub fn render(machines: &Machines, overview: &Overview, page: &mut Page<'_>) {
     of_methods(page);
 }
 
-fn of_machines(all: &Overview, page: &mut Page<'_>) {
+fn of_machines(all: &Overview, page: &mut Page) {
     for (name, help, value) in [
         ("machines", "Machines that run on this host.", all.running),
         ("machines_open", "Machines whose databases are open.", all.open),
@@ -46,7 +46,7 @@ fn of_machines(all: &Overview, page: &mut Page<'_>) {
     page.one("telegraft_machines_database_usage_max_ratio", help, all.database_usage_max);
 }
 
-fn of_logs(machines: &Machines, page: &mut Page<'_>) {
+fn of_logs(machines: &Machines, page: &mut Page) {
     let settings = &machines.shared().host.settings;
     for (name, help, value) in [
         ("log_bytes", "Size of the logs of all machines on this host.", machines.log_bytes()),
@@ -62,7 +62,7 @@ fn of_logs(machines: &Machines, page: &mut Page<'_>) {
     }
 }
 
-fn of_calls(page: &mut Page<'_>) {
+fn of_calls(page: &mut Page) {
     let kinds = [("write", &METERS.writes), ("read", &METERS.reads)];
     let ended = kinds.iter().flat_map(|(kind, meters)| {
         let value = |ending| meters.ended(ending).load(Relaxed);
@@ -85,7 +85,7 @@ fn of_calls(page: &mut Page<'_>) {
     }
 }
 
-fn of_consensus(page: &mut Page<'_>) {
+fn of_consensus(page: &mut Page) {
     for (name, help, counter) in [
         ("elections", "Elections in which this host was a candidate, in all groups.", &METERS.elections),
         ("leader_changes", "New leaders that this host has learned of, in all groups.", &METERS.leader_changes),
@@ -95,27 +95,27 @@ fn of_consensus(page: &mut Page<'_>) {
         page.one(&format!("telegraft_{name}_total"), help, counter.load(Relaxed));
     }
     let help = "Duration of a write of the log with its fsync.";
-    page.histograms("telegraft_log_fsync_seconds", help, [(String::new(), &METERS.log_sync)]);
+    page.histograms("telegraft_log_fsync_seconds", help, [(Labels::new(), &METERS.log_sync)]);
     let help = "Duration of applying one batch of entries.";
-    page.histograms("telegraft_apply_seconds", help, [(String::new(), &METERS.apply)]);
+    page.histograms("telegraft_apply_seconds", help, [(Labels::new(), &METERS.apply)]);
     let round_trips = METERS.round_trips();
     let by_peer = round_trips.iter().map(|(peer, times)| (labels(&[("peer", &peer.to_string())]), times));
     page.histograms("telegraft_peer_round_trip_seconds", "Duration of a small call to another host.", by_peer);
 }
 
-fn of_methods(page: &mut Page<'_>) {
+fn of_methods(page: &mut Page) {
     let labeled = |method: Arc<Method>| {
         let (service, name) = method.name.split_once('/').unwrap_or_default();
         (labels(&[("grpc_type", method.streams.name()), ("grpc_service", service), ("grpc_method", name)]), method)
     };
     let called = METHODS.all().into_iter().filter(|method| method.started.load(Relaxed) > 0);
-    let methods: Vec<(String, Arc<Method>)> = called.map(labeled).collect();
+    let methods: Vec<(Labels, Arc<Method>)> = called.map(labeled).collect();
     let started = methods.iter().map(|(labels, method)| (labels.clone(), method.started.load(Relaxed)));
     page.many("grpc_server_started_total", "Calls that have begun on the client port.", started);
-    let handled = methods.iter().flat_map(|(labels, method)| {
+    let handled = methods.iter().flat_map(|(own, method)| {
         let counts = CODES.iter().zip(&method.handled).map(|(code, count)| (code, count.load(Relaxed)));
         let seen = counts.filter(|(code, count)| *count > 0 || **code == "OK");
-        seen.map(move |(code, count)| (format!("{labels},grpc_code=\"{code}\""), count))
+        seen.map(move |(code, count)| ([own.clone(), labels(&[("grpc_code", code)])].concat(), count))
     });
     page.many("grpc_server_handled_total", "Calls that have ended on the client port, by status.", handled);
     let times = methods.iter().map(|(labels, method)| (labels.clone(), &method.time));

@@ -1,16 +1,16 @@
-//! Metrics in Prometheus' text format 0.0.4. Owns those of the host's condition and of single machines; `meters` and
-//! `process` have the others.
+//! The page of metrics. Owns those of the host's condition and of single machines; the files beside it have the others.
 
-use std::{
-    fmt::Write as _,
-    sync::{Arc, atomic::Ordering::Relaxed},
-};
+use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_machine::MachineReader;
 use telegraft_raft::Role;
 
-use super::{meters, page::Page, process};
+use super::{
+    bounds, meters,
+    page::{Page, labels},
+    process, tls, webhooks,
+};
 use crate::{
     host::{clock, state::HostState},
     machines::{Machine, Machines},
@@ -18,11 +18,8 @@ use crate::{
     transport::connections::Port,
 };
 
-const GAUGE: &str = "gauge";
-const COUNTER: &str = "counter";
-
-/// A metric of one machine: name, type, help text and value.
-type Row = (&'static str, &'static str, &'static str, u64);
+/// A metric: its name after `telegraft_`, its help text, and its value.
+type Row = (&'static str, &'static str, u64);
 
 /// Renders the metrics of the host, and those of a bounded number of its machines. There may be thousands of others.
 pub fn render(all: &Machines) -> String {
@@ -42,38 +39,25 @@ pub fn render(all: &Machines) -> String {
     // A machine that has just been dropped has no name, and two of them would have the same labels.
     let machines: Vec<(String, Vec<Row>)> =
         overview.shown.iter().map(rows).filter(|(name, _)| !name.is_empty()).collect();
-    let mut text = String::new();
-    process::render(host, &mut Page(&mut text));
-    meters::render(all, &overview, &mut Page(&mut text));
-    for (name, help, value) in counts {
-        let _ =
-            writeln!(text, "# HELP telegraft_{name} {help}\n# TYPE telegraft_{name} gauge\ntelegraft_{name} {value}");
+    let mut page = Page::default();
+    process::render(host, &mut page);
+    meters::render(all, &overview, &mut page);
+    counts.for_each(|(name, help, value)| page.one(&format!("telegraft_{name}"), help, value));
+    // All machines have the same rows.
+    for (position, (name, help, _)) in machines.iter().take(1).flat_map(|(_, rows)| rows).enumerate() {
+        let values = machines.iter().map(|(machine, rows)| (labels(&[("machine", machine)]), rows[position].2));
+        page.many(&format!("telegraft_{name}"), help, values);
     }
-    // The format requires all values of a metric to follow its HELP and TYPE lines.
-    for position in 0..machines.first().map_or(0, |(_, rows)| rows.len()) {
-        for (number, (machine, rows)) in machines.iter().enumerate() {
-            let Some((name, kind, help, value)) = rows.get(position) else { continue };
-            if number == 0 {
-                let _ = writeln!(text, "# HELP telegraft_{name} {help}\n# TYPE telegraft_{name} {kind}");
-            }
-            let _ = writeln!(text, "telegraft_{name}{{machine=\"{machine}\"}} {value}");
-        }
-    }
-    text.push_str("# HELP telegraft_peer_connected 1 while a stream from the peer is open.\n");
-    text.push_str("# TYPE telegraft_peer_connected gauge\n");
-    for (id, (peer, _)) in host.peers().iter() {
-        let _ = writeln!(text, "telegraft_peer_connected{{peer=\"{id}\"}} {}", u8::from(peer.connected()));
-    }
-    render_ports(host, &mut text);
-    super::webhooks::render(host, &mut Page(&mut text));
-    super::tls::render(&host.ports, &mut text);
-    super::bounds::render(&host.ports.bounds, &mut text);
-    super::bounds::render_subscribers(&host.subscribers, &mut text);
-    text
+    render_connections(host, &mut page);
+    webhooks::render(host, &mut page);
+    tls::render(&host.ports, &mut page);
+    bounds::render(&host.ports.bounds, &mut page);
+    bounds::render_subscribers(&host.subscribers, &mut page);
+    page.0
 }
 
 /// Metrics of the directory.
-fn in_directory(host: &HostState, group: Option<&GroupState>) -> [(&'static str, &'static str, u64); 2] {
+fn in_directory(host: &HostState, group: Option<&GroupState>) -> [Row; 2] {
     let first = group.map_or(0, |group| group.positions.first.load(Relaxed));
     let bytes = host.directory.current().modules.values().map(|module| module.stored).sum();
     [
@@ -83,7 +67,7 @@ fn in_directory(host: &HostState, group: Option<&GroupState>) -> [(&'static str,
 }
 
 /// Metrics of the free disk space, the clock, the backups and damaged data.
-fn condition(host: &HostState) -> [(&'static str, &'static str, u64); 9] {
+fn condition(host: &HostState) -> [Row; 9] {
     let help = "How little disk space is free. 1: less than disk.free_alarm; 2: less than disk.free_min; 3: less than a \
                 quarter of that.";
     [
@@ -119,18 +103,19 @@ fn condition(host: &HostState) -> [(&'static str, &'static str, u64); 9] {
     ]
 }
 
-fn render_ports(host: &HostState, text: &mut String) {
+fn render_connections(host: &HostState, page: &mut Page) {
     type Value = fn(&Port) -> u64;
-    let rows: [(&str, &str, &str, Value); 3] = [
-        ("connections", GAUGE, "Open connections to a port of this host.", Port::open),
-        ("connections_max", GAUGE, "Connections that a port may have.", |port| port.max),
-        ("connections_refused_total", COUNTER, "Connections that were closed at once.", Port::refused),
+    let peers = host.peers();
+    let open = peers.iter().map(|(id, (peer, _))| (labels(&[("peer", &id.to_string())]), u64::from(peer.connected())));
+    page.many("telegraft_peer_connected", "1 while a stream from the peer is open.", open);
+    let rows: [(&str, &str, Value); 3] = [
+        ("connections", "Open connections to a port of this host.", Port::open),
+        ("connections_max", "Connections that a port may have.", |port| port.max),
+        ("connections_refused_total", "Connections that were closed at once.", Port::refused),
     ];
-    for (name, kind, help, value) in rows {
-        let _ = writeln!(text, "# HELP telegraft_{name} {help}\n# TYPE telegraft_{name} {kind}");
-        for port in host.ports.all() {
-            let _ = writeln!(text, "telegraft_{name}{{port=\"{}\"}} {}", port.name, value(port));
-        }
+    for (name, help, value) in rows {
+        let values = host.ports.all().map(|port| (labels(&[("port", port.name)]), value(port)));
+        page.many(&format!("telegraft_{name}"), help, values);
     }
 }
 
@@ -139,27 +124,25 @@ fn consensus(group: &GroupState) -> [Row; 11] {
     let leadership = *group.leadership.borrow();
     let positions = &group.positions;
     [
-        ("raft_is_leader", GAUGE, "1 on the leader.", u64::from(leadership.role == Role::Leader)),
-        ("raft_leader_id", GAUGE, "Id of the leader, 0 while none is known.", leadership.leader),
-        ("raft_term", GAUGE, "Current term.", leadership.term),
-        ("raft_term_changes_total", COUNTER, "Changes of the term.", positions.term_changes.load(Relaxed)),
+        ("raft_is_leader", "1 on the leader.", u64::from(leadership.role == Role::Leader)),
+        ("raft_leader_id", "Id of the leader, 0 while none is known.", leadership.leader),
+        ("raft_term", "Current term.", leadership.term),
+        ("raft_term_changes_total", "Changes of the term.", positions.term_changes.load(Relaxed)),
         (
             "raft_first_index",
-            GAUGE,
             "Oldest entry in the log; the entries before it were compacted.",
             positions.first.load(Relaxed),
         ),
-        ("snapshot_index", GAUGE, "Entry up to which the newest snapshot has the state.", group.snapshots.index()),
-        ("raft_last_index", GAUGE, "Newest entry in the log.", positions.last.load(Relaxed)),
-        ("raft_commit_index", GAUGE, "Newest committed entry.", positions.commit.load(Relaxed)),
+        ("snapshot_index", "Entry up to which the newest snapshot has the state.", group.snapshots.index()),
+        ("raft_last_index", "Newest entry in the log.", positions.last.load(Relaxed)),
+        ("raft_commit_index", "Newest committed entry.", positions.commit.load(Relaxed)),
         (
             "raft_contradictions_total",
-            COUNTER,
             "Messages of peers that contradict this host's log; `telegraft status` explains them.",
             group.doubts.count(),
         ),
-        ("applied_index", GAUGE, "Newest applied entry that reads can see.", group.applied_index()),
-        ("apply_lag", GAUGE, "Committed entries that are not applied yet.", group.apply_lag()),
+        ("applied_index", "Newest applied entry that reads can see.", group.applied_index()),
+        ("apply_lag", "Committed entries that are not applied yet.", group.apply_lag()),
     ]
 }
 
@@ -167,47 +150,32 @@ fn consensus(group: &GroupState) -> [Row; 11] {
 fn work(group: &GroupState) -> [Row; 9] {
     let positions = &group.positions;
     [
-        ("entries_applied_total", COUNTER, "Entries applied.", positions.entries_applied.load(Relaxed)),
-        (
-            "apply_batches_total",
-            COUNTER,
-            "Batches in which entries were applied.",
-            positions.apply_batches.load(Relaxed),
-        ),
+        ("entries_applied_total", "Entries applied.", positions.entries_applied.load(Relaxed)),
+        ("apply_batches_total", "Batches in which entries were applied.", positions.apply_batches.load(Relaxed)),
         (
             "log_writes_total",
-            COUNTER,
             "Writes to the log; each carries all waiting entries.",
             positions.log_writes.load(Relaxed),
         ),
-        ("pending_writes", GAUGE, "Writes that have not been answered yet.", positions.pending.load(Relaxed)),
-        (
-            "pending_reads",
-            GAUGE,
-            "Linearizable reads that have not been answered yet.",
-            positions.pending_reads.load(Relaxed),
-        ),
+        ("pending_writes", "Writes that have not been answered yet.", positions.pending.load(Relaxed)),
+        ("pending_reads", "Linearizable reads that have not been answered yet.", positions.pending_reads.load(Relaxed)),
         (
             "reads_running",
-            GAUGE,
             "Reads that are running; at most machine.query_threads.",
             positions.reads_running.load(Relaxed),
         ),
         (
             "reads_canceled_total",
-            COUNTER,
             "Reads that were ended early: canceled, or past their deadline or time limit.",
             positions.reads_canceled.load(Relaxed),
         ),
         (
             "reads_cancelled_total",
-            COUNTER,
             "The first name of telegraft_reads_canceled_total.",
             positions.reads_canceled.load(Relaxed),
         ),
         (
             "reads_failed_total",
-            COUNTER,
             "Reads that failed on this host, for example because memory or file descriptors ran out.",
             positions.reads_failed.load(Relaxed),
         ),
@@ -220,17 +188,16 @@ fn sizes(all: &Machines, machine: &Machine) -> [Row; 6] {
     let snapshot = machine.snapshots.file(group.snapshots.index(), "machine.db");
     let age = snapshot.and_then(|file| file.metadata().ok()?.modified().ok()?.elapsed().ok()).unwrap_or_default();
     [
-        ("database_bytes", GAUGE, "Logical size of the machine's data.", bytes),
-        ("database_max_bytes", GAUGE, "The machine's limit database_bytes; 0 while no module is active.", bytes_max),
-        ("database_file_bytes", GAUGE, "Size of the machine's database file.", all.database_bytes(group.id)),
+        ("database_bytes", "Logical size of the machine's data.", bytes),
+        ("database_max_bytes", "The machine's limit database_bytes; 0 while no module is active.", bytes_max),
+        ("database_file_bytes", "Size of the machine's database file.", all.database_bytes(group.id)),
         (
             "log_since_snapshot_bytes",
-            GAUGE,
             "Size of the entries applied since the newest snapshot, or since the host's start if that was later.",
             group.snapshots.bytes_since(group.positions.applied_bytes.load(Relaxed)),
         ),
-        ("snapshot_age_seconds", GAUGE, "Age of the newest snapshot; 0 if there is none.", age.as_secs()),
-        ("reads_total", COUNTER, "Reads that have run on this host.", group.positions.reads.load(Relaxed)),
+        ("snapshot_age_seconds", "Age of the newest snapshot; 0 if there is none.", age.as_secs()),
+        ("reads_total", "Reads that have run on this host.", group.positions.reads.load(Relaxed)),
     ]
 }
 
@@ -239,11 +206,10 @@ fn alarms(machine: &Machine) -> [Row; 3] {
     let alarms = machine.reader.alarm_summary();
     let late_us = alarms.next_us.map_or(0, |due_us| machine.host.clock.now_us().saturating_sub(due_us));
     [
-        ("module_alarms", GAUGE, "Alarms that have not fired, including the parked ones.", alarms.count),
-        ("module_alarms_parked", GAUGE, "Alarms that have failed too often, and wait for an operator.", alarms.parked),
+        ("module_alarms", "Alarms that have not fired, including the parked ones.", alarms.count),
+        ("module_alarms_parked", "Alarms that have failed too often, and wait for an operator.", alarms.parked),
         (
             "module_alarms_late_seconds",
-            GAUGE,
             "Time since the earliest alarm became due; 0 if none is due.",
             late_us / 1_000_000,
         ),
@@ -256,29 +222,25 @@ fn verification(group: &GroupState, machine: &MachineReader) -> [Row; 5] {
     [
         (
             "machine_halted",
-            GAUGE,
             "1 while the machine is halted, except while it waits for an upgrade of the other hosts.",
             u64::from(group.status.now().needs_repair()),
         ),
         (
             "machine_waits_for_engine",
-            GAUGE,
             "1 while this host does not serve the machine because most hosts do not have its version yet.",
             u64::from(group.status.now().waits_for_engine()),
         ),
         (
             "effect_digest_verified_index",
-            GAUGE,
             "Newest checkpoint at which this host's effects matched those of a majority.",
             machine.verified_index(),
         ),
         (
             "machine_time_ahead_seconds",
-            GAUGE,
             "Seconds by which the machine's time is ahead of this host's clock.",
             clock::ahead(machine).as_secs(),
         ),
-        ("alarms", GAUGE, "Warnings about the machine; `telegraft status` lists them.", warnings),
+        ("alarms", "Warnings about the machine; `telegraft status` lists them.", warnings),
     ]
 }
 

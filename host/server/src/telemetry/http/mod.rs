@@ -48,5 +48,5 @@ async fn metrics(State(machines): State<Arc<Machines>>) -> Result<impl IntoRespo
         metrics::render(&machines)
     };
     let text = tokio::task::spawn_blocking(render).await;
-    Ok(([(CONTENT_TYPE, "text/plain; version=0.0.4")], text.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?))
+    Ok(([(CONTENT_TYPE, prometheus::TEXT_FORMAT)], text.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)?))
 }

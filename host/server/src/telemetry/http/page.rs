@@ -1,58 +1,87 @@
-//! Writes metrics in Prometheus' text format 0.0.4.
+//! Passes metrics to Prometheus' encoder. The host's parts keep their own values, so there is no registry, and nothing is
+//! stored for a machine. Each metric is encoded at once, so a page of many machines takes little more memory than its text.
 
-use std::fmt::{Display, Write as _};
+use prometheus::{
+    TextEncoder,
+    core::Number,
+    proto::{Counter, Gauge, LabelPair, Metric, MetricFamily, MetricType},
+};
 
-use crate::telemetry::histogram::{BOUNDS_US, Histogram};
+use crate::telemetry::histogram::Histogram;
 
-/// A page of metrics.
-pub struct Page<'a>(pub &'a mut String);
+/// The labels of a sample.
+pub type Labels = Vec<LabelPair>;
 
-/// Labels as they stand between the braces.
-pub fn labels(pairs: &[(&str, &str)]) -> String {
-    let escaped = |value: &str| value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
-    pairs.iter().map(|(name, value)| format!("{name}=\"{}\"", escaped(value))).collect::<Vec<_>>().join(",")
+/// A page of metrics, in the text format.
+#[derive(Default)]
+pub struct Page(pub String);
+
+/// Labels from their names and values. They keep this order.
+pub fn labels(pairs: &[(&str, &str)]) -> Labels {
+    let label = |&(name, value): &(&str, &str)| {
+        let mut label = LabelPair::default();
+        label.set_name(name.to_owned());
+        label.set_value(value.to_owned());
+        label
+    };
+    pairs.iter().map(label).collect()
 }
 
-/// Microseconds as seconds.
-pub fn seconds(time_us: u64) -> f64 {
-    time_us as f64 / 1e6
-}
-
-impl Page<'_> {
-    /// Writes a metric without labels. It is a counter if its name ends with `_total`, otherwise a gauge.
-    pub fn one(&mut self, name: &str, help: &str, value: impl Display) {
-        self.many(name, help, [(String::new(), value)]);
+impl Page {
+    /// Adds a metric without labels. It is a counter if its name ends with `_total`, otherwise a gauge.
+    pub fn one(&mut self, name: &str, help: &str, value: impl Number) {
+        self.many(name, help, [(Labels::new(), value)]);
     }
 
-    /// Like [`Self::one`], with a value for each set of [`labels`].
-    pub fn many(&mut self, name: &str, help: &str, values: impl IntoIterator<Item = (String, impl Display)>) {
-        self.head(name, help, if name.ends_with("_total") { "counter" } else { "gauge" });
-        values.into_iter().for_each(|(labels, value)| self.sample(name, "", &labels, value));
+    /// Like [`Self::one`], with a value for each set of labels.
+    pub fn many(&mut self, name: &str, help: &str, values: impl IntoIterator<Item = (Labels, impl Number)>) {
+        let kind = if name.ends_with("_total") { MetricType::COUNTER } else { MetricType::GAUGE };
+        let samples = values.into_iter().map(|(labels, value)| {
+            // The encoder takes the one that fits the kind.
+            let (mut counter, mut gauge) = (Counter::default(), Gauge::default());
+            counter.set_value(value.into_f64());
+            gauge.set_value(value.into_f64());
+            let mut metric = Metric::from_gauge(gauge);
+            metric.set_counter(counter);
+            (labels, metric)
+        });
+        self.add(name, help, kind, samples);
     }
 
-    /// Writes a histogram for each set of [`labels`].
-    pub fn histograms<'h>(&mut self, name: &str, help: &str, all: impl IntoIterator<Item = (String, &'h Histogram)>) {
-        self.head(name, help, "histogram");
-        for (labels, histogram) in all {
-            let bounds = BOUNDS_US.iter().map(|bound| seconds(*bound).to_string()).chain(["+Inf".to_owned()]);
-            let (comma, mut count) = (if labels.is_empty() { "" } else { "," }, 0);
-            for (bound, below) in bounds.zip(histogram.cumulative()) {
-                self.sample(name, "_bucket", &format!("{labels}{comma}le=\"{bound}\""), below);
-                count = below;
-            }
-            self.sample(name, "_sum", &labels, seconds(histogram.sum_us()));
-            self.sample(name, "_count", &labels, count);
+    /// Adds a histogram for each set of labels.
+    pub fn histograms<'h>(&mut self, name: &str, help: &str, all: impl IntoIterator<Item = (Labels, &'h Histogram)>) {
+        self.add(name, help, MetricType::HISTOGRAM, all.into_iter().map(|(labels, times)| (labels, times.metric())));
+    }
+
+    fn add(&mut self, name: &str, help: &str, kind: MetricType, samples: impl Iterator<Item = (Labels, Metric)>) {
+        let mut family = MetricFamily::default();
+        family.set_name(name.to_owned());
+        family.set_help(help.to_owned());
+        family.set_field_type(kind);
+        for (labels, mut metric) in samples {
+            metric.set_label(labels);
+            family.mut_metric().push(metric);
         }
+        // This fails only for a metric without samples, which is left out.
+        let _ = TextEncoder.encode_utf8(&[family], &mut self.0);
     }
+}
 
-    fn head(&mut self, name: &str, help: &str, kind: &str) {
-        let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
-    }
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
 
-    fn sample(&mut self, name: &str, suffix: &str, labels: &str, value: impl Display) {
-        let _ = match labels {
-            "" => writeln!(self.0, "{name}{suffix} {value}"),
-            _ => writeln!(self.0, "{name}{suffix}{{{labels}}} {value}"),
-        };
+    use super::*;
+
+    #[test]
+    fn a_metric_without_samples_is_left_out_and_a_bucket_includes_its_bound() {
+        let (mut page, times) = (Page::default(), Histogram::default());
+        times.record(Duration::from_micros(100));
+        page.histograms("none", "None.", []);
+        page.many("a_total", "A.", [(labels(&[("z", "\""), ("b", "")]), 1_u64 << 40)]);
+        page.histograms("b", "B.", [(Labels::new(), &times)]);
+        let head = "# HELP a_total A.\n# TYPE a_total counter\na_total{z=\"\\\"\",b=\"\"} 1099511627776\n\
+                    # HELP b B.\n# TYPE b histogram\nb_bucket{le=\"0.0001\"} 1\n";
+        assert!(page.0.starts_with(head), "{}", page.0);
     }
 }

@@ -12,8 +12,11 @@ use nix::sys::{
     time::TimeValLike as _,
 };
 
-use super::page::{Page, labels, seconds};
-use crate::{host::state::HostState, telemetry::stderr::dropped_lines};
+use super::page::{Page, labels};
+use crate::{
+    host::state::HostState,
+    telemetry::{histogram::seconds, stderr::dropped_lines},
+};
 
 /// The CPU time of this process, in microseconds.
 pub fn cpu_us() -> u64 {
@@ -33,7 +36,7 @@ fn status(key: &str) -> Option<u64> {
 }
 
 /// Writes the metrics of the process, and says which program and which host it is.
-pub fn render(host: &HostState, page: &mut Page<'_>) {
+pub fn render(host: &HostState, page: &mut Page) {
     // Computed once: a change of this value counts as a restart.
     static STARTED: OnceLock<u64> = OnceLock::new();
     let started = *STARTED.get_or_init(|| {
@@ -59,8 +62,8 @@ pub fn render(host: &HostState, page: &mut Page<'_>) {
         value.into_iter().for_each(|value| page.one(name, help, value));
     }
     let build = labels(&[("version", env!("CARGO_PKG_VERSION")), ("engine", telegraft_machine::engine_name())]);
-    page.many("telegraft_build_info", "Always 1; the labels describe this program.", [(build, 1)]);
+    page.many("telegraft_build_info", "Always 1; the labels describe this program.", [(build, 1_u64)]);
     let id = host.id().to_string();
     let own = labels(&[("cluster_name", &host.member.cluster), ("host_id", &id), ("zone", &host.settings.zone)]);
-    page.many("telegraft_host_info", "Always 1; the labels describe this host.", [(own, 1)]);
+    page.many("telegraft_host_info", "Always 1; the labels describe this host.", [(own, 1_u64)]);
 }

@@ -13,7 +13,7 @@ use super::process;
 use crate::{
     host::state::HostState,
     telemetry::{
-        histogram::{BOUNDS_US, micros},
+        histogram::{BOUNDS_US, Histogram, micros},
         meters::{Ending, METERS},
     },
 };
@@ -40,7 +40,7 @@ impl Counters {
         let histograms = [&METERS.writes.time, &METERS.reads.time, &METERS.log_sync, &METERS.apply];
         Self {
             at: Instant::now(),
-            histograms: histograms.map(|histogram| histogram.cumulative().collect()),
+            histograms: histograms.map(cumulative),
             failed: [&METERS.writes, &METERS.reads].iter().map(|calls| calls.ended(Ending::Failed).load(Relaxed)).sum(),
             elections: METERS.elections.load(Relaxed),
             cpu_us: process::cpu_us(),
@@ -53,8 +53,8 @@ pub async fn take(host: Arc<HostState>) {
     let mut before = Counters::now();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let resident_bytes = tokio::task::spawn_blocking(process::resident_bytes).await.ok().flatten();
-        let now = Counters::now();
+        let read = tokio::task::spawn_blocking(|| (Counters::now(), process::resident_bytes()));
+        let Ok((now, resident_bytes)) = read.await else { continue };
         let between = |which: usize| Some(durations(&before.histograms[which], &now.histograms[which]));
         let sample = HostSample {
             time_us: micros(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()),
@@ -84,6 +84,13 @@ pub fn after(time_us: u64) -> Vec<HostSample> {
     samples.iter().filter(|sample| sample.time_us > time_us).copied().collect()
 }
 
+/// For each bound, the number of durations up to it; then the number of all.
+fn cumulative(histogram: &Histogram) -> Vec<u64> {
+    let metric = histogram.metric();
+    let counts = metric.get_histogram();
+    counts.get_bucket().iter().map(|bucket| bucket.cumulative_count()).chain([counts.get_sample_count()]).collect()
+}
+
 /// The durations between two readings of a histogram. Those of one bucket are taken to be spread evenly over it.
 fn durations(before: &[u64], now: &[u64]) -> Durations {
     let cumulative: Vec<u64> = now.iter().zip(before).map(|(now, before)| now.saturating_sub(*before)).collect();
@@ -104,14 +111,13 @@ fn durations(before: &[u64], now: &[u64]) -> Durations {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::telemetry::histogram::Histogram;
 
     #[test]
     fn percentiles_are_those_of_the_interval() {
         let histogram = Histogram::default();
         let record = |count: u64, time_us| {
             (0..count).for_each(|_| histogram.record(Duration::from_micros(time_us)));
-            histogram.cumulative().collect::<Vec<_>>()
+            cumulative(&histogram)
         };
         let before = record(1_000, 50);
         assert_eq!(durations(&before, &before), Durations::default());

@@ -3,17 +3,17 @@
 use telegraft_directory::lag_us;
 use telegraft_proto::internal::WebhookProgress;
 
-use super::page::{Page, labels, seconds};
-use crate::host::state::HostState;
+use super::page::{Page, labels};
+use crate::{host::state::HostState, telemetry::histogram::seconds};
 
 /// Renders the metrics of all webhooks of the cluster.
-pub fn render(host: &HostState, page: &mut Page<'_>) {
+pub fn render(host: &HostState, page: &mut Page) {
     let (directory, now_us) = (host.directory.current(), host.clock.now_us());
     let all = || {
         let webhooks = directory.webhooks.values();
         webhooks.filter_map(|webhook| Some((labels(&[("webhook", &webhook.name)]), webhook.progress.as_ref()?)))
     };
-    let fails = |progress: &WebhookProgress| u8::from(!progress.failure.is_empty());
+    let fails = |progress: &WebhookProgress| u64::from(!progress.failure.is_empty());
     page.many(
         "telegraft_webhook_failing",
         "1 if a webhook's newest attempt has failed; `telegraft webhook list` says why.",
@@ -22,7 +22,7 @@ pub fn render(host: &HostState, page: &mut Page<'_>) {
     page.many(
         "telegraft_webhook_stopped",
         "1 if a webhook sends nothing more, because of a gap or the status 410; `telegraft webhook list` says what to do.",
-        all().map(|(labels, progress)| (labels, u8::from(progress.stopped))),
+        all().map(|(labels, progress)| (labels, u64::from(progress.stopped))),
     );
     page.many(
         "telegraft_webhook_lag_seconds",
