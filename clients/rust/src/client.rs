@@ -12,11 +12,14 @@ use std::{
 use prost::Message;
 use telegraft_proto::v1::{CallReply, Consistency, ReadCall, WriteCall, stream_call::Call};
 use tokio::time::Instant;
-use tonic::{Code, transport::ClientTlsConfig};
+use tonic::{
+    Code,
+    transport::{Channel, ClientTlsConfig},
+};
 
 use crate::{
     error::{Applied, Error, OptionsError},
-    host::{Host, locked},
+    host::{Host, channel, locked},
     seen::Seen,
 };
 
@@ -92,9 +95,24 @@ impl Client {
     ///
     /// Outside a tokio runtime.
     pub fn new(hosts: impl IntoIterator<Item = impl AsRef<str>>, options: Options) -> Result<Self, OptionsError> {
-        let (token, tls) = (options.token.as_deref(), options.tls.as_ref());
+        let open = |address: &str| Ok((address.to_owned(), channel(address, options.tls.as_ref())?));
+        let hosts: Vec<_> = hosts.into_iter().map(|address| open(address.as_ref())).collect::<Result<_, _>>()?;
+        Self::with_channels(hosts, options)
+    }
+
+    /// Like [`Client::new`], over the caller's own channels, for example with another connector. [`Options::tls`] has no
+    /// effect. Each channel has a name. Calls go straight to the leader only if its client address is one of the names.
+    ///
+    /// # Errors
+    ///
+    /// If there is no host, or the token is malformed.
+    pub fn with_channels(
+        hosts: impl IntoIterator<Item = (String, Channel)>,
+        options: Options,
+    ) -> Result<Self, OptionsError> {
+        let token = options.token.as_deref();
         let hosts: Vec<Host> =
-            hosts.into_iter().map(|address| Host::new(address.as_ref(), token, tls)).collect::<Result<_, _>>()?;
+            hosts.into_iter().map(|(name, channel)| Host::new(name, channel, token)).collect::<Result<_, _>>()?;
         if hosts.is_empty() {
             return Err(OptionsError::NoHosts);
         }
@@ -159,6 +177,14 @@ impl Client {
     /// The address of the host that gets the next call.
     pub fn host(&self) -> &str {
         &self.current().1.address
+    }
+
+    /// Sends calls to this one of the client's hosts, such as the nearest, until it fails or a write finds the leader. Any other
+    /// address has no effect.
+    pub fn prefer(&self, address: &str) {
+        if let Some(position) = self.cluster.hosts.iter().position(|host| host.address == address) {
+            self.machine.host.store(position, Relaxed);
+        }
     }
 
     /// Has a write applied once. `method` is a full name, such as `kv.v1.Kv/Put`. If the future is dropped, the write

@@ -3,7 +3,10 @@
 use std::{collections::HashMap, error::Error as _, fmt, sync::Arc, time::Duration};
 
 use tonic::{Code, ConnectError, Status};
-use tonic_types::StatusExt as _;
+use tonic_types::{ErrorDetails, StatusExt as _};
+
+/// The domain of the reasons that hosts give.
+const DOMAIN: &str = "telegraft";
 
 /// Whether a failed write has taken effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,7 +57,7 @@ impl Error {
 
     pub(crate) fn of_status(status: &Status) -> Self {
         let retry_delay = status.get_details_retry_info().and_then(|info| info.retry_delay);
-        if let Some(info) = status.get_details_error_info().filter(|info| info.domain == "telegraft") {
+        if let Some(info) = status.get_details_error_info().filter(|info| info.domain == DOMAIN) {
             let applied = match info.metadata.get("applied").map(String::as_str) {
                 Some("no") => Applied::No,
                 Some("yes") => Applied::Yes,
@@ -70,8 +73,8 @@ impl Error {
         if status.source().is_some() { error.caused_by(status.clone()) } else { error }
     }
 
-    /// Whether another attempt may have another result.
-    pub(crate) fn is_transient(&self) -> bool {
+    /// Whether another attempt may have another result. The client has already made such attempts until its time limit.
+    pub fn is_transient(&self) -> bool {
         use Code::{Aborted, Cancelled, DeadlineExceeded, Internal, Unavailable, Unknown};
         match self.reason.as_str() {
             "REJECTED" => false,
@@ -98,6 +101,31 @@ impl fmt::Display for Error {
 impl std::error::Error for Error {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         self.source.as_deref().map(|source| source as _)
+    }
+}
+
+/// For a gRPC service that passes a failure on. Its `applied` speaks of all attempts.
+impl From<Error> for Status {
+    fn from(Error { code, message, reason, applied, mut metadata, retry_delay, source }: Error) -> Self {
+        let mut status = if reason.is_empty() {
+            Self::new(code, message)
+        } else {
+            let applied = match applied {
+                Applied::No => "no",
+                Applied::Unknown => "unknown",
+                Applied::Yes => "yes",
+            };
+            metadata.insert("applied".to_owned(), applied.to_owned());
+            let mut details = ErrorDetails::with_error_info(reason, DOMAIN, metadata);
+            if retry_delay.is_some() {
+                details.set_retry_info(retry_delay);
+            }
+            Self::with_error_details(code, message, details)
+        };
+        if let Some(source) = source {
+            status.set_source(source);
+        }
+        status
     }
 }
 

@@ -41,23 +41,27 @@ pub(crate) struct Host {
     failed_at: Mutex<Option<Instant>>,
 }
 
+/// A channel to an address, which connects on first use.
+pub(crate) fn channel(address: &str, tls: Option<&ClientTlsConfig>) -> Result<Channel, OptionsError> {
+    let wrong = || OptionsError::Address(address.to_owned());
+    let scheme = if tls.is_some() { "https" } else { "http" };
+    let mut endpoint = Endpoint::from_shared(format!("{scheme}://{address}")).map_err(|_| wrong())?;
+    if address.contains('/') || endpoint.uri().port().is_none() {
+        return Err(wrong());
+    }
+    if let Some(tls) = tls {
+        endpoint = endpoint.tls_config(tls.clone().timeout(KEEPALIVE)).map_err(OptionsError::Tls)?;
+    }
+    let endpoint =
+        endpoint.connect_timeout(KEEPALIVE).http2_keep_alive_interval(KEEPALIVE).keep_alive_timeout(KEEPALIVE);
+    Ok(endpoint.connect_lazy())
+}
+
 impl Host {
-    pub fn new(address: &str, token: Option<&str>, tls: Option<&ClientTlsConfig>) -> Result<Self, OptionsError> {
-        let wrong = || OptionsError::Address(address.to_owned());
-        let scheme = if tls.is_some() { "https" } else { "http" };
-        let mut endpoint = Endpoint::from_shared(format!("{scheme}://{address}")).map_err(|_| wrong())?;
-        if address.contains('/') || endpoint.uri().port().is_none() {
-            return Err(wrong());
-        }
-        if let Some(tls) = tls {
-            endpoint = endpoint.tls_config(tls.clone().timeout(KEEPALIVE)).map_err(OptionsError::Tls)?;
-        }
-        let endpoint =
-            endpoint.connect_timeout(KEEPALIVE).http2_keep_alive_interval(KEEPALIVE).keep_alive_timeout(KEEPALIVE);
+    pub fn new(address: String, channel: Channel, token: Option<&str>) -> Result<Self, OptionsError> {
         let bearer = token.map(|token| format!("Bearer {token}").parse::<AsciiMetadataValue>());
-        let channel = endpoint.connect_lazy();
         Ok(Self {
-            address: address.to_owned(),
+            address,
             service: TelegraftClient::new(channel.clone()).max_decoding_message_size(REPLY_BYTES_MAX),
             events: EventsClient::new(channel).max_decoding_message_size(REPLY_BYTES_MAX),
             authorization: bearer.transpose().map_err(|_| OptionsError::Token)?,

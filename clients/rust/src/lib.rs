@@ -20,9 +20,9 @@ pub use error::{Applied, Error, OptionsError};
 // Generated stubs use these, so that a program needs no other dependency for them.
 pub use prost;
 pub use prost_types;
-pub use subscription::{Subscription, Topics, Update, WithState};
-pub use telegraft_proto::v1::{Consistency, Event, RowChange};
+pub use subscription::{Step, Subscription, Topics, Update, WithState};
+pub use telegraft_proto::v1::{Consistency, Event, RowChange, WatchEvents};
 pub use tonic::{
     Code,
-    transport::{Certificate, ClientTlsConfig, Identity},
+    transport::{Certificate, Channel, ClientTlsConfig, Identity},
 };

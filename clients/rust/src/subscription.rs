@@ -36,7 +36,16 @@ impl Client {
     ///
     /// Like [`Subscription::next`].
     pub async fn watch(&self, Topics { topics, prefixes }: Topics, after: &str) -> Result<Subscription<Event>, Error> {
-        let asked = WatchEvents { topics, prefixes, after: after.to_owned(), ..WatchEvents::default() };
+        self.events(WatchEvents { topics, prefixes, after: after.to_owned(), ..WatchEvents::default() }).await
+    }
+
+    /// Like [`Client::watch`], for any request of `Events/Watch`, such as one for a method whose messages have no Rust type.
+    /// The machine is the client's.
+    ///
+    /// # Errors
+    ///
+    /// Like [`Subscription::next`].
+    pub async fn events(&self, asked: WatchEvents) -> Result<Subscription<Event>, Error> {
         Subscription::begin(self, asked, Box::new(Ok)).await
     }
 
@@ -79,6 +88,17 @@ pub struct Subscription<M> {
     stream: Option<Streaming<Event>>,
 }
 
+/// What [`Subscription::step`] returns.
+#[derive(Debug)]
+pub enum Step<M> {
+    /// The next event.
+    Event(M),
+    /// The stream from the host with this address has ended. The next step resumes it.
+    Ended(String, Error),
+    /// A host has accepted the subscription again.
+    Resumed,
+}
+
 impl<M> Subscription<M> {
     async fn begin(client: &Client, asked: WatchEvents, decode: Decode<M>) -> Result<Self, Error> {
         let asked = WatchEvents { machine: client.machine.name.clone(), ..asked };
@@ -100,6 +120,11 @@ impl<M> Subscription<M> {
         &self.asked.after
     }
 
+    /// The address of the host that has the stream, or is asked next.
+    pub fn host(&self) -> &str {
+        &self.client.cluster.hosts[self.host].address
+    }
+
     /// Waits for the next event. If the future is dropped, no event is lost. After an error, a further call tries again.
     ///
     /// # Errors
@@ -108,9 +133,22 @@ impl<M> Subscription<M> {
     /// rejection, a refusal that no retry can change, or the last failure if no host has accepted it within the time limit.
     pub async fn next(&mut self) -> Result<M, Error> {
         loop {
+            if let Step::Event(message) = self.step().await? {
+                return Ok(message);
+            }
+        }
+    }
+
+    /// Like [`Self::next`], but also returns when the stream ends and when it resumes, for programs that show or count that.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Self::next`].
+    pub async fn step(&mut self) -> Result<Step<M>, Error> {
+        loop {
             let Some(stream) = &mut self.stream else {
-                self.open().await?;
-                continue;
+                sleep(PAUSES.0.mul_f64(rand::random_range(0.5..1.0))).await;
+                return self.open().await.map(|()| Step::Resumed);
             };
             match next_event(stream).await {
                 Ok(event) => {
@@ -120,13 +158,12 @@ impl<M> Subscription<M> {
                     let message = message.map_err(undecodable);
                     self.pass(&position);
                     if let Some(message) = message? {
-                        return Ok(message);
+                        return Ok(Step::Event(message));
                     }
                 }
                 Err(error) => {
                     self.stream = None;
-                    self.move_on(error)?;
-                    sleep(PAUSES.0.mul_f64(rand::random_range(0.5..1.0))).await;
+                    return Ok(Step::Ended(self.host().to_owned(), self.move_on(error)?));
                 }
             }
         }
