@@ -14,7 +14,7 @@ use telegraft_tests::{
     cluster::{Cluster, Plan},
     command::{Ran, at, telegraft, telegraft_with},
     host::binary,
-    polling::until,
+    polling::{PATIENCE, until},
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -396,5 +396,30 @@ async fn commands_say_what_they_have_done_and_what_they_have_not() -> Result<()>
     cluster.install(CHAT).await?;
     let listed = modules.list(ListModules::default()).await?.into_inner();
     ensure!(listed.rollback_digest == listed.modules[0].digest, "{listed:?}");
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn another_port_of_a_host_is_named_as_what_it_is() -> Result<()> {
+    let mut cluster = Cluster::prepare(Plan { hosts: 1, ..Plan::default() }).await?;
+    let addresses = cluster.host(1)?.addresses();
+    cluster.host_mut(1)?.start()?;
+    until("the refusal by a host without a cluster", PATIENCE, async || {
+        let ran = telegraft(&["--host", &addresses.peer.to_string(), "cluster", "init"]).await?;
+        ensure!(ran.code == 1 && ran.stderr.contains("answered as a host's peer port"), "{ran:?}");
+        Ok(())
+    })
+    .await?;
+    cluster.start_all().await?;
+    for (address, port, of_status) in [(addresses.peer, "peer", 1), (addresses.http, "HTTP", 3)] {
+        for (line, code) in [("status", of_status), ("machine list", 1), ("machine create a", 1), ("watch", 1)] {
+            let line = format!("--host {address} {line}");
+            let ran = telegraft(&line.split(' ').collect::<Vec<_>>()).await?;
+            let said = format!("{}{}", ran.stdout, ran.stderr);
+            ensure!(ran.code == code && said.contains(&format!("answered as a host's {port} port")), "{line}: {ran:?}");
+            ensure!(said.contains("--host takes a host's client address, by default port 7400"), "{line}: {ran:?}");
+            ensure!(!said.contains("not known"), "{line}: {ran:?}");
+        }
+    }
     cluster.passed()
 }

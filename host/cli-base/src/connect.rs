@@ -102,15 +102,15 @@ impl Connection {
         Self::open(address, timeout).await.map_err(|(why, _)| why)
     }
 
-    /// Connects to one address for a subscription, which must notice a host that has vanished.
+    /// A connection for a subscription, which must notice a host that has vanished. It is opened on first use, and again after
+    /// it has broken.
     ///
     /// # Errors
     ///
-    /// Returns the reason as text, without the address.
-    pub async fn lasting(address: &str, target: &Target) -> Result<Self, String> {
+    /// Fails if the address is malformed.
+    pub fn lasting(address: &str, target: &Target) -> Result<Self, String> {
         let endpoint = endpoint(address)?.http2_keep_alive_interval(KEEP_ALIVE).keep_alive_timeout(KEEP_ALIVE);
-        let channel = secure::open_channel(endpoint, target.timeout.usual().min(CONNECT_TIMEOUT_MAX)).await;
-        let channel = channel.map_err(|error| root_cause(&error))?;
+        let channel = secure::lazy_channel(endpoint, target.timeout.usual().min(CONNECT_TIMEOUT_MAX));
         Ok(Self { channel, timeout: target.timeout, machine: target.machine.clone() })
     }
 

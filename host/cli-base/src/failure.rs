@@ -133,6 +133,7 @@ impl Failure {
             _ => {}
         }
         let advice = match code {
+            _ if wrong_port(status).is_some() => Some(USE_CLIENT_PORT),
             _ if may_write => if_unknown.or_else(|| advice(code, &reason, &applied, &limit, &cause)),
             Code::DeadlineExceeded if applied != "no" => Some(MORE_TIME),
             _ => advice(code, &reason, "no", &limit, &cause),
@@ -199,12 +200,26 @@ const MORE_TIME: &str = "allow more time with --timeout; hosts wait at most as l
 pub const PORT_MAY_BE_FULL: &str = "if the host closes connections at once, its client port may be full: have clients \
                                     close idle ones, or raise requests.connections_max and the limit of open files there";
 
+/// What to do about an address that is not a client port.
+pub const USE_CLIENT_PORT: &str = "--host takes a host's client address, by default port 7400";
+
+/// What the address answered as, if that is another port of a host. The HTTP port refuses HTTP/2, which tonic reports only as
+/// text. Only the peer port says `WRONG_CLUSTER`: a host does not pass that on to its clients.
+pub fn wrong_port(status: &Status) -> Option<&'static str> {
+    match status.get_details_error_info() {
+        Some(info) => (info.reason == "WRONG_CLUSTER")
+            .then_some("the address answered as a host's peer port, which is for other hosts"),
+        None => (status.code() == Code::Internal && status.message().ends_with("505 HTTP Version Not Supported"))
+            .then_some("the address answered as a host's HTTP port, which has metrics and health checks"),
+    }
+}
+
 /// The code and the message to show. The transport reports an exceeded deadline as `CANCELLED`.
 fn code_and_text(status: &Status) -> (Code, &str) {
     match status.code() {
         Code::Cancelled if is_past_deadline(status) => (Code::DeadlineExceeded, "no reply before the deadline"),
         _ if is_broken(status) => (Code::Unavailable, "the connection broke before the reply"),
-        code => (code, status.message()),
+        code => (code, wrong_port(status).unwrap_or(status.message())),
     }
 }
 
@@ -229,6 +244,9 @@ pub fn in_one_line(status: &Status) -> String {
     if is_broken(status) {
         return format!("the connection broke before the reply; {PORT_MAY_BE_FULL}");
     }
+    if let Some(port) = wrong_port(status) {
+        return format!("{port}; {USE_CLIENT_PORT}");
+    }
     let (code, text) = code_and_text(status);
     format!("{}: {}", code_name(code), one_line(text))
 }
@@ -248,6 +266,7 @@ pub fn was_rejected(status: &Status) -> bool {
 pub fn may_have_been_done(status: &Status) -> bool {
     match status.get_details_error_info() {
         Some(info) => info.metadata.get("applied").is_some_and(|applied| applied == "unknown"),
+        None if wrong_port(status).is_some() => false,
         None => matches!(
             status.code(),
             Code::DeadlineExceeded | Code::Unavailable | Code::Cancelled | Code::Unknown | Code::Internal

@@ -18,7 +18,10 @@ use telegraft_config::tls::{
 use telegraft_ports::chain;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::{failure::Failure, output::quoted};
+use crate::{
+    failure::{Failure, USE_CLIENT_PORT},
+    output::quoted,
+};
 
 /// Time limit for connecting if the caller has none.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -132,6 +135,12 @@ pub async fn open_channel(endpoint: Endpoint, timeout: Duration) -> Result<Chann
     dial::as_https(endpoint).connect_with_connector(connector).await
 }
 
+/// Like [`open_channel`], but connects on first use.
+pub fn lazy_channel(endpoint: Endpoint, timeout: Duration) -> Channel {
+    let endpoint = if is_on() { dial::as_https(endpoint) } else { endpoint };
+    endpoint.connect_with_connector_lazy(dial::connector(move |address| stream_within(address, timeout)))
+}
+
 /// What the user can do about a failed handshake.
 pub fn advice(error: &HandshakeError) -> Option<&'static str> {
     use AlertDescription::{CertificateRequired, NoApplicationProtocol};
@@ -141,7 +150,7 @@ pub fn advice(error: &HandshakeError) -> Option<&'static str> {
             "if this cluster is meant to run without TLS, leave out --ca and TELEGRAFT_CA"
         }
         HandshakeError::Untrusted(UnknownIssuer | BadSignature) => {
-            "check that this is the client port, and that --ca is this cluster's client-ca.pem"
+            "check that this is the client port (by default 7400), and that --ca is this cluster's client-ca.pem"
         }
         HandshakeError::Untrusted(NotValidForNameContext { .. }) => {
             "use one of these in --host, or give the host a certificate for this address"
@@ -150,7 +159,7 @@ pub fn advice(error: &HandshakeError) -> Option<&'static str> {
             "check this computer's clock, or replace the host's certificate"
         }
         HandshakeError::Refused(CertificateRequired) => "give one with --cert FILE --key FILE",
-        HandshakeError::Refused(NoApplicationProtocol) => "name the host's client port",
+        HandshakeError::Refused(NoApplicationProtocol) => USE_CLIENT_PORT,
         HandshakeError::Refused(_) => "give a valid client certificate of this cluster with --cert and --key",
         _ => return None,
     })

@@ -77,6 +77,11 @@ pub fn export(file: &Path) -> String {
     format!("export {VARIABLE}=$(cat {})", quoted(file))
 }
 
+/// The token, if there is one.
+pub fn text() -> Option<String> {
+    Some(AUTHORIZATION.get()?.to_str().ok()?.strip_prefix("Bearer ")?.to_owned())
+}
+
 /// Creates a request with the token, if there is one.
 pub fn request<T>(message: T) -> Request<T> {
     let mut request = Request::new(message);

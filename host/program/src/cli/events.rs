@@ -1,7 +1,5 @@
 //! `telegraft watch`: prints a machine's events as they are committed, and resumes at another host when its own one fails.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use clap::Args;
 use prost::Message as _;
@@ -9,26 +7,22 @@ use serde_json::{Map, Value, json};
 use telegraft_cli_base::{
     connect::{Connection, Target},
     descriptors::{Method, Service},
-    failure::{Failure, in_one_line},
+    failure::{Failure, in_one_line, wrong_port},
     output::Output,
     shown::Shown,
     streams::{stderr_line, stdout_line},
     token,
 };
+use telegraft_client::{Client, Error, Options, Step};
 use telegraft_machine::{BadPosition, CHANGES_PREFIX, Position};
 use telegraft_proto::v1::{Event, RowChange, SqlValue, WatchEvents};
 use tonic::{Code, Status};
-use tonic_types::StatusExt as _;
 
 use super::{
     call::{json_text, to_hex, typed},
     monitor::{each_host::list, logs::time_text},
     sql::{json_value, printable},
 };
-
-/// Pauses before the next host is tried. They grow while no host serves the subscription.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// `telegraft watch`
 #[derive(Args, Debug)]
@@ -66,117 +60,93 @@ fn position(text: &str) -> Result<String, BadPosition> {
     text.split_once('@').map_or(text, |(position, _)| position).parse::<Position>().map(|_| text.to_owned())
 }
 
-/// A subscription that outlasts its streams.
-struct Watch {
-    /// Its `after` is the last position that was received.
-    asked: WatchEvents,
+/// Prints the events of a subscription.
+struct Printer {
     /// The origin of the positions.
     origin: String,
     /// The streaming methods of the active module, whose messages are decoded.
     methods: Vec<Method>,
-    /// Addresses at which it may be resumed.
-    hosts: Vec<String>,
-    /// Number of events that are still to be printed.
-    left: u64,
-    /// Number of streams that have begun.
-    streams: u64,
     output: Output,
 }
 
 /// Prints events until there were enough, the output is closed, or the subscription cannot be resumed.
 pub async fn run(target: &Target, args: &WatchArgs, output: Output) -> Result<(), Failure> {
-    let mut watch = Watch::new(target, args, output).await?;
-    let (mut pause, mut attempt) = (PAUSE_MIN, 0);
+    let connection = target.connect().await?;
+    let (asked, hosts) = (args.asked(&connection).await?, hosts(target, &connection).await?);
+    // Hosts that do not answer leave time for others.
+    let attempt_timeout = target.timeout.usual();
+    let timeout = attempt_timeout.saturating_mul(hosts.len().min(3) as u32);
+    let options = Options { token: token::text(), timeout, attempt_timeout, ..Options::default() };
+    let channels = hosts.iter().map(|(address, host)| (address.clone(), host.channel.clone()));
+    let client = Client::with_channels(channels, options).map_err(anyhow::Error::from)?;
+    let mut events = client.machine(&target.machine).events(asked).await.map_err(failure)?;
+    let mut printer = Printer { origin: String::new(), methods: Vec::new(), output };
+    let (mut step, mut left) = (Ok::<_, Error>(Step::Resumed), args.count.unwrap_or(u64::MAX));
     loop {
-        let (address, streams) = (watch.hosts[attempt % watch.hosts.len()].clone(), watch.streams);
-        let ended = match Connection::lasting(&address, target).await {
-            Ok(connection) => watch.stream(&connection, &address).await,
-            Err(why) => Err(Status::unavailable(format!("cannot reach {address}: {why}"))),
-        };
-        let Err(status) = ended else { return Ok(()) };
-        attempt += 1;
-        if !may_resume(&status) || (watch.streams == 0 && attempt >= watch.hosts.len()) {
-            return Err(Failure::of_read("watching", &status));
+        match step {
+            Ok(Step::Resumed) => {
+                if let Some((_, host)) = hosts.iter().find(|(address, _)| address == events.host())
+                    && let Ok(Some(service)) = Service::active(host).await
+                {
+                    printer.methods = service.methods().filter(|method| method.streams).collect();
+                }
+                events.position().split_once('@').unwrap_or_default().1.clone_into(&mut printer.origin);
+                stderr_line(format_args!("watching after {}", events.position()));
+            }
+            Ok(Step::Event(event)) => {
+                left -= 1;
+                // A closed pipe ends the command too.
+                if !stdout_line(&Shown::new(printer.line(&event))) || left == 0 {
+                    return Ok(());
+                }
+            }
+            Ok(Step::Ended(address, error)) => {
+                let why = if error.reason.is_empty() {
+                    "the connection broke".to_owned()
+                } else {
+                    in_one_line(&error.into())
+                };
+                stderr_line(format_args!("warning: the stream from {address} has ended ({why}); resuming"));
+            }
+            // A subscription that has begun outlasts any outage.
+            Err(error) if error.is_transient() => {}
+            Err(error) => return Err(failure(error)),
         }
-        if watch.streams > streams {
-            let why =
-                if status.details().is_empty() { "the connection broke".to_owned() } else { in_one_line(&status) };
-            stderr_line(format_args!("warning: the stream from {address} has ended ({why}); resuming"));
-            pause = PAUSE_MIN;
-        }
-        tokio::time::sleep(pause).await;
-        pause = PAUSE_MAX.min(pause * 2);
+        step = events.step().await;
     }
 }
 
-/// Whether another stream may succeed. A status without details comes from the transport.
-fn may_resume(status: &Status) -> bool {
-    match status.get_details_error_info() {
-        Some(info) if info.reason == "REJECTED" => false,
-        Some(_) => matches!(status.code(), Code::Unavailable | Code::ResourceExhausted | Code::DeadlineExceeded),
-        None => matches!(status.code(), Code::Unavailable | Code::Unknown | Code::Cancelled | Code::Internal),
-    }
+/// The hosts at which the subscription may be resumed. A caller that may not list them has those of its command line.
+async fn hosts(target: &Target, connection: &Connection) -> Result<Vec<(String, Connection)>, Failure> {
+    let listed = match list(connection).await {
+        Err(status) if wrong_port(&status).is_some() => return Err(Failure::of_read("watching", &status)),
+        listed => listed.unwrap_or_default().hosts.into_iter().map(|host| host.client_address),
+    };
+    let all = target.hosts.iter().cloned().chain(listed.filter(|address| !target.hosts.contains(address)));
+    Ok(all.filter_map(|address| Connection::lasting(&address, target).ok().map(|host| (address, host))).collect())
 }
 
-impl Watch {
-    async fn new(target: &Target, args: &WatchArgs, output: Output) -> Result<Self, Failure> {
-        let connection = target.connect().await?;
-        let mut asked = WatchEvents {
-            machine: target.machine.clone(),
-            topics: args.topics.clone(),
-            prefixes: args.prefix.clone(),
-            after: args.after.clone().unwrap_or_default(),
-            ..WatchEvents::default()
-        };
-        if let Some(name) = &args.method {
-            let method = typed(&connection, name).await?;
-            asked.request = method.encode(&json_text(args.request.as_deref().unwrap_or("{}"))?)?;
+/// A host that does not begin the stream in time counts as unreachable.
+fn failure(error: Error) -> Failure {
+    let is_late = error.reason.is_empty() && error.code == Code::DeadlineExceeded;
+    Failure::of_read("watching", &if is_late { Status::unavailable(error.message) } else { error.into() })
+}
+
+impl WatchArgs {
+    async fn asked(&self, connection: &Connection) -> Result<WatchEvents, Failure> {
+        let (topics, prefixes, after) =
+            (self.topics.clone(), self.prefix.clone(), self.after.clone().unwrap_or_default());
+        let mut asked = WatchEvents { topics, prefixes, after, ..WatchEvents::default() };
+        if let Some(name) = &self.method {
+            let method = typed(connection, name).await?;
+            asked.request = method.encode(&json_text(self.request.as_deref().unwrap_or("{}"))?)?;
             asked.method = method.name;
         }
-        // A caller that may not list the hosts has those of its command line.
-        let listed = list(&connection).await.unwrap_or_default().hosts.into_iter().map(|host| host.client_address);
-        let others = listed.filter(|address| !target.hosts.contains(address));
-        let hosts = target.hosts.iter().cloned().chain(others).collect();
-        Ok(Self {
-            asked,
-            origin: String::new(),
-            methods: Vec::new(),
-            hosts,
-            left: args.count.unwrap_or(u64::MAX),
-            streams: 0,
-            output,
-        })
+        Ok(asked)
     }
+}
 
-    /// Prints the events of one stream. Succeeds if no more are wanted.
-    async fn stream(&mut self, connection: &Connection, address: &str) -> Result<(), Status> {
-        // The call has no deadline, which would end the stream.
-        let mut client = connection.events();
-        let begun = tokio::time::timeout(connection.timeout.usual(), client.watch(token::request(self.asked.clone())));
-        let late = |_| Status::unavailable(format!("{address} did not begin the stream in time"));
-        let mut events = begun.await.map_err(late)??.into_inner();
-        if let Ok(Some(service)) = Service::active(connection).await {
-            self.methods = service.methods().filter(|method| method.streams).collect();
-        }
-        let mut is_first = true;
-        while let Some(event) = events.message().await? {
-            if std::mem::take(&mut is_first) {
-                self.streams += 1;
-                self.origin.clone_from(&event.origin);
-                stderr_line(format_args!("watching after {}@{}", event.position, self.origin));
-            }
-            if !event.topic.is_empty() {
-                // A closed pipe ends the command too.
-                self.left = if stdout_line(&Shown::new(self.line(&event))) { self.left - 1 } else { 0 };
-            }
-            if self.left == 0 {
-                return Ok(());
-            }
-            self.asked.after = format!("{}@{}", event.position, self.origin);
-        }
-        Err(Status::unavailable("the stream has ended"))
-    }
-
+impl Printer {
     fn line(&self, event: &Event) -> String {
         let (Event { position, topic, .. }, time) = (event, time_text(event.time_us));
         let (kind, payload) = self.decoded(event);

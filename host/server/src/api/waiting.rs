@@ -42,7 +42,7 @@ use crate::{
     transport::{
         connections::Ports,
         listen::{self, Incoming},
-        peers::identity::claimed_address,
+        peers::identity::{claimed_address, is_introduced},
     },
 };
 
@@ -145,12 +145,18 @@ impl Waiting {
         let (stop_peers, peers_stopped) = watch::channel(());
         let refusing = service.clone();
         let guard = axum::middleware::from_fn_with_state(authenticator, guard::without_cluster);
-        let refuse = tower::service_fn(move |_: axum::extract::Request| {
-            let answer = Status::from(refusing.refusal()).into_http::<Body>();
-            async move { Ok::<_, Infallible>(answer) }
-        });
+        let refuse = |is_peer_port: bool| {
+            let service = refusing.clone();
+            tower::service_fn(move |request: axum::extract::Request| {
+                let refusal = match is_peer_port && !is_introduced(request.headers()) {
+                    true => Refusal::new(Cause::WrongCluster, "this port serves only other hosts"),
+                    false => service.refusal(),
+                };
+                std::future::ready(Ok::<_, Infallible>(Status::from(refusal).into_http::<Body>()))
+            })
+        };
         let router = Routes::new(ClusterServer::new(service.clone())).into_axum_router().layer(guard);
-        let router = router.fallback_service(refuse.clone());
+        let router = router.fallback_service(refuse(false));
         let told = service.clone();
         let health = Router::new().route("/livez", get(async || "ok\n")).route(
             "/readyz",
@@ -163,7 +169,7 @@ impl Waiting {
         let monitoring = Incoming::new(http, ports.http.clone(), listen::BETWEEN_REQUESTS);
         let others = Incoming::new(peer, ports.peer.clone(), listen::FIRST_BYTE);
         // Other hosts relay their clients' calls to this address if a member has had it.
-        let for_peers = Routes::new(PeerServer::new(service)).into_axum_router().fallback_service(refuse);
+        let for_peers = Routes::new(PeerServer::new(service)).into_axum_router().fallback_service(refuse(true));
         let for_peers = Routes::from(for_peers).prepare();
         let tasks = vec![
             tokio::spawn(listen::serve_clients(
