@@ -1,6 +1,6 @@
 //! A client of the chat module: its methods, and the steps with which most tests and the demo begin.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use anyhow::{Result, ensure};
 use telegraft_proto::chat::{
@@ -99,22 +99,7 @@ pub async fn send(
     member: &Member,
     content: &str,
 ) -> Result<Answer<SendMessageReply>, Status> {
-    send_within(hosts, first, member, content, PATIENCE).await
-}
-
-/// Like [`send`], with another deadline.
-///
-/// # Errors
-///
-/// Those of [`Session::write`].
-pub async fn send_within(
-    hosts: &[HostClient],
-    first: usize,
-    member: &Member,
-    content: &str,
-    within: Duration,
-) -> Result<Answer<SendMessageReply>, Status> {
-    Session::new("send").write(hosts, first, SEND_MESSAGE, &message(member, content), within).await
+    Session::new("send").write(hosts, first, SEND_MESSAGE, &message(member, content), PATIENCE).await
 }
 
 /// Reads all messages that a user sees on one host. With an `index` other than 0, waits until the host has applied it.

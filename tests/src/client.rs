@@ -1,16 +1,9 @@
-//! Calls to hosts: one host's client, and a session that retries a write on one host after the
-//! other until it is answered.
+//! Calls to hosts: single calls to one host, and a session, whose writes the Rust client retries until they are answered.
 
-use std::{
-    collections::HashMap,
-    error::Error as _,
-    future::Future,
-    net::SocketAddr,
-    sync::atomic::{AtomicU64, Ordering},
-    time::{Duration, Instant},
-};
+use std::{collections::HashMap, error::Error as _, future::Future, net::SocketAddr, time::Duration};
 
 use prost::Message;
+use telegraft_client::{Client, Options};
 use telegraft_proto::{
     chat::chat_client::ChatClient,
     v1::{
@@ -161,23 +154,21 @@ fn unreachable_address() -> Endpoint {
 /// A client's session. With it, a write can be retried on any host, and is applied only once.
 #[derive(Clone, Debug)]
 pub struct Session {
+    name: String,
     machine: String,
-    client_id: String,
-    next_request: u64,
+    /// The client of the previous write, and the names of its hosts.
+    client: Option<(Client, Vec<String>)>,
 }
 
 impl Session {
-    /// Begins a session with the machine `main`. Its id begins with `name`.
+    /// Begins a session with the machine `main`. Errors of connections mention `name`.
     pub fn new(name: &str) -> Self {
         Self::with_machine(name, "")
     }
 
     /// Like [`Session::new`], with any machine.
     pub fn with_machine(name: &str, machine: &str) -> Self {
-        static SESSIONS: AtomicU64 = AtomicU64::new(0);
-        let number = SESSIONS.fetch_add(1, Ordering::Relaxed);
-        let client_id = format!("{name}-{}-{number}", std::process::id());
-        Self { machine: machine.to_owned(), client_id, next_request: 1 }
+        Self { name: name.to_owned(), machine: machine.to_owned(), client: None }
     }
 
     /// Sends one write to `hosts[first]`, and retries on the next hosts while the outcome is
@@ -194,31 +185,21 @@ impl Session {
         message: &impl Message,
         within: Duration,
     ) -> Result<Answer<T>, Status> {
-        let call = WriteCall {
-            machine: self.machine.clone(),
-            method: method.to_owned(),
-            payload: message.encode_to_vec().into(),
-            client_id: self.client_id.clone(),
-            request_id: self.next_request,
-            expires_index: 0,
-            origin: String::new(),
-        };
-        self.next_request += 1;
-        let begun = Instant::now();
-        let mut last = Status::unavailable("there are no hosts");
-        for host in hosts.iter().cycle().skip(first % hosts.len().max(1)) {
-            let left = within.saturating_sub(begun.elapsed());
-            if left.is_zero() {
-                break;
+        // The names are not addresses, so the client does not go to the leader, and the hosts have to forward.
+        let names: Vec<String> = hosts.iter().map(|host| format!("{} at {}", self.name, host.address)).collect();
+        let (client, names) = match &mut self.client {
+            Some(kept) if kept.1 == names => &*kept,
+            other => {
+                let channels = names.iter().cloned().zip(hosts.iter().map(HostClient::channel));
+                let client =
+                    Client::with_channels(channels, Options { attempt_timeout: ATTEMPT, ..Options::default() });
+                let client = client.map_err(|error| Status::unavailable(error.to_string()))?;
+                &*other.insert((client.machine(&self.machine), names))
             }
-            last = match host.request(call.clone(), left.min(ATTEMPT)).await {
-                Ok(reply) => return decoded(reply),
-                Err(status) if !may_try_again(&status) => return Err(status),
-                Err(status) => status,
-            };
-            tokio::time::sleep(crate::polling::INTERVAL).await;
-        }
-        Err(last)
+        };
+        client.prefer(&names[first % names.len()]);
+        let message = client.with_timeout(within).write(method, message).await?;
+        Ok(Answer { message, index: client.index() })
     }
 }
 

@@ -26,4 +26,5 @@ pub mod polling;
 pub mod ports;
 pub mod probe;
 pub mod process;
+pub mod repository;
 pub mod stream;

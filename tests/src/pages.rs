@@ -1,8 +1,10 @@
 //! The pages of the manual that are generated from the program.
 
-use std::{env, fs, path::Path};
+use std::{env, fs};
 
 use anyhow::{Result, ensure};
+
+use crate::repository::in_repository;
 
 /// Compares a page of `docs/reference` with what it should be. With `UPDATE_GOLDENFILES=1`, writes it instead.
 ///
@@ -11,7 +13,7 @@ use anyhow::{Result, ensure};
 /// If the page is outdated.
 pub fn ensure_current(name: &str, text: &str) -> Result<()> {
     let page = format!("docs/reference/{name}.md");
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(&page);
+    let file = in_repository(&page);
     let text = format!("{}\n\n<!-- Generated from the program by `make reference`. -->\n", text.trim_end());
     if env::var_os("UPDATE_GOLDENFILES").is_some_and(|value| value == "1") {
         fs::write(&file, &text)?;

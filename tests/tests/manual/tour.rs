@@ -5,7 +5,6 @@
 
 use std::{
     env, fs,
-    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
 };
 
@@ -16,14 +15,11 @@ use telegraft_tests::{
     host,
     polling::{PATIENCE, until},
     process,
+    repository::in_repository,
 };
 
 /// The last line that `telegraft dev` prints when the cluster runs.
 const READY: &str = "stop with Ctrl-C";
-
-fn in_repository(path: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
-}
 
 /// A reader's terminals.
 struct Reader {
