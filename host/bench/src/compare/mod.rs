@@ -1,0 +1,5 @@
+//! The comparisons with other systems.
+
+mod etcd;
+
+pub use self::etcd::{CompareArgs, run};
