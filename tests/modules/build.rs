@@ -5,7 +5,8 @@ use std::{path::Path, process::ExitCode};
 use telegraft_components::Guests;
 
 /// The package of each guest, and the name of its component.
-const GUESTS: [(&str, &str); 7] = [
+const GUESTS: [(&str, &str); 8] = [
+    ("guest-bank", "bank"),
     ("guest-beacon", "beacon"),
     ("guest-chat", "chat"),
     ("guest-echo", "echo"),
@@ -29,6 +30,10 @@ const SOURCES: &[&str] = &[
     "guest-chat/src",
     "proto",
     "rust-toolchain.toml",
+    "tests/modules/bank/Cargo.toml",
+    "tests/modules/bank/build.rs",
+    "tests/modules/bank/proto",
+    "tests/modules/bank/src",
     "tests/modules/beacon/Cargo.toml",
     "tests/modules/beacon/build.rs",
     "tests/modules/beacon/src",

@@ -13,6 +13,9 @@ pub const KV: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/kv.wasm"));
 /// The poll module (`poll.v1.Polls`), a component for the world `telegraft:machine/state-machine`.
 pub const POLL: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/poll.wasm"));
 
+/// The bank module (`bank.v1.Bank`), a component for the world `telegraft:machine/state-machine`.
+pub const BANK: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/bank.wasm"));
+
 /// The module of `guest/README.md` (`greetings.v1.Greetings`), a component for the world
 /// `telegraft:machine/reversible-state-machine`.
 pub const GREETINGS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/greetings.wasm"));
@@ -32,7 +35,8 @@ pub const ECHO: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/echo.wasm"));
 pub const CHAT_0_1: &[u8] = include_bytes!("../contract-0.1/chat.wasm");
 
 /// All modules that can be written as files, with the names of these.
-pub const ALL: [(&str, &[u8]); 6] = [
+pub const ALL: [(&str, &[u8]); 7] = [
+    ("bank.wasm", BANK),
     ("beacon.wasm", BEACON),
     ("chat.wasm", CHAT),
     ("echo.wasm", ECHO),

@@ -23,6 +23,8 @@ pub enum Example {
     Kv,
     /// Polls and votes, as in a project from `telegraft module new`
     Poll,
+    /// A bank whose deposits change four tables at once
+    Bank,
     /// The module that the manual of the Rust library builds
     Greetings,
     /// Emits events and sets alarms on request
@@ -38,6 +40,7 @@ impl Example {
             Self::Chat => telegraft_modules::CHAT,
             Self::Kv => telegraft_modules::KV,
             Self::Poll => telegraft_modules::POLL,
+            Self::Bank => telegraft_modules::BANK,
             Self::Greetings => telegraft_modules::GREETINGS,
             Self::Beacon => telegraft_modules::BEACON,
             Self::Echo => telegraft_modules::ECHO,
