@@ -77,6 +77,17 @@ ETCD ?= etcd
 bench-etcd: setup-etcd modules ## The same load on etcd and Telegraft, in turns: make bench-etcd [ARGS="--rows 64,256 --rounds 5 --seconds 8"]
 	$(BIN)/telegraft bench etcd $(BENCH_FILES) --etcd $(ETCD) $(ARGS)
 
+# POSTGRES names a folder with PostgreSQL's programs. Without it, Debian's are unpacked into POSTGRES_DIR, which also gets
+# the data. PostgreSQL does not run as root, and another user may be unable to enter root's build folder.
+POSTGRES_DIR ?= $(if $(filter 0,$(shell id -u)),/var/cache/telegraft-postgres,$(abspath $(TARGET_DIR))/postgres)
+UNPACKED_POSTGRES = $(POSTGRES_DIR)/unpacked
+
+.PHONY: bench-postgres
+bench-postgres: setup-postgres modules ## The bank on PostgreSQL and Telegraft, in turns: make bench-postgres [POSTGRES=DIR] [ARGS="--rows one,best"]
+	$(if $(POSTGRES),,LD_LIBRARY_PATH=$$(echo "$(UNPACKED_POSTGRES)"/usr/lib/*-linux-*)) $(BIN)/telegraft bench postgres \
+	  --module $(MODULES)/bank.wasm --data "$(POSTGRES_DIR)/data" \
+	  --postgres $(or $(POSTGRES),"$(UNPACKED_POSTGRES)"/usr/lib/postgresql/*/bin) $(ARGS)
+
 .PHONY: modules
 modules: programs ## Write chat.wasm and the other modules to a folder of files to upload
 	@$(BIN)/telegraft-modules $(MODULES)
@@ -345,6 +356,24 @@ setup-nginx:
 	  mkdir -p "$(TARGET_DIR)/nginx"; cd "$(TARGET_DIR)/nginx"; \
 	  apt-get download nginx || { apt-get update && apt-get download nginx; }; \
 	  for package in *.deb; do dpkg-deb --extract "$$package" .; rm "$$package"; done; \
+	fi
+
+# Like Prometheus, with the libraries that this computer lacks. Only the JIT, which is off, needs LLVM and Z3.
+.PHONY: setup-postgres
+setup-postgres:
+	@if test -z "$(POSTGRES)" && ! test -d "$(UNPACKED_POSTGRES)"; then \
+	  command -v apt-get >/dev/null || { echo "Name the folder of PostgreSQL's programs in POSTGRES: https://www.postgresql.org" >&2; exit 1; }; \
+	  echo "Unpacking PostgreSQL into $(UNPACKED_POSTGRES)."; \
+	  umask 022; mkdir -p "$(UNPACKED_POSTGRES).new"; cd "$(UNPACKED_POSTGRES).new"; \
+	  download() { \
+	    version=$$(apt-cache depends postgresql | sed -n 's/.*Depends: postgresql-\([0-9][0-9]*\)$$/\1/p') && \
+	    missing=$$(apt-get install --simulate --no-install-recommends "postgresql-$$version" \
+	      | awk '$$1 == "Inst" && $$2 ~ /^lib/ && $$2 !~ /^lib(llvm|z3|c6|c-)|perl/ { print $$2 }') && \
+	    apt-get download "postgresql-$$version" "postgresql-client-$$version" libpq5 $$missing; \
+	  }; \
+	  download || { apt-get update; download; }; \
+	  for package in *.deb; do dpkg-deb --extract "$$package" .; rm "$$package"; done; \
+	  mv "$$PWD" "$$(dirname "$$PWD")/unpacked"; \
 	fi
 
 .PHONY: setup-package

@@ -8,7 +8,7 @@ use nix::{
     unistd::Pid,
 };
 use serde_json::Value;
-use telegraft_modules::{CHAT, KV};
+use telegraft_modules::{BANK, CHAT, KV};
 use telegraft_proto::v1::{ListModules, modules_client::ModulesClient};
 use telegraft_tests::{
     cluster::{Cluster, Plan},
@@ -305,6 +305,26 @@ async fn the_benchmark_counts_the_writes_that_a_given_cluster_has_applied() -> R
         ensure!(refused.code == 2 && refused.stderr.contains(reason), "{refused:?}");
     }
     cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_benchmark_of_the_bank_fails_on_a_wrong_reply_and_on_a_wrong_sum() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let [file, data] = ["m.wasm", "data"].map(|name| folder.path().join(name).display().to_string());
+    for (right, wrong, code, said) in [
+        ("accounts SET balance = balance +", "accounts SET balance = balance +", 0, "half reads: calls/s"),
+        ("accounts SET balance = balance +", "accounts SET balance = balance *", 1, "gave a wrong reply"),
+        ("tellers SET balance = balance +", "tellers SET balance = balance *", 1, "do not add up"),
+    ] {
+        let at = BANK.windows(right.len()).position(|bytes| bytes == right.as_bytes()).context("no such statement")?;
+        fs::write(&file, [&BANK[..at], wrong.as_bytes(), &BANK[at + right.len()..]].concat())?;
+        let mut all = vec!["bench", "postgres", "--module", &file, "--data", &data];
+        all.extend("--systems telegraft --rows mixed --clients 16 --accounts 30000".split(' '));
+        all.extend("--rounds 1 --seconds 1 --warmup 0 --timeout 30s".split(' '));
+        let ran = telegraft(&all).await?;
+        ensure!(ran.code == code && ran.stderr.contains(said), "{ran:?}");
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

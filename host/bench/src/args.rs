@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{
-    Args, Subcommand, ValueEnum,
+    Args, ValueEnum,
     builder::{PossibleValuesParser, TypedValueParser as _},
     value_parser,
 };
@@ -11,7 +11,7 @@ use telegraft_cli_base::{connect::Timeout, failure::Failure};
 
 use crate::{
     cluster::Site,
-    compare::CompareArgs,
+    compare::Comparison,
     link::Level,
     plan::{Loss, Pace, Plan, To},
     workload::Data,
@@ -58,13 +58,6 @@ pub enum Scenario {
     Join,
     /// Writes while other machines use all their fuel in every call, and while they do not
     Neighbors,
-}
-
-/// The systems with which Telegraft can be compared.
-#[derive(Subcommand, Debug)]
-pub enum Comparison {
-    /// Put the same load on etcd and on Telegraft, in turns, and print the ratios
-    Etcd(CompareArgs),
 }
 
 /// `telegraft bench`

@@ -48,7 +48,8 @@ pub struct Site {
 }
 
 impl Site {
-    fn folder(&self) -> Result<TempDir, Failure> {
+    /// Creates the temporary folder of a cluster.
+    pub fn folder(&self) -> Result<TempDir, Failure> {
         static WARNING: Once = Once::new();
         let data = self.data.display();
         let folder = std::fs::create_dir_all(&self.data)

@@ -12,12 +12,15 @@
 //! | `overload` | the scenario with more calls than the cluster can take |
 //! | `starved` | the scenario with a busy computer |
 //! | `subscribers` | the scenario with subscribers of events |
-//! | `compare`, `etcd` | the comparison with etcd |
+//! | `compare` | the comparisons: with etcd, with PostgreSQL, and of the poll's languages |
+//! | `etcd`, `postgres` | the processes of these systems |
+//! | `bank`, `pgbench`, `bank.sql` | the bank's calls and their checks, and the same for PostgreSQL |
 
 #![forbid(unsafe_code)]
 
 mod aging;
 mod args;
+mod bank;
 mod cluster;
 mod compare;
 mod cores;
@@ -30,7 +33,9 @@ mod many;
 mod measure;
 mod neighbors;
 mod overload;
+mod pgbench;
 mod plan;
+mod postgres;
 mod processes;
 mod progress;
 mod report;
@@ -54,8 +59,9 @@ use telegraft_cli_base::{
 
 pub use self::args::BenchArgs;
 use self::{
-    args::{Comparison, Scenario},
+    args::Scenario,
     cluster::Cluster,
+    compare::Comparison,
     cores::Cores,
     many::Created,
     plan::{Plan, name_of},
@@ -68,13 +74,13 @@ const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// Runs the load and prints the results.
 pub fn run(args: &BenchArgs, hosts: &[String], timeout: Timeout, output: Output) -> Result<(), Failure> {
-    let site = args.comparison.as_ref().map_or(&args.site, |Comparison::Etcd(args)| &args.site);
+    let site = args.comparison.as_ref().map_or(&args.site, Comparison::site);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(site.threads.into()).enable_all().build();
     let runtime = runtime.map_err(|error| Failure::refused(format!("cannot start the async runtime: {error}")))?;
     let created = Cell::new(None);
     let work = async {
         match &args.comparison {
-            Some(Comparison::Etcd(args)) => compare::run(args, timeout, output).await,
+            Some(comparison) => comparison.run(timeout, output).await,
             None => scenario(args, hosts, timeout, output, &created).await,
         }
     };

@@ -216,7 +216,9 @@ impl Client {
             call.session.clone_from(&self.session);
         }
         loop {
-            let status = match shared.links[self.link % shared.links.len()].call(&call).await {
+            let outcome = shared.links[self.link % shared.links.len()].call(&call).await;
+            shared.workload.note(&call, outcome.as_ref().ok().map(|reply| &*reply.payload));
+            let status = match outcome {
                 Ok(reply) => {
                     let (mut tally, now) = (shared.tally(), Instant::now());
                     tally.answered(is_read, begun, now);

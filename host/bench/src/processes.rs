@@ -34,6 +34,16 @@ impl Usage {
         })
     }
 
+    /// The CPU time of a process and its children, without the other figures. `None` like [`Self::of`].
+    pub fn of_family(pid: u32) -> Option<Self> {
+        let (own, parent) = (cpu_time(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)?, pid.to_string());
+        let stats =
+            fs::read_dir("/proc").ok()?.filter_map(|entry| fs::read_to_string(entry.ok()?.path().join("stat")).ok());
+        let children =
+            stats.filter(|stat| fields_from(stat, 4).and_then(|mut fields| fields.next()) == Some(parent.as_str()));
+        Some(Self { cpu_seconds: own + children.filter_map(|stat| cpu_time(&stat)).sum::<f64>(), ..Self::default() })
+    }
+
     /// What the process has used since `before`.
     pub fn since(self, before: Self) -> Self {
         let disk_bytes = self.disk_bytes.zip(before.disk_bytes).map(|(now, before)| now.saturating_sub(before));
@@ -56,14 +66,17 @@ fn field(text: &str, name: &str) -> Option<u64> {
     text.lines().find_map(|line| line.strip_prefix(name)?.split_ascii_whitespace().next()?.parse().ok())
 }
 
-/// The sum of user and system time, fields 14 and 15, in seconds. The second field, the program's name in parentheses,
-/// may contain anything.
+/// The fields of /proc/PID/stat from the one with this number on. The second field, the program's name in parentheses, may
+/// contain anything.
+fn fields_from(stat: &str, number: usize) -> Option<impl Iterator<Item = &str>> {
+    Some(stat.rsplit_once(')')?.1.split_ascii_whitespace().skip(number - 3))
+}
+
+/// The sum of user and system time, also of the children that have ended (fields 14 to 17), in seconds.
 fn cpu_time(stat: &str) -> Option<f64> {
-    let (_, after_name) = stat.rsplit_once(')')?;
-    let mut fields = after_name.split_ascii_whitespace().skip(11);
-    let user: u64 = fields.next()?.parse().ok()?;
-    let system: u64 = fields.next()?.parse().ok()?;
-    Some((user + system) as f64 / TICKS_PER_SECOND)
+    let mut fields = fields_from(stat, 14)?;
+    let ticks: Option<u64> = (0..4).map(|_| fields.next()?.parse::<u64>().ok()).sum();
+    Some(ticks? as f64 / TICKS_PER_SECOND)
 }
 
 /// The type of a folder's file system, for example `ext4`. `None` if it cannot be determined.
@@ -92,8 +105,8 @@ mod tests {
 
     #[test]
     fn a_program_name_with_parentheses_and_blanks_is_skipped() {
-        let stat = "42 (a) b (c) S 1 2 3 4 5 6 7 8 9 10 150 50 0 0 20";
-        assert_eq!(cpu_time(stat), Some(2.0));
+        let stat = "42 (a) b (c) S 1 2 3 4 5 6 7 8 9 10 150 50 30 20 20";
+        assert_eq!(cpu_time(stat), Some(2.5));
         assert_eq!(cpu_time("42 (a) S 1"), None);
         assert_eq!(cpu_time(""), None);
     }

@@ -164,6 +164,7 @@ pub fn costs(hosts: &[Option<Usage>], clients: Option<Usage>, operations: u64, s
         let more = json!({
             "host_cpu_percent": hosts.iter().map(|host| host.cpu_percent(seconds)).collect::<Vec<_>>(),
             "cpu_us_per_operation": each(hosts.iter().map(|host| host.cpu_seconds * 1e6).sum()),
+            "busiest_host_cpu_us_per_operation": each(hosts.iter().map(|host| host.cpu_seconds * 1e6).fold(0.0, f64::max)),
             "disk_bytes_per_operation": disk_bytes.and_then(|bytes| each(bytes as f64 / hosts.len() as f64)),
             "host_memory_mb": memory,
             "host_memory_mb_max": memory.iter().max(),
@@ -259,6 +260,8 @@ mod tests {
         let host = Some(Usage { cpu_seconds: 1.0, disk_bytes: Some(4_000_000), memory_mb: 50, own_memory_mb: 20 });
         let figures = costs(&[host; 3], None, 1_000, 2.0);
         assert_eq!([&figures["cpu_us_per_operation"], &figures["disk_bytes_per_operation"]], [3_000.0, 4_000.0]);
+        let busy = Some(Usage { cpu_seconds: 1.5, ..Usage::default() });
+        assert_eq!(costs(&[host, busy, host], None, 1_000, 2.0)["busiest_host_cpu_us_per_operation"], 1_500.0);
         assert_eq!(costs(&[host, None], None, 1_000, 2.0)["cpu_us_per_operation"], Value::Null);
     }
 

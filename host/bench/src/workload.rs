@@ -1,4 +1,4 @@
-//! What the clients call: the chat module, the key-value module or etcd. Owns the data that a load needs, and its set-up.
+//! What the clients call: one of the example modules, or etcd. Owns the data that a load needs, and its set-up.
 
 use std::{
     sync::{Arc, LazyLock},
@@ -18,6 +18,7 @@ use telegraft_proto::{
 };
 
 use crate::{
+    bank::{Bank, Receipts},
     etcd,
     link::{Call, Level, Link},
     progress::progress,
@@ -39,11 +40,22 @@ const SET_UP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of messages that one GetMessages returns.
 const READ_LIMIT: u32 = 20;
 
+/// Of the poll module (tests/modules/poll/proto/poll.proto).
+#[derive(Message)]
+struct CreatePollRequest {
+    #[prost(string, tag = "1")]
+    question: String,
+    #[prost(string, repeated, tag = "2")]
+    options: Vec<String>,
+}
+
 /// The service under load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Api {
     Chat,
     Kv,
+    Poll,
+    Bank(Bank),
     Etcd,
     /// Writes of the key-value module that change nothing, and health checks as reads.
     Floor,
@@ -83,6 +95,8 @@ pub struct Workload {
     pub data: Data,
     /// The log index of the set-up's last write.
     pub index: u64,
+    /// Stays empty unless the service is the bank.
+    pub receipts: Receipts,
     /// Distinguishes names from those of earlier runs on the same cluster.
     name: String,
     /// Empty for `main`.
@@ -99,13 +113,18 @@ impl Workload {
 
     /// Like [`Self::set_up`], in the machine with this name.
     pub async fn set_up_in(machine: String, api: Api, data: Data, hosts: &[String]) -> Result<Arc<Self>, Failure> {
-        let name = unique_name();
-        let mut this = Self { api, data, index: 0, name, machine, user_ids: Vec::new(), chat_ids: Vec::new() };
+        let (name, receipts) = (unique_name(), Receipts::default());
+        let mut this =
+            Self { api, data, index: 0, receipts, name, machine, user_ids: Vec::new(), chat_ids: Vec::new() };
         let links = Link::to_each(hosts, false, SET_UP_TIMEOUT)?;
         match api {
             Api::Chat => this.create_chats(&links).await?,
             Api::Kv | Api::Etcd => drop(send_all::<()>(&links, "keys", data.users, &|user| this.write(user, 0)).await?),
-            Api::Floor | Api::Echo | Api::Stores(_) => {}
+            Api::Bank(bank) => {
+                let calls = bank.opening();
+                send_all::<()>(&links, "parts of the bank", calls.len(), &|number| calls[number].clone()).await?;
+            }
+            Api::Poll | Api::Floor | Api::Echo | Api::Stores(_) => {}
             Api::Machines(count) => {
                 // Hosts open a machine's database at its first write.
                 send_all::<()>(&links, "machines", count, &write_to_machine).await?;
@@ -185,6 +204,11 @@ impl Workload {
                 let put = Call::new(PUT, &PutRequest { key: self.name_of(user), value: content.into() });
                 Call { machine: machine_name(rand::random_range(0..count)), ..put }
             }
+            Api::Poll => {
+                let options = vec!["yes".to_owned(), "no".to_owned()];
+                Call::new("/poll.v1.Polls/CreatePoll", &CreatePollRequest { question: content, options })
+            }
+            Api::Bank(bank) => bank.deposit(user),
             Api::Floor => Call::new("/kv.v1.Kv/Delete", &DeleteRequest { key: content }),
             Api::Echo => self.read(user, (Level::Local, 0), &[]),
             Api::Etcd => etcd::put(self.name_of(user), content),
@@ -202,6 +226,8 @@ impl Workload {
                 Call::new("/chat.v1.Chat/GetMessages", &request)
             }
             Api::Kv => Call::new("/kv.v1.Kv/Get", &GetRequest { key: self.name_of(user) }),
+            Api::Poll => Call::new("/poll.v1.Polls/ListPolls", &()),
+            Api::Bank(bank) => bank.balance(),
             Api::Floor => Call::new("/grpc.health.v1.Health/Check", &()),
             Api::Echo => Call::new("/echo.v1.Echo/Read", &self.content()),
             Api::Etcd => etcd::get(self.name_of(user), consistency.0),
@@ -209,6 +235,13 @@ impl Workload {
             Api::Machines(_) | Api::Stores(_) => return self.write(user, 0),
         };
         Call { read: Some(consistency), ..self.addressed(call) }
+    }
+
+    /// Takes note of the reply to a call of the load; `None` if the call has failed.
+    pub fn note(&self, call: &Call, reply: Option<&[u8]>) {
+        if let Api::Bank(_) = self.api {
+            self.receipts.note(call, reply);
+        }
     }
 }
 

@@ -1,0 +1,76 @@
+//! `telegraft bench polls`: the same load on several builds of the poll module, in turns, each time on a new cluster.
+
+use std::{collections::BTreeSet, path::PathBuf};
+
+use bytes::Bytes;
+use clap::{Args, ValueEnum};
+use serde_json::{Value, json};
+use telegraft_cli_base::{connect::Timeout, failure::Failure, modules::read, output::Output};
+
+use super::turns::{BUSIEST, CPU, Compared, Figure, HOSTS, P50, P99, RATE, Results, Turns, in_rounds};
+use crate::{
+    cluster::Cluster,
+    install::serve,
+    measure,
+    plan::Plan,
+    workload::{Api, Data, Workload},
+};
+
+/// Size of a poll's question, in bytes.
+const QUESTION_BYTES: usize = 64;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+enum Row {
+    /// 64 clients
+    #[value(name = "64")]
+    Clients64,
+}
+
+impl Compared for Row {
+    fn figures(self) -> &'static [Figure] {
+        &[RATE, P50, P99, CPU, BUSIEST]
+    }
+}
+
+/// `telegraft bench polls`
+#[derive(Args, Debug)]
+pub struct PollsArgs {
+    /// The modules, as `telegraft module build` writes them in a new project. The ratios refer to the first
+    #[arg(value_name = "FILE", required = true)]
+    modules: Vec<PathBuf>,
+    #[command(flatten)]
+    pub turns: Turns,
+}
+
+/// Runs the comparison, and prints its table and its JSON line.
+pub async fn run(args: &PollsArgs, timeout: Timeout, output: Output) -> Result<(), Failure> {
+    let names = names(&args.modules);
+    let modules = args.modules.iter().map(|file| read(file)).collect::<Result<Vec<_>, _>>()?;
+    let systems: Vec<(String, Bytes)> = names.iter().cloned().zip(modules).collect();
+    let turns: Vec<_> = in_rounds(&systems, args.turns.rounds).collect();
+    let mut results = Results::new(names.first().cloned().unwrap_or_default(), names, turns.len());
+    for (name, module) in turns {
+        results.begin(Row::Clients64, &name);
+        let mut cluster = Cluster::telegraft(&args.turns.site, HOSTS).await?;
+        let run = turn(&mut cluster, module, args.turns.plan(), timeout).await;
+        results.add(Row::Clients64, &name, cluster.check().and(run)?);
+    }
+    results.print(&args.turns, json!({}), output);
+    Ok(())
+}
+
+async fn turn(cluster: &mut Cluster, module: Bytes, plan: Plan, timeout: Timeout) -> Result<Value, Failure> {
+    serve(&cluster.addresses, Some(module), false, timeout).await?;
+    let workload = Workload::set_up(Api::Poll, Data::new(plan.clients, 0, QUESTION_BYTES), &cluster.addresses).await?;
+    Ok(measure::load(cluster, &workload, plan).await?.figures)
+}
+
+/// The files' names without the ending, or their paths if those names do not differ.
+fn names(files: &[PathBuf]) -> Vec<String> {
+    let stems: Vec<String> =
+        files.iter().map(|file| file.file_stem().unwrap_or_default().display().to_string()).collect();
+    if stems.iter().collect::<BTreeSet<_>>().len() == files.len() {
+        return stems;
+    }
+    files.iter().map(|file| file.display().to_string()).collect()
+}
