@@ -10,7 +10,10 @@ use super::{
     hub::{Hub, ended},
     stored::Stored,
 };
-use crate::refusal::{Cause, Refusal};
+use crate::{
+    refusal::{Cause, Refusal},
+    transport::peers::liveness::Verdict,
+};
 
 /// Interval of the checks.
 const TICK: Duration = Duration::from_secs(1);
@@ -47,8 +50,7 @@ async fn tick(hub: &Hub) -> Result<(), Refusal> {
         let has_moved = std::mem::replace(&mut through, hub.look_for_gap()) != through;
         let leader = group.leader();
         // Hosts hear from each other regularly, even if all their groups are quiescent.
-        let is_heard = host.peer(leader).is_some_and(|peer| host.silence(&peer) <= host.settings.raft.election_min);
-        let is_led = is_heard || leader == host.id() && !group.is_cut_off(host);
+        let is_led = if leader == host.id() { !group.is_cut_off(host) } else { host.verdict(leader) == Verdict::Up };
         let is_behind = group.positions.commit.load(Relaxed) > through;
         stuck = if has_moved || (is_led && !is_behind) { 0 } else { stuck + 1 };
         if stuck >= STUCK_TICKS_MAX {

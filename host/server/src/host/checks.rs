@@ -6,11 +6,13 @@ use std::{
 };
 
 use telegraft_node::Contradiction;
+use telegraft_raft::NodeId;
 
-use super::state::{HostState, PeerState};
+use super::state::HostState;
 use crate::{
     refusal::{Cause, Refusal},
     replica::{integrity::doubts, state::GroupState},
+    transport::peers::liveness::Verdict,
 };
 
 /// Number of committed entries that may wait to be applied while the host still reports itself ready.
@@ -21,9 +23,6 @@ const FIRST_STATE_PATIENCE: Duration = Duration::from_secs(2);
 
 /// The name of a check, and why it fails; `None` if it passes.
 pub type Check = (&'static str, Option<String>);
-
-/// Number of the longest election timeouts after which a node that was awake would know that it has no leader.
-const CUT_OFF_TIMEOUTS: u32 = 2;
 
 impl GroupState {
     /// Whether other hosts answer this one's calls, because it waits for an upgrade of the rest. It leads only if none of them
@@ -63,20 +62,20 @@ impl GroupState {
         self.awaits_first_state().map(refusal).map_or(Ok(()), Err)
     }
 
-    /// Whether this host and the peers that are `up` are a majority of the voters.
-    pub fn has_quorum(&self, host: &HostState, is_up: impl Fn(&PeerState) -> bool) -> bool {
+    /// Whether the voters that count are a majority.
+    pub fn has_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
         let voters = self.members().voters;
-        let up = voters.iter().filter(|id| **id == host.id() || host.peer(**id).is_some_and(|peer| is_up(&peer)));
-        up.count() > voters.len() / 2
+        voters.iter().filter(|id| counts(**id)).count() > voters.len() / 2
     }
 
-    /// Whether no quorum has been heard from for a while. The node may still name its last leader: it is quiescent, has just been
-    /// woken, or has stretched ticks. One that is awake and hears its leader is not cut off.
+    /// Whether there is no quorum without the hosts that are suspect or down. The node may still name its last leader: it is
+    /// quiescent, has just been woken, or has stretched ticks. One that is awake and hears its leader is not cut off.
     pub fn is_cut_off(&self, host: &HostState) -> bool {
-        let is_heard = |peer: &PeerState| host.silence(peer) < host.settings.raft.election_max * CUT_OFF_TIMEOUTS;
-        (self.is_quiescent() || !host.peer(self.leader()).is_some_and(|leader| is_heard(&leader)))
-            && !host.peers().values().all(|(peer, _)| is_heard(peer))
-            && !self.has_quorum(host, is_heard)
+        let is_heard = |id| host.verdict(id) < Verdict::Suspect;
+        let leader = self.leader();
+        (self.is_quiescent() || leader == host.id() || !is_heard(leader))
+            && !host.peers().keys().all(|id| is_heard(*id))
+            && !self.has_quorum(is_heard)
     }
 
     /// All checks that apply now. The first one that fails is the most likely cause of the others' failure.

@@ -6,7 +6,7 @@ use std::{
     fs,
     path::Path,
     sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use telegraft_config::settings::{format_duration, format_roughly};
@@ -26,8 +26,6 @@ use crate::{
 
 /// Interval at which the condition is examined.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// How long a host may be silent before a majority is counted without it. Longer than the pauses of a busy computer.
-const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// Change of another host's clock after which the clocks are compared at once, in microseconds. Delays of messages look like
 /// changes.
@@ -74,10 +72,10 @@ fn examine_space(host: &HostState, simulated: Option<u64>) {
     host.space.set_any_is_full(others_full || host.space.is_full());
 }
 
-/// Compares this host's clock with those of the hosts that are up: all of them then come to the same result.
+/// Compares this host's clock with those of the hosts that are not down: all of them then come to the same result.
 fn compare_clocks(host: &HostState) {
     let peers = host.peers();
-    let up = peers.values().filter(|(peer, _)| host.silence(peer) <= SILENCE_MAX);
+    let up = peers.values().filter(|(peer, _)| peer.connected());
     host.clock.compare(|| up.filter_map(|(peer, _)| peer.clock()).collect());
 }
 
@@ -106,9 +104,9 @@ pub fn heard(host: &HostState, peer: &PeerState, condition: &HostCondition) {
     peer.set_full(condition.disk_full);
     peer.leads.store(condition.leads.unwrap_or(u32::MAX), Relaxed);
     peer.load.store(condition.load.unwrap_or(u32::MAX), Relaxed);
-    peer.stretch.store(condition.stretch, Relaxed);
     peer.allows_pauses.store(condition.pause_ms.is_some(), Relaxed);
-    host.hear(peer, Duration::from_millis(condition.pause_ms.unwrap_or(0).into()));
+    let pause = Duration::from_millis(condition.pause_ms.unwrap_or(0).into());
+    peer.liveness.lock().frame(Instant::now(), pause, condition.stretch);
     let clock = host.clock.origin(condition.clock_us);
     // A host that has just been elected must know the clocks of its voters before its first entry.
     if peer.set_clock(clock).is_none_or(|before| clock.abs_diff(before) > CLOCK_CHANGE_US) {
@@ -149,8 +147,7 @@ pub fn lacks_space(host: &HostState, group: &GroupState) -> Option<String> {
     }
     let me = host.id();
     let is_full = |id| if id == me { host.space.is_full() } else { host.peer(id).is_some_and(|peer| peer.is_full()) };
-    let is_silent = |id| id != me && host.peer(id).is_none_or(|peer| host.silence(&peer) > SILENCE_MAX);
-    let mut full = full_voters(&group.members(), is_full, is_silent);
+    let mut full = full_voters(&group.members(), is_full, |id| host.is_down(id));
     if full.is_empty() && host.space.level() == Level::Reserve {
         // The others may continue without this host, but not with it as their leader.
         full.push(me);
@@ -167,13 +164,9 @@ pub fn lacks_space(host: &HostState, group: &GroupState) -> Option<String> {
 }
 
 /// The voters with full disks, if the others that can be reached are not a majority. Otherwise empty.
-fn full_voters(
-    members: &ConfState,
-    is_full: impl Fn(NodeId) -> bool,
-    is_silent: impl Fn(NodeId) -> bool,
-) -> Vec<NodeId> {
+fn full_voters(members: &ConfState, is_full: impl Fn(NodeId) -> bool, is_down: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
     let lacks_majority = |voters: &&Vec<NodeId>| {
-        let with_room = voters.iter().filter(|id| !is_full(**id) && !is_silent(**id)).count();
+        let with_room = voters.iter().filter(|id| !is_full(**id) && !is_down(**id)).count();
         !voters.is_empty() && with_room <= voters.len() / 2
     };
     let lacking = [&members.voters, &members.voters_outgoing].into_iter().filter(lacks_majority);
@@ -191,9 +184,9 @@ mod tests {
     use super::*;
     use crate::transport::peers::outboxes::Outboxes;
 
-    fn full(voters: &[NodeId], outgoing: &[NodeId], full: &[NodeId], silent: &[NodeId]) -> Vec<NodeId> {
+    fn full(voters: &[NodeId], outgoing: &[NodeId], full: &[NodeId], down: &[NodeId]) -> Vec<NodeId> {
         let members = ConfState { voters: voters.to_vec(), voters_outgoing: outgoing.to_vec(), ..ConfState::default() };
-        full_voters(&members, |id| full.contains(&id), |id| silent.contains(&id))
+        full_voters(&members, |id| full.contains(&id), |id| down.contains(&id))
     }
 
     #[test]
@@ -237,6 +230,9 @@ mod tests {
             (id, (Arc::new(PeerState::new(address, 0, channel)), Outboxes::new().0))
         };
         *host.peers.write() = Arc::new([2, 3].map(peer).into());
+        for (peer, _) in host.peers().values() {
+            peer.liveness.lock().opened(Instant::now());
+        }
         let second = host.peer(2).unwrap();
         let set = |peer: &PeerState, ahead_s: i64| {
             let clock_us = host.clock.now_us().saturating_add_signed(ahead_s * 1_000_000);

@@ -5,7 +5,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicI64, AtomicU32, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
@@ -32,14 +32,17 @@ use crate::{
     membership::moves::Moves,
     refusal::{Cause, Refusal},
     replica::integrity::damage::Damage,
-    transport::{connections::Ports, peers::outboxes::Outboxes},
+    transport::{
+        connections::Ports,
+        peers::{
+            liveness::{Liveness, Load, Verdict},
+            outboxes::Outboxes,
+        },
+    },
 };
 
 /// How long a refusal by another host stays valid. That host is asked again at least every second.
 const REFUSAL_LASTS: Duration = Duration::from_secs(2);
-
-/// Interval of a host's heartbeats to another one for which it has long had no Raft messages. Also the longest pause.
-pub const IDLE_HEARTBEAT: Duration = Duration::from_millis(500);
 
 /// The origin of a clock that is not known.
 const UNKNOWN: Origin = Origin::MIN;
@@ -54,10 +57,8 @@ pub struct PeerState {
     pub channel: Channel,
     /// A connection for the calls of this host's clients, which may read their answers slowly. Made when it is needed.
     pub for_clients: OnceLock<Channel>,
-    /// Number of open streams of Raft messages from this peer: two, or briefly more while it reconnects.
-    pub streams: Arc<AtomicU64>,
-    /// When the peer was last heard from, or the end of the pause that it has announced, in milliseconds after this host's start.
-    heard_ms: Arc<AtomicU64>,
+    /// The peer's signs of life; see [`HostState::verdict`].
+    pub liveness: Arc<Mutex<Liveness>>,
     /// Whether the peer has too little disk space for clients' writes.
     full: Arc<AtomicBool>,
     /// The peer's clock, or [`UNKNOWN`].
@@ -68,8 +69,6 @@ pub struct PeerState {
     pub leads: AtomicU32,
     /// Entries a second of these groups; `u32::MAX` if the peer has not said it.
     pub load: AtomicU32,
-    /// The factor by which the peer wants ticks to be longer.
-    pub stretch: AtomicU32,
     /// Set when a stream to the peer ends that it had accepted, until the quiescent nodes are taken care of.
     pub stream_has_ended: AtomicBool,
     /// Set while the peer is lost, if the groups in which it is a learner will be woken when it is back.
@@ -83,35 +82,29 @@ pub struct PeerState {
 impl PeerState {
     /// Creates the state of a peer that has not been heard from.
     pub fn new(address: HostAddress, as_of: Index, channel: Channel) -> Self {
-        let (streams, heard_ms, full, engine) = (Arc::default(), Arc::default(), Arc::default(), Arc::default());
-        let (for_clients, clock) = (OnceLock::new(), Arc::new(AtomicI64::new(UNKNOWN)));
-        let (stream_has_ended, is_away) = (AtomicBool::new(false), AtomicBool::new(false));
-        let (leads, load, refusal) = (AtomicU32::new(u32::MAX), AtomicU32::new(u32::MAX), Mutex::default());
         Self {
             address,
             as_of,
             channel,
-            for_clients,
-            streams,
-            heard_ms,
-            full,
-            clock,
-            engine,
-            leads,
-            load,
-            stretch: AtomicU32::new(1),
-            stream_has_ended,
-            is_away,
+            for_clients: OnceLock::new(),
+            liveness: Arc::new(Mutex::new(Liveness::new(Instant::now()))),
+            full: Arc::default(),
+            clock: Arc::new(AtomicI64::new(UNKNOWN)),
+            engine: Arc::default(),
+            leads: AtomicU32::new(u32::MAX),
+            load: AtomicU32::new(u32::MAX),
+            stream_has_ended: AtomicBool::new(false),
+            is_away: AtomicBool::new(false),
             allows_pauses: AtomicBool::new(false),
-            refusal,
+            refusal: Mutex::default(),
         }
     }
 
     /// The same peer with a new address. The streams that it has opened stay.
     pub fn moved(&self, address: HostAddress, as_of: Index, channel: Channel) -> Self {
-        let (streams, heard_ms, engine) = (self.streams.clone(), self.heard_ms.clone(), self.engine.clone());
+        let (liveness, engine) = (self.liveness.clone(), self.engine.clone());
         let (full, clock) = (self.full.clone(), self.clock.clone());
-        Self { streams, heard_ms, full, clock, engine, ..Self::new(address, as_of, channel) }
+        Self { liveness, full, clock, engine, ..Self::new(address, as_of, channel) }
     }
 
     /// Records the name of the peer's engine.
@@ -124,9 +117,9 @@ impl PeerState {
         self.connected().then(|| self.engine.lock().clone())
     }
 
-    /// Whether the peer has an open stream to this host.
+    /// Whether the peer is not [`Verdict::Down`].
     pub fn connected(&self) -> bool {
-        self.streams.load(Relaxed) > 0
+        !self.liveness.lock().is_down()
     }
 
     /// Records whether the peer has too little disk space for clients' writes.
@@ -137,6 +130,11 @@ impl PeerState {
     /// Records the peer's clock. Returns the one that was known before.
     pub fn set_clock(&self, clock: Origin) -> Option<Origin> {
         Some(self.clock.swap(clock, Relaxed)).filter(|before| *before != UNKNOWN)
+    }
+
+    /// Forgets the peer's clock, so that the clocks are compared with its next frame.
+    pub fn forget_clock(&self) {
+        self.clock.store(UNKNOWN, Relaxed);
     }
 
     /// The peer's clock; `None` if it has not said it.
@@ -361,29 +359,28 @@ impl HostState {
         self.space.left_by_copies(&self.settings.disk)
     }
 
-    /// Records that a peer was heard from, and that its next heartbeat comes `pause` later than usual.
-    pub fn hear(&self, peer: &PeerState, pause: Duration) {
-        let until = self.started.elapsed() + pause.min(IDLE_HEARTBEAT);
-        // A frame of the other stream does not end the pause.
-        peer.heard_ms.fetch_max(u64::try_from(until.as_millis()).unwrap_or(u64::MAX), Relaxed);
+    /// The failure detector's verdict on a host. This host is up, and one that is not known is down.
+    pub fn verdict(&self, id: NodeId) -> Verdict {
+        if id == self.id() {
+            return Verdict::Up;
+        }
+        // A copy, because the stretch needs the lock too.
+        let Some(liveness) = self.peer(id).map(|peer| *peer.liveness.lock()) else { return Verdict::Down };
+        let load = || Load { stretch: self.stretch(), machines: self.directory.current().machines.len() };
+        liveness.verdict(Instant::now(), self.settings.raft.election_min, load)
     }
 
-    /// What is left of the pause that a peer has announced.
-    pub fn pause_left(&self, peer: &PeerState) -> Duration {
-        Duration::from_millis(peer.heard_ms.load(Relaxed)).saturating_sub(self.started.elapsed())
+    /// Whether the [verdict](Self::verdict) on a host is [`Verdict::Down`].
+    pub fn is_down(&self, id: NodeId) -> bool {
+        self.verdict(id) == Verdict::Down
     }
 
     /// The factor by which ticks are longer than `raft.tick`, because a host has many groups awake (`replica::ticks`). It is the
     /// largest that a connected host wants: a leader's heartbeats must fit its followers' timeouts.
     pub fn stretch(&self) -> u32 {
         let peers = self.peers.read();
-        let wanted = peers.values().filter(|(peer, _)| peer.connected()).map(|(peer, _)| peer.stretch.load(Relaxed));
+        let wanted = peers.values().map(|(peer, _)| peer.liveness.lock().stretch());
         wanted.fold(self.own_stretch.load(Relaxed), u32::max).min(STRETCH_MAX)
-    }
-
-    /// Time since a peer was last heard from, or since this host's start if it never was. An announced pause does not count.
-    pub fn silence(&self, peer: &PeerState) -> Duration {
-        self.started.elapsed().saturating_sub(Duration::from_millis(peer.heard_ms.load(Relaxed)))
     }
 }
 

@@ -1,12 +1,11 @@
 //! Chooses the next leader. The current leader does so from what it knows about the other voters.
 
+use std::cmp::Reverse;
+
 use telegraft_machine::engine_name;
 use telegraft_raft::{Configuration, Index, NodeId, Raft, Role, Storage};
 
-use crate::{
-    host::state::{HostState, PeerState},
-    replica::state::GroupState,
-};
+use crate::{host::state::HostState, transport::peers::liveness::Verdict};
 
 /// Why leadership cannot be transferred as requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,9 +16,9 @@ pub enum Unfit {
     Unknown(NodeId),
     /// The host is a learner, which has no vote.
     Learner(NodeId),
-    /// The host has not been heard from for an election timeout.
+    /// The host is suspect or down.
     Silent(NodeId),
-    /// No other voter has been heard from for an election timeout.
+    /// All other voters are suspect or down.
     Alone,
 }
 
@@ -27,20 +26,14 @@ pub enum Unfit {
 struct Voter {
     id: NodeId,
     match_index: Index,
-    /// Whether the voter was heard from within the longest election timeout.
-    heard: bool,
+    verdict: Verdict,
     /// Whether the voter has this host's engine. One with another engine may be unable to serve the machine.
     same_engine: bool,
 }
 
-/// Chooses the next leader: `to`, or the voter with the most complete log among those with this host's engine. Must run on
-/// the current leader.
-pub fn choose<S: Storage>(
-    host: &HostState,
-    group: &GroupState,
-    raft: &Raft<S>,
-    to: Option<NodeId>,
-) -> Result<NodeId, Unfit> {
+/// Chooses the next leader: `to`, or the voter with the most complete log among those with this host's engine, and one that is
+/// late only if no other is up. Must run on the current leader.
+pub fn choose<S: Storage>(host: &HostState, raft: &Raft<S>, to: Option<NodeId>) -> Result<NodeId, Unfit> {
     if raft.role() != Role::Leader {
         return Err(Unfit::NotLeader);
     }
@@ -48,12 +41,8 @@ pub fn choose<S: Storage>(
     let voters = status.progress.iter().filter(|(id, progress)| **id != raft.id() && !progress.is_learner);
     let voters: Vec<Voter> = voters
         .map(|(id, progress)| {
-            let peer = host.peer(*id).filter(|peer| peer.connected());
-            // Followers do not send messages to each other, so only silence since this host leads counts.
-            let silence = |peer: &PeerState| host.silence(peer).min(group.leading_for());
-            let heard = peer.is_some_and(|peer| silence(&peer) < host.settings.raft.election_max);
             let same_engine = host.peer(*id).and_then(|peer| peer.engine()).is_some_and(|name| *name == *engine_name());
-            Voter { id: *id, match_index: progress.match_index, heard, same_engine }
+            Voter { id: *id, match_index: progress.match_index, verdict: host.verdict(*id), same_engine }
         })
         .collect();
     choose_among(raft.id(), raft.configuration(), &voters, to)
@@ -65,15 +54,16 @@ fn choose_among(
     voters: &[Voter],
     to: Option<NodeId>,
 ) -> Result<NodeId, Unfit> {
+    let fit = voters.iter().filter(|voter| voter.verdict < Verdict::Suspect);
     match to {
         Some(to) if !configuration.members().contains(&to) => Err(Unfit::Unknown(to)),
         Some(to) if !configuration.is_voter(to) => Err(Unfit::Learner(to)),
-        Some(to) if to == me || voters.iter().any(|voter| voter.id == to && voter.heard) => Ok(to),
+        Some(to) if to == me || fit.clone().any(|voter| voter.id == to) => Ok(to),
         Some(to) => Err(Unfit::Silent(to)),
         None => {
-            let fit = voters.iter().filter(|voter| voter.heard);
             // If several are equally complete, the lowest id wins.
-            let best = fit.min_by_key(|voter| (!voter.same_engine, std::cmp::Reverse(voter.match_index), voter.id));
+            let best =
+                fit.min_by_key(|voter| (!voter.same_engine, voter.verdict, Reverse(voter.match_index), voter.id));
             best.map(|voter| voter.id).ok_or(Unfit::Alone)
         }
     }
@@ -81,10 +71,10 @@ fn choose_among(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{Verdict::*, *};
 
-    fn voter(id: NodeId, match_index: Index, heard: bool) -> Voter {
-        Voter { id, match_index, heard, same_engine: true }
+    fn voter(id: NodeId, match_index: Index, verdict: Verdict) -> Voter {
+        Voter { id, match_index, verdict, same_engine: true }
     }
 
     fn chosen(voters: &[Voter], to: Option<NodeId>) -> Result<NodeId, Unfit> {
@@ -95,18 +85,20 @@ mod tests {
 
     #[test]
     fn without_a_name_the_most_complete_log_that_is_heard_from_is_chosen() {
-        assert_eq!(chosen(&[voter(2, 5, true), voter(3, 7, true)], None), Ok(3));
-        assert_eq!(chosen(&[voter(2, 7, true), voter(3, 7, true)], None), Ok(2));
-        assert_eq!(chosen(&[voter(2, 5, true), voter(3, 7, false)], None), Ok(2));
-        let upgraded = Voter { same_engine: false, ..voter(2, 9, true) };
-        assert_eq!(chosen(&[upgraded, voter(3, 7, true)], None), Ok(3));
-        assert_eq!(chosen(&[voter(2, 5, false)], None), Err(Unfit::Alone));
+        assert_eq!(chosen(&[voter(2, 5, Up), voter(3, 7, Up)], None), Ok(3));
+        assert_eq!(chosen(&[voter(2, 7, Up), voter(3, 7, Up)], None), Ok(2));
+        assert_eq!(chosen(&[voter(2, 5, Up), voter(3, 7, Suspect)], None), Ok(2));
+        assert_eq!(chosen(&[voter(2, 5, Up), voter(3, 7, Late)], None), Ok(2));
+        assert_eq!(chosen(&[voter(2, 5, Late), voter(3, 7, Down)], None), Ok(2));
+        let upgraded = Voter { same_engine: false, ..voter(2, 9, Up) };
+        assert_eq!(chosen(&[upgraded, voter(3, 7, Up)], None), Ok(3));
+        assert_eq!(chosen(&[voter(2, 5, Suspect)], None), Err(Unfit::Alone));
         assert_eq!(chosen(&[], None), Err(Unfit::Alone));
     }
 
     #[test]
     fn a_named_host_must_be_a_voter_that_is_heard_from() {
-        let voters = [voter(2, 5, true), voter(3, 7, false)];
+        let voters = [voter(2, 5, Up), voter(3, 7, Suspect)];
         assert_eq!(chosen(&voters, Some(2)), Ok(2));
         assert_eq!(chosen(&voters, Some(1)), Ok(1), "the leader itself");
         assert_eq!(chosen(&voters, Some(3)), Err(Unfit::Silent(3)));

@@ -293,7 +293,6 @@ impl Transfers {
     }
 
     fn unfit(&self, unfit: Unfit) -> Refusal {
-        let timeout = telegraft_config::settings::format_duration(self.host.settings.raft.election_max);
         match unfit {
             Unfit::NotLeader => self.not_transferred("this host no longer leads: try again"),
             Unfit::Unknown(id) => {
@@ -305,12 +304,10 @@ impl Transfers {
                 let message = format!("host {id} is a learner: it has no vote and cannot lead");
                 self.led(Refusal::new(Cause::NoVote, message))
             }
-            Unfit::Silent(id) => self.not_transferred(format!(
-                "host {id} has not been heard from for {timeout} or longer: is it up and connected?"
-            )),
-            Unfit::Alone => {
-                self.not_transferred(format!("this host has heard from no other voter within the last {timeout}"))
+            Unfit::Silent(id) => {
+                self.not_transferred(format!("host {id} has not been heard from lately: is it up and connected?"))
             }
+            Unfit::Alone => self.not_transferred("this host has heard from no other voter lately"),
         }
     }
 

@@ -95,9 +95,9 @@ impl Machines {
     /// A warning that names a machine whose voters this host cannot reach, if there is one. No host reports its status then.
     pub fn out_of_reach(&self) -> Option<String> {
         let (host, directory) = (&self.shared.host, self.shared.host.directory.current());
-        let is_up = |id: &u64| *id == host.id() || host.peer(*id).is_some_and(|peer| peer.connected());
+        let is_down = |id: &u64| host.is_down(*id);
         let mut down =
-            directory.machines.values().filter(|record| !is_everywhere(record) && !record.voters.iter().any(is_up));
+            directory.machines.values().filter(|record| !is_everywhere(record) && record.voters.iter().all(is_down));
         let first = down.next()?;
         let more = match down.count() {
             0 => String::new(),

@@ -114,7 +114,7 @@ impl Machines {
                 self.failed(record.group).unwrap_or_else(|| format!("the machine {} is being started", record.name));
             return Some(vec![("started", Some(why))]);
         }
-        let reached = record.voters.iter().filter(|id| host.peer(**id).is_some_and(|peer| peer.connected())).count();
+        let reached = record.voters.iter().filter(|id| !host.is_down(**id)).count();
         let all = record.voters.len();
         let why =
             (reached <= all / 2).then(|| format!("{reached} of the machine's {all} hosts are connected to this one"));

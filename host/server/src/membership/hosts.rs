@@ -298,14 +298,14 @@ impl Hosts {
         let state = self.host.directory.current();
         if !continues {
             // If there is no majority, only this host's own knowledge can explain the refusal.
-            state.check_drain(id, |id| self.is_up(id)).map_err(|why| not_changed(why.to_string()))?;
+            state.check_drain(id, |id| !self.host.is_down(id)).map_err(|why| not_changed(why.to_string()))?;
         } else if let Some(left) = self.lately(self.left(id, known)).filter(|_| !is_active(&state)) {
             return Ok((left, state));
         }
         let mut groups = self.confirm(current()).await?;
         let mut state = self.host.directory.current();
         if is_active(&state) && !continues {
-            state.check_drain(id, |id| self.is_up(id)).map_err(|why| not_changed(why.to_string()))?;
+            state.check_drain(id, |id| !self.host.is_down(id)).map_err(|why| not_changed(why.to_string()))?;
             self.set((id, Standing::Draining, false), Some(&state), deadline).await?;
             // From here on the host gets no new votes.
             groups = current().await?;
@@ -342,7 +342,7 @@ impl Hosts {
             left.votes += 1;
             left.down.extend(state.machines.get(&group.group).into_iter().flat_map(|record| &record.voters));
         }
-        left.down.retain(|other| !self.is_up(*other));
+        left.down.retain(|other| self.host.is_down(*other));
         left
     }
 
@@ -369,7 +369,7 @@ impl Hosts {
         let short = |group: &GroupMembers| state.machines.get(&group.group).filter(|record| group.is_short(record));
         for record in groups.filter_map(short) {
             left.short += 1;
-            left.down.extend(record.voters.iter().filter(|id| !self.is_up(**id)));
+            left.down.extend(record.voters.iter().filter(|id| self.host.is_down(**id)));
         }
         left
     }
@@ -383,7 +383,7 @@ impl Hosts {
     /// Returns the refusal to send to the operator.
     pub async fn balance(&self, groups: &[GroupMembers], deadline: Instant) -> Result<u32, Refusal> {
         let state = self.host.directory.current();
-        if let Some(down) = state.active().find(|host| !self.is_up(host.id)) {
+        if let Some(down) = state.active().find(|host| self.host.is_down(host.id)) {
             let message = format!(
                 "host {0} is down, and could get no replicas: start it first, or remove it (telegraft cluster remove {0}, or \
                  replace if its data is lost)",
@@ -436,15 +436,11 @@ impl Hosts {
         Ok(())
     }
 
-    fn is_up(&self, id: NodeId) -> bool {
-        id == self.host.id() || self.host.peer(id).is_some_and(|peer| peer.connected())
-    }
-
     fn check_lost(&self, id: NodeId, groups: &[GroupMembers]) -> Result<(), Refusal> {
         self.host
             .directory
             .current()
-            .check_replace(id, groups, |id| self.is_up(id))
+            .check_replace(id, groups, |id| !self.host.is_down(id))
             .map_err(|why| not_changed(why.to_string()))
     }
 }

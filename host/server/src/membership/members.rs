@@ -173,7 +173,7 @@ fn is_unhurried(host: &HostState, group: &GroupState) -> bool {
         return false;
     };
     let voters = group.members().voters;
-    let is_replaced = |id: &NodeId| !record.voters.contains(id) && !is_up(host, *id);
+    let is_replaced = |id: &NodeId| !record.voters.contains(id) && host.is_down(*id);
     voters != record.voters && voters.len() >= record.voters.len() && !voters.iter().any(is_replaced)
 }
 
@@ -181,12 +181,8 @@ fn is_unhurried(host: &HostState, group: &GroupState) -> bool {
 /// voters, which a copy would slow down. A move that replaces the voter never waits.
 fn is_paused(host: &HostState, group: &GroupState) -> bool {
     let voters = group.members().voters;
-    let up = voters.iter().filter(|id| is_up(host, **id)).count();
+    let up = voters.iter().filter(|id| !host.is_down(**id)).count();
     up < voters.len() && up <= voters.len() / 2 + 1 && is_unhurried(host, group) && gets_a_voter(host, group)
-}
-
-fn is_up(host: &HostState, id: NodeId) -> bool {
-    id == host.id() || host.peer(id).is_some_and(|peer| peer.connected())
 }
 
 /// The members that the directory wants for the group. `None` if it does not know the group.
@@ -194,11 +190,10 @@ fn wanted(host: &HostState, group: &GroupState) -> Option<Members> {
     host.directory.current().machines.get(&group.id).map(|machine| Members::from(&**machine))
 }
 
-/// Whether this host leads a machine that is moving to a host that is up. The directory and `main` never wait for others.
+/// Whether this host leads a machine that is moving to a host that is not down. The directory and `main` never wait for others.
 fn gets_a_voter(host: &HostState, group: &GroupState) -> bool {
     let directory = host.directory.current();
-    let is_coming =
-        |id: &NodeId| !group.members().voters.contains(id) && host.peer(*id).is_some_and(|peer| peer.connected());
+    let is_coming = |id: &NodeId| !group.members().voters.contains(id) && !host.is_down(*id);
     let record = directory.machines.get(&group.id).filter(|record| group.leads() && !is_everywhere(record));
     record.is_some_and(|record| record.voters.iter().any(is_coming))
 }

@@ -138,10 +138,6 @@ pub struct GroupState {
     pub is_electing: AtomicBool,
     /// On the leader: the newest index known to be in each peer's log.
     match_indexes: Mutex<BTreeMap<NodeId, Index>>,
-    /// When this value was created.
-    created: Instant,
-    /// Since when this host leads, in milliseconds after `created`. Valid only while it leads.
-    leading_since_ms: AtomicU64,
 }
 
 impl GroupState {
@@ -177,8 +173,6 @@ impl GroupState {
             move_is_paused: AtomicBool::new(false),
             is_electing: AtomicBool::new(false),
             match_indexes: Mutex::default(),
-            created: Instant::now(),
-            leading_since_ms: AtomicU64::new(0),
         })
     }
 
@@ -190,17 +184,6 @@ impl GroupState {
     /// Whether this host leads.
     pub fn leads(&self) -> bool {
         self.leadership.borrow().role == Role::Leader
-    }
-
-    /// Records that this host leads from now on.
-    pub fn begins_to_lead(&self) {
-        let now = u64::try_from(self.created.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.leading_since_ms.store(now, Relaxed);
-    }
-
-    /// How long this host has been leading. Valid only while it leads.
-    pub fn leading_for(&self) -> Duration {
-        self.created.elapsed().saturating_sub(Duration::from_millis(self.leading_since_ms.load(Relaxed)))
     }
 
     /// Whether the group is idle and its nodes exchange no heartbeats.

@@ -362,7 +362,7 @@ impl<S: LogReader> Turn<S> {
     }
 
     fn hand_over(&mut self, order: HandOver) {
-        let choice = successor::choose(&self.host, &self.group, self.node.raft(), order.to);
+        let choice = successor::choose(&self.host, self.node.raft(), order.to);
         if let Ok(to) = choice
             && to != self.host.id()
         {
@@ -390,9 +390,6 @@ impl<S: LogReader> Turn<S> {
                 METERS.elections.fetch_add(u64::from(stands), Relaxed);
                 let is_new = leadership.leader != 0 && (new_term || published.leader != leadership.leader);
                 METERS.leader_changes.fetch_add(u64::from(is_new), Relaxed);
-                if leadership.role == Role::Leader {
-                    self.group.begins_to_lead();
-                }
                 let Leadership { role, leader, term } = leadership;
                 tracing::info!(group = self.group.id, ?role, leader, term, "leadership");
                 *published = leadership;

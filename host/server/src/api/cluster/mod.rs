@@ -158,7 +158,7 @@ impl ClusterService {
             groups.iter().any(|group| record(group).is_some_and(|record| lacks(group, &record.voters)))
         };
         let hosts = directory.present().map(|host| {
-            let (id, is_self) = (host.id, host.id == self.host.id());
+            let id = host.id;
             HostInfo {
                 host_id: id,
                 client_address: host.client_address.clone(),
@@ -173,7 +173,7 @@ impl ClusterService {
                 zone: host.zone.clone(),
                 certificate_name: host.certificate_name.clone(),
                 version: host.version.clone(),
-                connected: is_self || self.host.peer(id).is_some_and(|peer| peer.connected()),
+                connected: !self.host.is_down(id),
                 replicas: count(&|group| group.has_replica(id)),
                 votes: count(&|group| group.members.voters.contains(&id)),
             }

@@ -44,7 +44,6 @@ use super::{
 };
 use crate::{
     access::who::{Scope, Who},
-    host::state::PeerState,
     machines::{
         Machines,
         named::until_record,
@@ -58,6 +57,7 @@ use crate::{
     snapshots::take,
     transport::peers::{
         identity::{introduced, is_introduced},
+        liveness::Verdict,
         refusals,
     },
 };
@@ -75,8 +75,6 @@ const PAGE_MAX: usize = 1_000;
 const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
 /// How long a restoration waits until the machine takes writes, if the client can follow that in the list.
 const COPIES_PATIENCE: Duration = Duration::from_secs(5);
-/// Time without a message after which a host that is still connected gets no replicas of new machines.
-const SILENCE_MAX: Duration = Duration::from_secs(1);
 
 /// The gRPC service `telegraft.v1.Machines`.
 #[derive(Clone)]
@@ -195,8 +193,7 @@ impl MachinesService {
     /// The hosts that a new machine should avoid.
     fn hosts_down(&self) -> Vec<u64> {
         let host = &self.machines.shared().host;
-        let is_down = |peer: &PeerState| !peer.connected() || host.silence(peer) > SILENCE_MAX;
-        host.peers().iter().filter(|(_, (peer, _))| is_down(peer)).map(|(id, _)| *id).collect()
+        host.peers().keys().copied().filter(|id| host.verdict(*id) >= Verdict::Suspect).collect()
     }
 
     /// Waits until this host knows of a new machine, for which the client may send its next call.

@@ -49,13 +49,12 @@ async fn check(State(host): State<Arc<HostState>>, request: Request, next: Next)
     };
     // Without an id only `Join` is served, and the directory checks its name.
     let Some(id) = claimed_id(request.headers()) else { return next.run(request).await };
-    let is_up = |id| id == host.id() || host.peer(id).is_some_and(|peer| peer.connected());
     let mut names = CertificateNames::of(&host);
     // A stream of Raft messages is answered when it ends. Meanwhile this host may learn who the member is.
     let mut answer = std::pin::pin!(next.run(request));
     loop {
         let is_settled = names.is_settled(id);
-        if let Err(why) = names.check(id, &name, is_up) {
+        if let Err(why) = names.check(id, &name, |id| !host.is_down(id)) {
             return refuse(why);
         }
         tokio::select! {

@@ -8,7 +8,8 @@ use std::{
 
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
 
-use crate::{host::state::IDLE_HEARTBEAT, process::beat};
+use super::liveness::IDLE_HEARTBEAT;
+use crate::process::beat;
 
 /// Number of heartbeats without a Raft message between them, after which they pause.
 const IDLE_AFTER: u32 = 20;

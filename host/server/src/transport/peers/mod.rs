@@ -1,11 +1,12 @@
-//! The other hosts. Owns the connections to them, who they are, the streams of Raft messages, and the detection of their
-//! silence. Decodes the refusals that they send.
+//! The other hosts. Owns the connections to them, who they are, the streams of Raft messages, and whether they are
+//! up (`liveness`). Decodes the refusals that they send.
 
 pub mod certificate_names;
 pub mod dial;
 mod frame;
 mod heartbeats;
 pub mod identity;
+pub mod liveness;
 pub mod outboxes;
 mod plausible;
 pub mod refusals;

@@ -1,7 +1,10 @@
 //! The list of other hosts that this host has connections to. It follows the directory, and the addresses that hosts
 //! report when they open a stream.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use telegraft_config::settings::HostAddress;
 use telegraft_directory::{DIRECTORY_GROUP, State};
@@ -79,8 +82,8 @@ impl Roster {
             && known.connected()
             && known.address != *address
         {
-            let has_overlapped =
-                self.host.silence(&known) + OVERLAP_MIN < self.host.outsiders.rivals(address.id, &address.peer);
+            let silence = known.liveness.lock().silence(Instant::now());
+            let has_overlapped = silence + OVERLAP_MIN < self.host.outsiders.rivals(address.id, &address.peer);
             // Only the directory says which of the two is the member, so that they cannot keep each other out.
             let directory = self.host.directory.current();
             let is_recorded = directory.host(address.id).is_some_and(|host| host.peer_address == known.address.peer);
@@ -182,8 +185,6 @@ impl Roster {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::Ordering::Relaxed;
-
     use telegraft_config::settings::Settings;
     use telegraft_proto::internal::{DirectoryState, HostRecord};
     use tokio::sync::mpsc;
@@ -217,7 +218,7 @@ mod tests {
         assert_eq!(host.client_address(2), "127.0.0.1:7", "this host replays what has long changed");
         roster.follow(&directory(5, 6), &directory(5, 8));
         assert_eq!(host.client_address(2), "127.0.0.1:7", "the directory has not heard of it yet");
-        host.peer(2).unwrap().streams.fetch_add(1, Relaxed);
+        host.peer(2).unwrap().liveness.lock().opened(Instant::now());
         roster.follow(&directory(6, 8), &directory(5, 9));
         assert_eq!(host.client_address(2), "127.0.0.1:5");
         assert!(host.peer(2).unwrap().connected(), "its stream is open, whatever its address");

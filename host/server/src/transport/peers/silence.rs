@@ -1,5 +1,4 @@
-//! Detects silent hosts, and tells the nodes. Each host sends something to every other host more than once in an election timeout,
-//! or has announced a pause; quiescent nodes rely on being told when a host does not.
+//! Tells the nodes when another host is *lost*: when its verdict is no longer [`Verdict::Up`]. Quiescent nodes rely on that.
 //!
 //! Owns how many quiescent nodes are woken at a time. Thousands at once would keep the I/O threads so busy that the hosts seem
 //! silent to each other again. So they take turns, and a call wakes its machine's node itself. If the host is back before all have
@@ -15,6 +14,7 @@ use std::{
 use telegraft_node::Input;
 use telegraft_raft::NodeId;
 
+use super::liveness::Verdict;
 use crate::{
     host::state::{HostState, PeerState},
     process::beat,
@@ -23,16 +23,10 @@ use crate::{
 
 /// Maximum number of nodes that are awake because of one host. An election also opens the machine's database on all of its hosts.
 const WOKEN_MAX: usize = 64;
-/// Number of machines for each further election timeout for which a host may be silent. Tasks that look at thousands of machines
-/// delay heartbeats, and would cause elections in an idle cluster.
-const MACHINES_PER_TIMEOUT: usize = 2_500;
 /// Time after which a node that is still awake no longer delays others.
 const TURN_MAX: Duration = Duration::from_secs(2);
-/// The longest silence in which messages are only delayed, if the streams stay open. After a longer one, queues may have overflowed.
-/// The pause of an idle host comes on top, so the sum stays well below the time after which streams are closed.
-const DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// Informs the nodes whenever another host has not been heard from for the shortest election timeout, or its stream has ended.
+/// Informs the nodes whenever another host is lost, or the stream to it has ended.
 pub async fn watch(host: Arc<HostState>, groups: Groups) {
     let mut losses: BTreeMap<NodeId, Loss> = BTreeMap::new();
     loop {
@@ -45,15 +39,16 @@ pub async fn watch(host: Arc<HostState>, groups: Groups) {
         let peers = host.peers();
         for (id, (peer, _)) in peers.iter() {
             let has_ended = peer.stream_has_ended.swap(false, Relaxed);
-            if has_ended || is_lost(&host, peer) && losses.get(id).is_none_or(|loss| loss.is_over) {
+            if has_ended || host.verdict(*id) != Verdict::Up && losses.get(id).is_none_or(|loss| loss.is_over) {
                 let missed_messages = has_ended || losses.get(id).is_some_and(|loss| loss.missed_messages);
                 losses.insert(*id, Loss { missed_messages, ..Loss::begin(&host, &groups, *id).await });
             }
         }
         for (id, loss) in &mut losses {
-            let lost = peers.get(id).map(|(peer, _)| peer).filter(|peer| is_lost(&host, peer));
-            loss.missed_messages |= lost.is_some_and(|peer| host.silence(peer) > DELAY_MAX);
-            let was_over = std::mem::replace(&mut loss.is_over, lost.is_none());
+            // A host that has left the cluster is no longer missed.
+            let verdict = if peers.contains_key(id) { host.verdict(*id) } else { Verdict::Up };
+            loss.missed_messages |= verdict >= Verdict::Suspect;
+            let was_over = std::mem::replace(&mut loss.is_over, verdict == Verdict::Up);
             if let Some((peer, _)) = peers.get(id) {
                 peer.is_away.store(!loss.is_over && loss.missed_messages, Relaxed);
             }
@@ -71,7 +66,8 @@ pub async fn watch(host: Arc<HostState>, groups: Groups) {
 
 /// What is left of the shortest pause, if all other hosts have announced one.
 fn shortest_pause(host: &HostState) -> Option<Duration> {
-    host.peers().values().map(|(peer, _)| host.pause_left(peer)).min().filter(|left| !left.is_zero())
+    let now = Instant::now();
+    host.peers().values().map(|(peer, _)| peer.liveness.lock().pause_left(now)).min().filter(|left| !left.is_zero())
 }
 
 /// Informs the nodes that the stream to a host has ended. If it `had_lasted`, that host has probably just stopped, and the first
@@ -87,15 +83,9 @@ pub async fn stream_ended(host: &HostState, groups: &Groups, peer: &PeerState, h
     }
 }
 
-fn is_lost(host: &HostState, peer: &PeerState) -> bool {
-    let (silence, timeout) = (host.silence(peer), host.settings.raft.election_min);
-    let of_machines = || u32::try_from(1 + host.directory.current().machines.len() / MACHINES_PER_TIMEOUT).unwrap_or(1);
-    !peer.connected() || silence >= timeout && silence >= timeout * host.stretch().max(of_machines())
-}
-
 /// Whether a group has a quorum without this peer and the other lost ones.
 fn has_quorum(host: &HostState, node: &NodeHandle, without: NodeId) -> bool {
-    node.group().has_quorum(host, |peer| peer.address.id != without && !is_lost(host, peer))
+    node.group().has_quorum(|id| id != without && host.verdict(id) == Verdict::Up)
 }
 
 async fn tell(nodes: &[NodeHandle], unreachable: NodeId) {

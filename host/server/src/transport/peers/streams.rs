@@ -6,7 +6,7 @@
 
 use std::{
     error::Error as _,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -206,7 +206,8 @@ pub async fn run_inbound(
     stream: tonic::Streaming<RaftFrames>,
 ) -> Result<(), Refusal> {
     let Some(peer) = host.peer(from) else { return Err(Refusal::new(Cause::NoMember, "an unknown host")) };
-    if peer.streams.fetch_add(1, Relaxed) == 0 {
+    if peer.liveness.lock().opened(Instant::now()) {
+        peer.forget_clock();
         tracing::info!(peer = from, "a peer's stream is open");
     }
     let open = OpenStream { peer, from };
@@ -221,7 +222,7 @@ struct OpenStream {
 
 impl Drop for OpenStream {
     fn drop(&mut self) {
-        if self.peer.streams.fetch_sub(1, Relaxed) == 1 {
+        if self.peer.liveness.lock().closed() {
             tracing::warn!(peer = self.from, "a peer's stream ended");
         }
     }
@@ -251,7 +252,7 @@ async fn take_in(
         let Some(frames) = message else { return Ok(()) };
         match &frames.condition {
             Some(condition) => condition::heard(host, &open.peer, condition),
-            None => host.hear(&open.peer, Duration::ZERO),
+            None => open.peer.liveness.lock().frame(Instant::now(), Duration::ZERO, 1),
         }
         entries::heard(&frames.traced);
         for frame in frames.frames {

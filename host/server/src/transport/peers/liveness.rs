@@ -1,0 +1,174 @@
+//! The failure detector. Owns the [`Verdict`] on another host, from that host's streams and frames. Reads no clock.
+//!
+//! Each host sends something to every other host more than once in an election timeout, or has announced a pause. Callers choose
+//! the verdict at which they act, by what a mistake would cost.
+
+use std::time::{Duration, Instant};
+
+/// Interval of a host's heartbeats to another one for which it has long had no Raft messages. Also the longest pause.
+pub const IDLE_HEARTBEAT: Duration = Duration::from_millis(500);
+/// The longest silence in which messages are only delayed, if the streams stay open. After a longer one, queues may have overflowed.
+/// The pause of an idle host comes on top, so the sum stays well below the time after which streams are closed.
+const DELAY_MAX: Duration = Duration::from_secs(1);
+/// Number of machines for each further election timeout for which a host may be silent. Tasks that look at thousands of machines
+/// delay heartbeats, and would cause elections in an idle cluster.
+const MACHINES_PER_TIMEOUT: usize = 2_500;
+
+/// What this host makes of another one, from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Verdict {
+    /// It is heard from in time.
+    Up,
+    /// It has been silent for an election timeout, as a busy host sometimes is. Only elections cannot wait for more.
+    Late,
+    /// It is late, and silent for longer than [`DELAY_MAX`]. It is avoided, and may have missed messages.
+    Suspect,
+    /// It has no stream to this host: it has stopped, or has not answered the probes of its connections. Silence alone never
+    /// means this, because replicas move and members change on it.
+    Down,
+}
+
+/// What delays the heartbeats of all hosts.
+pub struct Load {
+    /// The factor by which ticks are longer.
+    pub stretch: u32,
+    /// Number of machines in the cluster.
+    pub machines: usize,
+}
+
+/// The signs of life of one other host.
+#[derive(Clone, Copy)]
+pub struct Liveness {
+    /// Number of its open streams of Raft messages: two, or briefly more while it reconnects.
+    streams: u32,
+    /// When it was last heard from, or the end of the pause that it has announced.
+    heard: Instant,
+    /// The factor by which it wants ticks to be longer.
+    stretch: u32,
+}
+
+impl Liveness {
+    /// Begins with a host that is down.
+    pub fn new(now: Instant) -> Self {
+        Self { streams: 0, heard: now, stretch: 1 }
+    }
+
+    /// Records that the host has opened a stream. Returns whether it was down.
+    pub fn opened(&mut self, now: Instant) -> bool {
+        self.heard = self.heard.max(now);
+        self.streams += 1;
+        self.streams == 1
+    }
+
+    /// Records the end of a stream that was [opened](Self::opened). Returns whether the host is down.
+    pub fn closed(&mut self) -> bool {
+        self.streams -= 1;
+        self.is_down()
+    }
+
+    /// Records a frame, which says that the next heartbeat comes `pause` later than usual, and which `stretch` the host wants.
+    pub fn frame(&mut self, now: Instant, pause: Duration, stretch: u32) {
+        // A frame of the other stream does not end the pause.
+        self.heard = self.heard.max(now + pause.min(IDLE_HEARTBEAT));
+        self.stretch = stretch;
+    }
+
+    /// The verdict, where `timeout` is the shortest election timeout. `load` is called only after that much silence.
+    pub fn verdict(&self, now: Instant, timeout: Duration, load: impl FnOnce() -> Load) -> Verdict {
+        let silence = self.silence(now);
+        if self.is_down() {
+            Verdict::Down
+        } else if silence < timeout || silence < timeout.saturating_mul(load().timeouts()) {
+            Verdict::Up
+        } else if silence <= DELAY_MAX {
+            Verdict::Late
+        } else {
+            Verdict::Suspect
+        }
+    }
+
+    /// Whether the verdict is [`Verdict::Down`], which does not depend on the time.
+    pub fn is_down(&self) -> bool {
+        self.streams == 0
+    }
+
+    /// The factor by which the host wants ticks to be longer. One that is down wants nothing.
+    pub fn stretch(&self) -> u32 {
+        if self.is_down() { 1 } else { self.stretch }
+    }
+
+    /// What is left of the pause that the host has announced.
+    pub fn pause_left(&self, now: Instant) -> Duration {
+        self.heard.saturating_duration_since(now)
+    }
+
+    /// Time since the host was last heard from, without an announced pause. It orders events; it is no verdict.
+    pub fn silence(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.heard)
+    }
+}
+
+impl Load {
+    /// Number of election timeouts for which a host may be silent.
+    fn timeouts(&self) -> u32 {
+        self.stretch.max(u32::try_from(1 + self.machines / MACHINES_PER_TIMEOUT).unwrap_or(u32::MAX))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Verdict::*, *};
+
+    const MS: Duration = Duration::from_millis(1);
+
+    /// A host that has just opened a stream, and that time.
+    fn connected() -> (Liveness, Instant) {
+        let now = Instant::now();
+        let mut host = Liveness::new(now);
+        assert!(host.is_down() && host.opened(now));
+        (host, now)
+    }
+
+    /// The verdicts at these milliseconds after `begun`, with this stretch and number of machines.
+    fn at<const N: usize>(host: &Liveness, begun: Instant, load: (u32, usize), ms: [u32; N]) -> [Verdict; N] {
+        ms.map(|ms| host.verdict(begun + MS * ms, MS * 150, || Load { stretch: load.0, machines: load.1 }))
+    }
+
+    #[test]
+    fn silence_makes_a_host_late_and_then_suspect_but_never_down() {
+        let (mut host, now) = connected();
+        assert_eq!(at(&host, now, (1, 1), [149, 150, 1_000, 1_001, 9_000_000]), [Up, Late, Late, Suspect, Suspect]);
+        host.frame(now + MS * 2_000, Duration::ZERO, 1);
+        assert_eq!(at(&host, now, (1, 1), [2_149, 2_150]), [Up, Late]);
+    }
+
+    #[test]
+    fn a_host_is_down_as_soon_as_its_last_stream_ends() {
+        let (mut host, now) = connected();
+        host.frame(now, IDLE_HEARTBEAT, 4);
+        assert!(!host.opened(now) && !host.closed());
+        assert_eq!((at(&host, now, (1, 1), [0]), host.stretch()), ([Up], 4));
+        assert!(host.closed());
+        assert_eq!((at(&host, now, (8, 1), [0]), host.stretch()), ([Down], 1));
+        assert!(host.opened(now + MS * 5_000));
+        assert_eq!(at(&host, now, (1, 1), [5_000]), [Up]);
+    }
+
+    #[test]
+    fn an_announced_pause_is_no_silence_up_to_a_limit() {
+        let (mut host, now) = connected();
+        host.frame(now, MS * 400, 1);
+        host.frame(now + MS * 10, Duration::ZERO, 1);
+        assert_eq!((at(&host, now, (1, 1), [549, 550]), host.pause_left(now + MS * 100)), ([Up, Late], MS * 300));
+        host.frame(now, Duration::MAX, 1);
+        assert_eq!(host.pause_left(now), IDLE_HEARTBEAT);
+    }
+
+    #[test]
+    fn the_larger_of_stretch_and_machines_lengthens_the_timeout() {
+        let (host, now) = connected();
+        assert_eq!(at(&host, now, (3, 2_500), [449, 450]), [Up, Late]);
+        assert_eq!(at(&host, now, (3, 10_000), [749, 750]), [Up, Late]);
+        assert_eq!(at(&host, now, (8, 10_000), [1_199, 1_200]), [Up, Suspect], "it is never suspect before it is late");
+    }
+}
