@@ -20,13 +20,13 @@ use telegraft_proto::{
 };
 use telegraft_raft::Index;
 use tokio::task::spawn_blocking;
-use tonic::{Code, Request, transport::Channel};
+use tonic::{Code, transport::Channel};
 
 use super::{archive, place::Place};
 use crate::{
     machines::{Machine, Machines},
     refusal::Refusal,
-    transport::peers::{identity::introduce, refusals},
+    transport::peers::{identity::introduced, refusals},
 };
 
 /// Interval at which to look which backups are due, unless `backups.interval` is shorter.
@@ -181,8 +181,8 @@ impl Machines {
         name: &str,
     ) -> Result<Index, Refusal> {
         if let (None, Some(channel)) = (here, elsewhere) {
-            let limits =
-                MachinesClient::new(channel).limits(self.introduced(GetLimits { machine: name.to_owned() })).await;
+            let request = introduced(&self.shared().host, GetLimits { machine: name.to_owned() }, None);
+            let limits = MachinesClient::new(channel).limits(request).await;
             return limits.map(|limits| limits.into_inner().index).map_err(|status| refusals::of_status(&status));
         }
         let newest = here.map_or(Index::MAX, |machine| match machine.group.positions.work.load(Relaxed) {
@@ -212,15 +212,15 @@ impl Machines {
 
     /// Gets a backup of a machine from another host.
     async fn fetch(&self, channel: Channel, name: &str, to: &Arc<Draft>) -> anyhow::Result<()> {
-        let request = self.introduced(BackupMachine { machine: name.to_owned() });
+        let request = || introduced(&self.shared().host, BackupMachine { machine: name.to_owned() }, None);
         let mut machines = MachinesClient::new(channel).max_decoding_message_size(usize::MAX);
-        let mut begun = machines.backup(request).await;
+        let mut begun = machines.backup(request()).await;
         for _ in 0..BUSY_ATTEMPTS_MAX {
             if !begun.as_ref().is_err_and(|status| status.code() == Code::ResourceExhausted) {
                 break;
             }
             tokio::time::sleep(BUSY_PAUSE).await;
-            begun = machines.backup(self.introduced(BackupMachine { machine: name.to_owned() })).await;
+            begun = machines.backup(request()).await;
         }
         let mut parts = begun.map_err(|status| refusals::of_status(&status))?.into_inner();
         let mut patience = COPY_TIMEOUT;
@@ -234,12 +234,6 @@ impl Machines {
             patience = PART_TIMEOUT;
         }
         Ok(())
-    }
-
-    fn introduced<T>(&self, message: T) -> Request<T> {
-        let mut request = Request::new(message);
-        introduce(&mut request, &self.shared().host);
-        request
     }
 }
 

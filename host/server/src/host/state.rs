@@ -323,9 +323,9 @@ impl HostState {
         peers.get(&id).map(|(peer, _)| peer.clone())
     }
 
-    /// Connections for calls to all other hosts.
-    pub fn channels(&self) -> Vec<(NodeId, Channel)> {
-        self.peers().iter().map(|(id, (peer, _))| (*id, peer.channel.clone())).collect()
+    /// The ids of the other hosts.
+    pub fn peer_ids(&self) -> Vec<NodeId> {
+        self.peers.read().keys().copied().collect()
     }
 
     /// The client address of a host. Empty if the host is unknown.

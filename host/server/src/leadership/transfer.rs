@@ -9,11 +9,8 @@ use std::{
 };
 
 use telegraft_ports::WaitsFor;
-use telegraft_proto::internal::{
-    ConditionReply, ConditionRequest, TransferReply, TransferRequest, peer_client::PeerClient,
-};
+use telegraft_proto::internal::{ConditionReply, ConditionRequest, TransferReply, TransferRequest};
 use telegraft_raft::{NodeId, Role, Term};
-use tonic::{Request, transport::Channel};
 
 use super::successor::Unfit;
 use crate::{
@@ -23,7 +20,10 @@ use crate::{
         inbox::NodeHandle,
         state::{GroupState, Leadership},
     },
-    transport::peers::{identity::introduce, refusals},
+    transport::peers::{
+        client::{AT_ONCE, Call, Failure},
+        refusals,
+    },
 };
 
 /// Pause before the request is forwarded to a leader again.
@@ -31,8 +31,6 @@ const PAUSE: Duration = Duration::from_millis(20);
 
 /// Pause before a leader that should not lead looks again for another host.
 const UNFIT_PAUSE: Duration = Duration::from_millis(500);
-/// Time limit for another host's report of its machine's condition.
-const CONDITION_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often the others are asked before a command is refused because none has answered.
 const CONDITION_ATTEMPTS: u32 = 4;
 /// Number of entries by which another host's machine may be behind to get leadership that this host need not give up.
@@ -131,27 +129,22 @@ impl Transfers {
         to: Option<NodeId>,
         deadline: Instant,
     ) -> Option<Result<Transferred, Refusal>> {
-        let leader = self.host.peer(asked.leader)?;
         let timeout = deadline.saturating_duration_since(Instant::now());
-        let mut request = Request::new(TransferRequest {
-            group: self.group.id,
-            to: to.unwrap_or(0),
-            timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
-        });
-        introduce(&mut request, &self.host);
-        let mut leader = PeerClient::new(leader.channel.clone());
-        match tokio::time::timeout_at(deadline.into(), leader.transfer(request)).await {
-            Ok(Ok(reply)) => {
-                let TransferReply { not_leader, leader_id, term, previous_leader_id } = reply.into_inner();
+        let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        let request = TransferRequest { group: self.group.id, to: to.unwrap_or(0), timeout_ms };
+        match Call::to(&self.host, asked.leader).within(timeout).transfer(request).await {
+            Ok(TransferReply { not_leader, leader_id, term, previous_leader_id }) => {
                 let done = Transferred { leader: leader_id, term, previous: previous_leader_id };
                 (!not_leader).then_some(Ok(done))
             }
             // The leader's refusal of the transfer is passed to the client unchanged.
-            Ok(Err(status)) => match refusals::of_this_host(&status).or_else(|| refusals::said_by_host(&status)) {
-                Some(refusal) => Some(Err(refusal)),
-                None => self.seen(asked, to).map(Ok),
-            },
-            Err(_) => self.seen(asked, to).map(Ok),
+            Err(Failure::Status(status)) => {
+                match refusals::of_this_host(&status).or_else(|| refusals::said_by_host(&status)) {
+                    Some(refusal) => Some(Err(refusal)),
+                    None => self.seen(asked, to).map(Ok),
+                }
+            }
+            Err(Failure::Unknown | Failure::TimedOut) => self.seen(asked, to).map(Ok),
         }
     }
 
@@ -228,8 +221,7 @@ impl Transfers {
         let may_set_engine = self.group.status.waits_for() == Some(WaitsFor::Entry);
         let peers = self.host.peers();
         let is_fit = |id: &NodeId| peers.get(id).is_some_and(|(peer, _)| condition::is_fit(&self.host, peer));
-        let others = peers.iter().filter(|(id, _)| is_halted || is_fit(id));
-        let asked = others.map(|(id, (peer, _))| self.condition(*id, peer.channel.clone()));
+        let asked = peers.keys().filter(|id| is_halted || is_fit(id)).map(|id| self.condition(*id));
         let mut others: Vec<(NodeId, ConditionReply)> =
             futures::future::join_all(asked).await.into_iter().flatten().collect();
         others.retain(|(_, other)| !other.halted || (is_halted && other.awaits_engine && !may_set_engine));
@@ -263,9 +255,8 @@ impl Transfers {
     /// Transfers leadership to a voter, if its machine runs and has kept up. Does not wait for the result.
     pub async fn offer_to(&self, id: NodeId) {
         let needed = self.group.applied_ahead().saturating_sub(OFFER_LAG_MAX).max(1);
-        let Some(peer) = self.host.peer(id).filter(|_| self.group.match_index(id) >= needed) else { return };
-        let condition = self.condition(id, peer.channel.clone()).await;
-        if condition.is_some_and(|(_, other)| !other.halted && other.applied_index >= needed) {
+        let has_kept_up = |(_, other): (NodeId, ConditionReply)| !other.halted && other.applied_index >= needed;
+        if self.group.match_index(id) >= needed && self.condition(id).await.is_some_and(has_kept_up) {
             let _ = self.node.hand_over(Some(id)).await;
         }
     }
@@ -274,8 +265,8 @@ impl Transfers {
     pub async fn runs_elsewhere(&self) -> bool {
         let voters = self.group.members().voters;
         for _ in 0..CONDITION_ATTEMPTS {
-            let channels = self.host.channels().into_iter().filter(|(id, _)| voters.contains(id));
-            let conditions = futures::future::join_all(channels.map(|(id, channel)| self.condition(id, channel))).await;
+            let others = self.host.peer_ids().into_iter().filter(|id| voters.contains(id));
+            let conditions = futures::future::join_all(others.map(|id| self.condition(id))).await;
             if conditions.into_iter().flatten().any(|(_, condition)| !condition.halted) {
                 return true;
             }
@@ -284,12 +275,9 @@ impl Transfers {
     }
 
     /// The condition of another host's machine. `None` if the host does not answer.
-    async fn condition(&self, id: NodeId, channel: Channel) -> Option<(NodeId, ConditionReply)> {
-        let mut request = Request::new(ConditionRequest { group: self.group.id, ..ConditionRequest::default() });
-        introduce(&mut request, &self.host);
-        let mut peer = PeerClient::new(channel);
-        let reply = tokio::time::timeout(CONDITION_TIMEOUT, peer.condition(request)).await.ok()?.ok()?;
-        Some((id, reply.into_inner()))
+    async fn condition(&self, id: NodeId) -> Option<(NodeId, ConditionReply)> {
+        let request = ConditionRequest { group: self.group.id, ..ConditionRequest::default() };
+        Some((id, Call::to(&self.host, id).within(AT_ONCE).condition(request).await.ok()?))
     }
 
     fn unfit(&self, unfit: Unfit) -> Refusal {

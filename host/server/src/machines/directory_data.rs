@@ -15,16 +15,15 @@ use anyhow::{Context as _, bail, ensure};
 use prost::Message as _;
 use telegraft_directory::{DIRECTORY_GROUP, Directory};
 use telegraft_ports::{FaultKind, Machine as _, WaitsFor, chain, conf_state};
-use telegraft_proto::internal::{DirectoryState, RaftSnapshot, SnapshotRequest, peer_client::PeerClient};
-use telegraft_raft::{Index, Snapshot, SnapshotMeta, Storage};
+use telegraft_proto::internal::{DirectoryState, RaftSnapshot, SnapshotRequest};
+use telegraft_raft::{Index, NodeId, Snapshot, SnapshotMeta, Storage};
 use tokio::{task::spawn_blocking, time::timeout};
-use tonic::{Request, transport::Channel};
 
 use super::{Machines, withheld::Until};
 use crate::{
     host::state::HostState,
     replica::{Replica, start::DIRECTORY_FOLDER, state::GroupState},
-    transport::peers::identity::introduce,
+    transport::peers::client::Call,
 };
 
 /// The name under which other hosts send the directory's state, like a file of a snapshot.
@@ -172,10 +171,10 @@ pub async fn catch_up(machines: Arc<Machines>, directory: Arc<Replica>) {
 /// Asks the other hosts for a state that this host's log can follow, and continues from the first one.
 async fn seek_state(host: &HostState, group: &GroupState) {
     let positions = &group.positions;
-    for (id, channel) in host.channels() {
+    for id in host.peer_ids() {
         let first = positions.first.load(Relaxed);
         // A host that has no such state prepares one when it is asked.
-        let Ok(state) = fetch_state(host, channel, first).await else { continue };
+        let Ok(state) = fetch_state(host, id, first).await else { continue };
         let index = state.meta.index;
         if (first.saturating_sub(1)..=positions.commit.load(Relaxed)).contains(&index) {
             tracing::info!(index, from = id, "a state of the directory has arrived");
@@ -188,11 +187,10 @@ async fn seek_state(host: &HostState, group: &GroupState) {
     tokio::time::sleep(INTERVAL * 5).await;
 }
 
-async fn fetch_state(host: &HostState, channel: Channel, first: Index) -> anyhow::Result<Snapshot> {
+async fn fetch_state(host: &HostState, id: NodeId, first: Index) -> anyhow::Result<Snapshot> {
     let name = STATE_NAME.to_owned();
-    let mut request = Request::new(SnapshotRequest { group: DIRECTORY_GROUP, index: first, name, offset: 0 });
-    introduce(&mut request, host);
-    let mut parts = timeout(PATIENCE, PeerClient::new(channel).snapshot(request)).await??.into_inner();
+    let request = SnapshotRequest { group: DIRECTORY_GROUP, index: first, name, offset: 0 };
+    let mut parts = Call::to(host, id).snapshot(request).await?;
     let mut bytes = Vec::new();
     while let Some(part) = timeout(PATIENCE, parts.message()).await?? {
         ensure!(bytes.len() + part.data.len() <= STATE_BYTES_MAX, "the state is too large");

@@ -19,9 +19,8 @@ use futures::StreamExt as _;
 use telegraft_machine::{engine_name, files_of, is_first_engine};
 use telegraft_node::engines::Standing;
 use telegraft_ports::{WaitsFor, chain};
-use telegraft_proto::internal::{SnapshotInfo, StateForRequest, peer_client::PeerClient};
+use telegraft_proto::internal::{SnapshotInfo, StateForRequest};
 use telegraft_raft::Index;
-use tonic::{Request, transport::Channel};
 
 use super::{
     Machine, Machines,
@@ -29,15 +28,13 @@ use super::{
 };
 use crate::{
     host::state::PeerState, process::beat, replica::engines::engine_of_most, snapshots::fetch::Fetches,
-    transport::peers::identity::introduce,
+    transport::peers::client::Call,
 };
 
 /// Interval at which the machines are checked.
 const INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of machines that are moved at once.
 const JOBS_MAX: usize = 16;
-/// Time limit for another host's answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Moves the machines of this host, as long as the host runs.
 pub async fn follow_versions(machines: Arc<Machines>, fetches: Fetches) {
@@ -121,8 +118,10 @@ async fn leave_first_engine(machines: &Arc<Machines>, Machine { host, group, rea
 /// Asks the other hosts for a state with which this host's machine can continue, and continues from the first one.
 async fn seek_state(machine: &Machine, fetches: &Fetches) {
     let group = &machine.group;
-    for (id, channel) in machine.host.channels() {
-        let Some(info) = ask(machine, channel).await else { continue };
+    for id in machine.host.peer_ids() {
+        let (engine, first_index) = (engine_name().to_owned(), group.positions.first.load(Relaxed));
+        let request = StateForRequest { group: group.id, engine, first_index };
+        let Ok(info) = Call::to(&machine.host, id).state_for(request).await else { continue };
         if !decide(machine, |replica| replica.can_use(info.index)) {
             continue;
         }
@@ -133,15 +132,6 @@ async fn seek_state(machine: &Machine, fetches: &Fetches) {
             }
         }
     }
-}
-
-async fn ask(machine: &Machine, channel: Channel) -> Option<SnapshotInfo> {
-    let first_index = machine.group.positions.first.load(Relaxed);
-    let engine = engine_name().to_owned();
-    let mut request = Request::new(StateForRequest { group: machine.group.id, engine, first_index });
-    introduce(&mut request, &machine.host);
-    let answer = tokio::time::timeout(ANSWER_TIMEOUT, PeerClient::new(channel).state_for(request)).await;
-    answer.ok()?.ok().map(|info| info.into_inner())
 }
 
 /// A snapshot with which a host of this engine can continue, whose log begins at `first_index`. If there is none, one is taken

@@ -17,21 +17,18 @@ use telegraft_machine::engine_name;
 use telegraft_ports::WaitsFor;
 use telegraft_proto::internal::{
     Actor, ConditionRequest, MachineRecord, ReplicaStanding, ResumeMachine, StandIn, directory_command::Body,
-    peer_client::PeerClient, replica_standing::Halt,
+    replica_standing::Halt,
 };
 use telegraft_raft::{Index, NodeId};
-use tonic::Request;
 
 use super::Machines;
 use crate::{
     process::crashes::Work,
     refusal::{Cause, Refusal},
     replica::{Shared, status::ReplicaStatus},
-    transport::peers::identity::introduce,
+    transport::peers::client::{Call, SOON},
 };
 
-/// Time limit for another host's answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which to look whether the replicas follow an order.
 const INTERVAL: Duration = Duration::from_millis(50);
 
@@ -94,10 +91,8 @@ impl Machines {
             if id == host.id() {
                 return self.standing(group);
             }
-            let mut request = Request::new(ConditionRequest { group, ..ConditionRequest::default() });
-            introduce(&mut request, host);
-            let mut peer = PeerClient::new(host.peer(id)?.channel.clone());
-            tokio::time::timeout(ANSWER_TIMEOUT, peer.condition(request)).await.ok()?.ok()?.into_inner().standing
+            let request = ConditionRequest { group, ..ConditionRequest::default() };
+            Call::to(host, id).condition(request).await.ok()?.standing
         };
         let mut asked = Vec::new();
         for id in &ids {
@@ -133,7 +128,7 @@ pub async fn resume(
     directory.writes.submit(command_by(actor, Body::ResumeMachine(order.clone())), deadline).await?;
     let has_followed =
         |it: &ReplicaStanding| it.resumed > order.count || (way == Way::Again && it.halt() == Halt::None);
-    while Instant::now() + ANSWER_TIMEOUT < deadline {
+    while Instant::now() + SOON < deadline {
         tokio::time::sleep(INTERVAL).await;
         if machines.standings(record).await.values().flatten().all(has_followed) {
             break;

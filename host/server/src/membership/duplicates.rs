@@ -8,7 +8,7 @@ use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use telegraft_ports::chain;
-use telegraft_proto::internal::{MembersRequest, peer_client::PeerClient};
+use telegraft_proto::internal::MembersRequest;
 use tokio::{sync::watch, task::spawn_blocking};
 
 use super::joining::keep;
@@ -23,8 +23,9 @@ use crate::{
     },
     refusal::ORIGINAL_KEY,
     transport::peers::{
+        client::{Call, Failure},
         dial::Callee,
-        identity::{STARTING_KEY, channel, introduced},
+        identity::channel,
         refusals,
     },
 };
@@ -32,8 +33,6 @@ use crate::{
 /// The file's name in the data folder. It has the original's peer address, as a string in JSON.
 pub const FILE: &str = "duplicate";
 
-/// Time limit for the original's answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which a duplicate calls its original, which reports it to operators.
 const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -71,10 +70,8 @@ pub async fn find_original(host: &HostState, identity: &Identity) -> anyhow::Res
 async fn runs_at(host: &HostState, address: &str) -> bool {
     let Ok(channel) = channel(address, Callee::any_host(&host.ports.peer)) else { return false };
     // This call has no effect on a host that does not know the metadata.
-    let mut request = introduced(host, MembersRequest::default(), None);
-    request.metadata_mut().insert(STARTING_KEY, 1.into());
-    let answer = tokio::time::timeout(ANSWER_TIMEOUT, PeerClient::new(channel).members(request)).await;
-    matches!(answer, Ok(Err(status)) if refusals::of_status(&status).metadata.contains_key(ORIGINAL_KEY))
+    let answer = Call::over(host, channel).before_start().members(MembersRequest::default()).await;
+    matches!(answer, Err(Failure::Status(status)) if refusals::of_status(&status).metadata.contains_key(ORIGINAL_KEY))
 }
 
 /// Says `why` this duplicate does not serve, and lets the original know, again and again, that it still runs.

@@ -1,46 +1,37 @@
 //! The members of groups, including those that have no replica on this host. Other hosts are asked about these.
 
-use std::{
-    collections::BTreeMap,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, time::Instant};
 
 use telegraft_directory::GroupMembers;
 use telegraft_ports::conf_state;
-use telegraft_proto::internal::{MembersRequest, peer_client::PeerClient};
-use tonic::Request;
+use telegraft_proto::internal::MembersRequest;
 
-use crate::{host::state::HostState, transport::peers::identity::introduce};
-
-/// Time limit for one host's answer, so that there is time left to ask another one.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+use crate::{
+    host::state::HostState,
+    transport::peers::client::{Call, SOON},
+};
 
 /// Asks the other hosts for the current members of `groups`. The result is sorted by group, and lacks those of which no
 /// host knows them for certain.
 pub async fn members_elsewhere(host: &HostState, groups: &[u64], deadline: Instant) -> Vec<GroupMembers> {
     let directory = host.directory.current();
     let mut found = BTreeMap::new();
-    let connected: Vec<_> =
-        host.peers().values().map(|(peer, _)| peer.clone()).filter(|peer| peer.connected()).collect();
+    let connected: Vec<_> = host.peer_ids().into_iter().filter(|id| !host.is_down(*id)).collect();
     // First the hosts that should vote, and then the others: a machine may still be on those.
-    let turns: Vec<_> =
-        [true, false].iter().flat_map(|which| connected.iter().map(|peer| (*which, peer.clone()))).collect();
-    for (should_vote, peer) in turns {
-        let votes = |group: &u64| directory.machines.get(group).map(|record| record.voters.contains(&peer.address.id));
+    let turns: Vec<_> = [true, false].iter().flat_map(|which| connected.iter().map(|id| (*which, *id))).collect();
+    for (should_vote, id) in turns {
+        let votes = |group: &u64| directory.machines.get(group).map(|record| record.voters.contains(&id));
         let is_asked = |group: &u64| votes(group) == Some(should_vote);
         let groups: Vec<u64> = groups.iter().copied().filter(|one| !found.contains_key(one) && is_asked(one)).collect();
         if groups.is_empty() {
             continue;
         }
-        let timeout = deadline.saturating_duration_since(Instant::now()).min(ANSWER_TIMEOUT);
+        // There must be time left to ask another host.
+        let timeout = deadline.saturating_duration_since(Instant::now()).min(SOON);
         // The host answers before this one stops waiting, also if it does not learn the members of some groups.
         let timeout_ms = u64::try_from((timeout * 3 / 4).as_millis()).unwrap_or(u64::MAX);
-        let mut request = Request::new(MembersRequest { groups, timeout_ms });
-        introduce(&mut request, host);
-        if let Ok(Ok(reply)) =
-            tokio::time::timeout(timeout, PeerClient::new(peer.channel.clone()).members(request)).await
-        {
-            let members = reply.into_inner().groups.into_iter();
+        if let Ok(reply) = Call::to(host, id).within(timeout).members(MembersRequest { groups, timeout_ms }).await {
+            let members = reply.groups.into_iter();
             found.extend(members.map(|one| (one.group, conf_state::from_proto(one.members.unwrap_or_default()))));
         }
     }

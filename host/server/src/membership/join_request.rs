@@ -1,21 +1,23 @@
 //! Asks another host to admit this one to its cluster.
 
-use std::{error::Error as _, sync::Arc, time::Duration};
+use std::{error::Error as _, sync::Arc};
 
 use telegraft_config::tls::dial::HandshakeError;
-use telegraft_proto::internal::{JoinReply, JoinRequest, peer_client::PeerClient};
+use telegraft_proto::internal::{JoinReply, JoinRequest};
 use tonic::{Code, Status, transport::Channel};
 
 use crate::{
     refusal::Cause,
     transport::{
         connections::Port,
-        peers::{dial::Callee, identity::channel, refusals},
+        peers::{
+            client::{Call, Failure},
+            dial::Callee,
+            identity::channel,
+            refusals,
+        },
     },
 };
-
-/// Time limit for one host's answer to a request to join.
-const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a host did not admit this one.
 pub struct NotAdmitted {
@@ -30,7 +32,7 @@ pub struct NotAdmitted {
 pub struct Candidate {
     /// The host's peer address.
     pub address: String,
-    client: PeerClient<Channel>,
+    channel: Channel,
 }
 
 impl Candidate {
@@ -40,7 +42,7 @@ impl Candidate {
     ///
     /// Fails if the address is malformed.
     pub fn new(address: &str, port: &Arc<Port>) -> anyhow::Result<Self> {
-        Ok(Self { address: address.to_owned(), client: PeerClient::new(channel(address, Callee::any_host(port))?) })
+        Ok(Self { address: address.to_owned(), channel: channel(address, Callee::any_host(port))? })
     }
 
     /// Asks the host once to admit this one.
@@ -49,12 +51,12 @@ impl Candidate {
     ///
     /// Returns why the host did not.
     pub async fn ask(&self, request: &JoinRequest) -> Result<JoinReply, NotAdmitted> {
-        let asked = tokio::time::timeout(TIMEOUT, self.client.clone().join(request.clone())).await;
-        match asked {
-            Ok(Ok(reply)) => Ok(reply.into_inner()),
-            Ok(Err(status)) => Err(refused(&status)),
-            Err(_) => Err(NotAdmitted { why: "it does not answer".to_owned(), is_member: Some(true) }),
-        }
+        Call::anonymous(self.channel.clone()).join(request.clone()).await.map_err(|failure| match failure {
+            Failure::Status(status) => refused(&status),
+            Failure::Unknown | Failure::TimedOut => {
+                NotAdmitted { why: "it does not answer".to_owned(), is_member: Some(true) }
+            }
+        })
     }
 }
 

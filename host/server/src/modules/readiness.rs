@@ -9,15 +9,12 @@ use std::{
 
 use bytes::Bytes;
 use telegraft_ports::Digest;
-use telegraft_proto::internal::{ConditionRequest, peer_client::PeerClient};
-use telegraft_raft::Index;
+use telegraft_proto::internal::ConditionRequest;
+use telegraft_raft::{Index, NodeId};
 use telegraft_wasm::Compiler;
-use tonic::{Request, transport::Channel};
 
-use crate::{host::state::HostState, replica::state::GroupState, transport::peers::identity::introduce};
+use crate::{host::state::HostState, replica::state::GroupState, transport::peers::client::Call};
 
-/// Time limit for one host's answer. Hosts that do not answer are not waited for.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest interval at which the other hosts are asked. It is shorter at first: they often have the module already.
 const INTERVAL: Duration = Duration::from_millis(50);
 /// How long to wait for other hosts if the caller sets no timeout.
@@ -47,7 +44,7 @@ impl Readiness {
         let applied = self.group.applied_index();
         let mut pause = INTERVAL / 16;
         while Instant::now() < until {
-            let others = self.host.channels().into_iter().map(|(_, channel)| self.is_ready(channel, digest, applied));
+            let others = self.host.peer_ids().into_iter().map(|id| self.is_ready(id, digest, applied));
             let others = futures::future::join_all(others).await;
             if !self.compiler.is_compiling(&digest) && others.into_iter().all(|ready| ready) {
                 return;
@@ -60,21 +57,11 @@ impl Readiness {
 
     /// Whether a host has applied `applied` and is not compiling the module. Also true if the host does not answer or
     /// has halted, because then waiting is useless.
-    async fn is_ready(&self, channel: Channel, digest: Digest, applied: Index) -> bool {
-        let mut request = Request::new(ConditionRequest {
-            group: self.group.id,
-            module: Bytes::copy_from_slice(&digest.0),
-            ..ConditionRequest::default()
-        });
-        introduce(&mut request, &self.host);
-        let mut peer = PeerClient::new(channel);
-        match tokio::time::timeout(ANSWER_TIMEOUT, peer.condition(request)).await {
-            Ok(Ok(reply)) => {
-                let reply = reply.into_inner();
-                reply.halted || (reply.module_ready && reply.applied_index >= applied)
-            }
-            _ => true,
-        }
+    async fn is_ready(&self, id: NodeId, digest: Digest, applied: Index) -> bool {
+        let module = Bytes::copy_from_slice(&digest.0);
+        let request = ConditionRequest { group: self.group.id, module, ..ConditionRequest::default() };
+        let reply = Call::to(&self.host, id).condition(request).await.ok();
+        reply.is_none_or(|reply| reply.halted || (reply.module_ready && reply.applied_index >= applied))
     }
 }
 
@@ -94,7 +81,7 @@ mod tests {
     use tempfile::TempDir;
     use tokio::{net::TcpListener, sync::watch};
     use tonic::{
-        Response, Status, Streaming,
+        Request, Response, Status, Streaming,
         transport::{Server, server::TcpIncoming},
     };
 

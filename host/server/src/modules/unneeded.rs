@@ -15,24 +15,19 @@ use std::{
 use anyhow::Context as _;
 use telegraft_directory::{DIRECTORY_GROUP, Stored, command, has_replica};
 use telegraft_ports::{Digest, chain};
-use telegraft_proto::internal::{
-    HostState as Standing, NeededModulesRequest, RemoveModule, directory_command::Body, peer_client::PeerClient,
-};
+use telegraft_proto::internal::{HostState as Standing, NeededModulesRequest, RemoveModule, directory_command::Body};
 use telegraft_raft::{Index, NodeId};
-use tonic::Request;
 
 use crate::{
     backup::restores::RESTORES_FOLDER,
     machines::{Machine, Machines},
     refusal::Refusal,
     routing::writes::Writes,
-    transport::peers::identity::introduce,
+    transport::peers::client::Call,
 };
 
 /// How long to wait until a machine has applied the entries of its log.
 const APPLY_PATIENCE: Duration = Duration::from_secs(5);
-/// Time limit for another host's answer. It may have thousands of machines.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Since when all hosts have known that a module was retired by an entry.
 type Known = BTreeMap<(Digest, Index), Instant>;
@@ -106,13 +101,9 @@ async fn needed_on(machines: &Arc<Machines>, id: NodeId, asked: &BTreeSet<Digest
     if id == host.id() {
         return Ok(needed_here(machines, asked).await);
     }
-    let peer = host.peer(id).with_context(|| format!("host {id} is not known yet"))?;
     let digests = asked.iter().map(|digest| digest.0.to_vec().into()).collect();
-    let mut request = Request::new(NeededModulesRequest { digests });
-    introduce(&mut request, host);
-    let mut client = PeerClient::new(peer.channel.clone());
-    let reply = tokio::time::timeout(ANSWER_TIMEOUT, client.needed_modules(request)).await;
-    let reply = reply.with_context(|| format!("host {id} does not answer"))??.into_inner();
+    let reply = Call::to(host, id).needed_modules(NeededModulesRequest { digests }).await;
+    let reply = reply.with_context(|| format!("host {id} does not tell which modules it needs"))?;
     let digests = reply.digests.iter().map(|digest| Ok(Digest::try_from(&**digest)?)).collect::<anyhow::Result<_>>()?;
     Ok(Needed { directory_index: reply.directory_index, digests })
 }

@@ -1,29 +1,23 @@
 //! Forwards writes from a follower to the leader, over one long-lived stream to each peer. Many writes share a stream,
 //! and replies are matched by id. Owns the follower's end; the leader's end is in `api::peer::forwarded_writes`.
 
-use std::{
-    collections::BTreeMap,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message as _;
-use telegraft_proto::internal::{
-    Command, ForwardReply, ForwardRequest, forward_reply::Outcome, peer_client::PeerClient,
-};
+use telegraft_proto::internal::{Command, ForwardReply, ForwardRequest, forward_reply::Outcome};
 use telegraft_raft::{Index, NodeId};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Streaming};
+use tonic::Streaming;
 
 use crate::{
     host::state::{HostState, PeerState},
     process::faults::{Faults, spawn_task},
     refusal::Refusal,
     telemetry::{context::Parent, traces::Span},
-    transport::peers::{identity::introduce, refusals},
+    transport::peers::{client::Call, refusals},
 };
 
 /// Maximum number of writes that wait to be forwarded to one peer.
@@ -32,8 +26,6 @@ const QUEUE_MAX: usize = 4_096;
 const REQUESTS_UNDER_WAY_MAX: usize = 64;
 /// Number of waiting callers of one peer above which callers that are gone are removed.
 const CALLERS_MAX: usize = 16_384;
-/// How long the leader may take to accept a stream. Then the write is returned to its caller for another attempt.
-const OPEN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The result of forwarding a write.
 pub enum Forwarded {
@@ -137,14 +129,11 @@ impl Line {
         }
     }
 
+    /// Opens a stream. If the leader does not accept it at once, the write returns to its caller for another attempt.
     async fn open(&self) -> Option<(mpsc::Sender<ForwardRequest>, Streaming<ForwardReply>)> {
         let (requests, stream) = mpsc::channel(REQUESTS_UNDER_WAY_MAX);
-        let mut request = Request::new(ReceiverStream::new(stream));
-        introduce(&mut request, &self.host);
-        // No limit here: the machine limits its replies.
-        let mut client = PeerClient::new(self.peer.channel.clone()).max_decoding_message_size(usize::MAX);
-        let replies = tokio::time::timeout(OPEN_TIMEOUT, client.forward(request)).await.ok()?.ok()?;
-        Some((requests, replies.into_inner()))
+        let replies = Call::over(&self.host, self.peer.channel.clone()).forward(ReceiverStream::new(stream)).await;
+        Some((requests, replies.ok()?))
     }
 }
 

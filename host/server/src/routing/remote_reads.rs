@@ -4,15 +4,18 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use telegraft_proto::internal::{ReadReply, ReadRequest, peer_client::PeerClient};
-use telegraft_raft::Index;
-use tonic::{Code, Request, transport::Channel};
+use telegraft_proto::internal::{ReadReply, ReadRequest};
+use telegraft_raft::{Index, NodeId};
+use tonic::Code;
 
 use crate::{
     host::state::HostState,
     refusal::{Cause, Refusal},
     replica::state::GroupState,
-    transport::peers::{identity::introduce, refusals},
+    transport::peers::{
+        client::{Call, Failure},
+        refusals,
+    },
 };
 
 /// Pause before the other hosts are asked again while none of them serves the machine.
@@ -30,10 +33,10 @@ pub async fn read(
     deadline: Instant,
 ) -> Result<(Index, Bytes), Refusal> {
     loop {
-        let mut others = host.channels();
-        others.sort_by_key(|(id, _)| *id != group.leader());
-        for (_, channel) in others {
-            if let Some(answer) = ask(host, channel, asked.clone(), deadline).await {
+        let mut others = host.peer_ids();
+        others.sort_by_key(|id| *id != group.leader());
+        for id in others {
+            if let Some(answer) = ask(host, id, asked.clone(), deadline).await {
                 return answer;
             }
         }
@@ -49,21 +52,16 @@ pub async fn read(
 /// Asks one host. Returns `None` if it does not serve the machine, or does not answer.
 async fn ask(
     host: &HostState,
-    channel: Channel,
+    id: NodeId,
     mut asked: ReadRequest,
     deadline: Instant,
 ) -> Option<Result<(Index, Bytes), Refusal>> {
     let left = deadline.saturating_duration_since(Instant::now());
     asked.timeout_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
-    let mut request = Request::new(asked);
-    introduce(&mut request, host);
-    let mut peer = PeerClient::new(channel).max_decoding_message_size(usize::MAX);
-    match tokio::time::timeout_at(deadline.into(), peer.read(request)).await.ok()? {
-        Ok(reply) => {
-            let ReadReply { index, payload } = reply.into_inner();
-            Some(Ok((index, payload)))
-        }
-        Err(status) => {
+    match Call::to(host, id).within(left).read(asked).await {
+        Ok(ReadReply { index, payload }) => Some(Ok((index, payload))),
+        Err(Failure::Unknown | Failure::TimedOut) => None,
+        Err(Failure::Status(status)) => {
             let refusal = refusals::of_this_host(&status).or_else(|| refusals::said_by_host(&status))?;
             let may_pass = refusal.cause == Cause::Halted || refusal.cause.code() == Code::Unavailable;
             (!may_pass).then_some(Err(refusal))

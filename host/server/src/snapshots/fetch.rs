@@ -19,15 +19,14 @@ use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_machine::{SnapshotFolder, file_digest, files_of, in_files};
 use telegraft_node::Input;
 use telegraft_ports::{MachineFault, chain, conf_state};
-use telegraft_proto::internal::{SnapshotFile, SnapshotInfo, SnapshotRequest, peer_client::PeerClient};
+use telegraft_proto::internal::{SnapshotFile, SnapshotInfo, SnapshotRequest};
 use telegraft_raft::{Message, NodeId, Snapshot, SnapshotMeta};
 use tokio::{fs, io::AsyncWriteExt as _, task::spawn_blocking};
-use tonic::Request;
 
 use crate::{
     host::{space::Space, state::HostState},
     replica::{groups::Groups, inbox::NodeHandle, start::MACHINES_FOLDER},
-    transport::peers::identity::introduce,
+    transport::peers::client::Call,
 };
 
 /// Maximum number of snapshots that are fetched at once for new replicas, which may get them slowly, and for the others. The
@@ -237,11 +236,7 @@ impl Fetches {
             if offset > 0 {
                 tracing::info!(group = request.group, file = request.name, offset, "a transfer is resumed");
             }
-            let peer = self.host.peer(from).context("the sender has left the cluster")?;
-            let mut request = Request::new(SnapshotRequest { offset, ..request });
-            introduce(&mut request, &self.host);
-            let mut client = PeerClient::new(peer.channel.clone()).max_decoding_message_size(usize::MAX);
-            let mut parts = client.snapshot(request).await?.into_inner();
+            let mut parts = Call::to(&self.host, from).snapshot(SnapshotRequest { offset, ..request }).await?;
             while offset < bytes
                 && let Some(part) = tokio::time::timeout(PART_TIMEOUT, parts.message()).await??
             {

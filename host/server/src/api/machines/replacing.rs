@@ -1,20 +1,15 @@
 //! Whether a machine can take the place of another one: a majority of its voters must have its data, because the other
 //! machine's data is removed.
 
-use std::time::Duration;
-
-use telegraft_proto::internal::{ConditionRequest, MachineRecord, peer_client::PeerClient};
+use telegraft_proto::internal::{ConditionRequest, MachineRecord};
 use telegraft_raft::{Index, NodeId};
-use tonic::Request;
 
 use crate::{
     machines::Machines,
     refusal::{Cause, Refusal},
-    transport::peers::identity::introduce,
+    transport::peers::client::Call,
 };
 
-/// Time limit for another host's answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of entries that a voter may still have to apply: its log has them.
 const LAG_MAX: u64 = 10_000;
 
@@ -53,9 +48,7 @@ async fn applied_on(machines: &Machines, record: &MachineRecord, id: NodeId) -> 
         let group = &machines.of_group(record.group)?.group;
         return group.status.halted().is_none().then(|| group.applied_ahead());
     }
-    let mut request = Request::new(ConditionRequest { group: record.group, ..ConditionRequest::default() });
-    introduce(&mut request, host);
-    let channel = host.peer(id)?.channel.clone();
-    let reply = tokio::time::timeout(ANSWER_TIMEOUT, PeerClient::new(channel).condition(request)).await;
-    reply.ok()?.ok().map(tonic::Response::into_inner).filter(|reply| !reply.halted).map(|reply| reply.applied_index)
+    let request = ConditionRequest { group: record.group, ..ConditionRequest::default() };
+    let reply = Call::to(host, id).condition(request).await.ok()?;
+    (!reply.halted).then_some(reply.applied_index)
 }

@@ -20,17 +20,18 @@ use std::{
 };
 
 use anyhow::Context as _;
-use telegraft_proto::internal::{ConditionRequest, peer_client::PeerClient};
-use telegraft_raft::{Index, Storage, Term};
+use telegraft_proto::internal::ConditionRequest;
+use telegraft_raft::{Index, NodeId, Storage, Term};
 use tokio::task::spawn_blocking;
-use tonic::{Request, transport::Channel};
 
-use crate::{host::state::HostState, replica::state::GroupState, transport::peers::identity::introduce};
+use crate::{
+    host::state::HostState,
+    replica::state::GroupState,
+    transport::peers::client::{AT_ONCE, Call},
+};
 
 /// Minimum time between two examinations.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Time limit for another host's answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The name of the file that records a fork, before the group's number.
 pub const RECORD: &str = "forked-";
@@ -132,8 +133,8 @@ impl Forks {
     async fn has_forked_at(&self, index: Index) -> bool {
         let Some(term) = self.committed_term(index).await else { return false };
         let voters = self.group.members().voters;
-        let channels = self.host.channels().into_iter().filter(|(id, _)| voters.contains(id));
-        let asked = channels.map(|(_, channel)| self.is_contradicted_by(channel, index, term));
+        let asked = self.host.peer_ids().into_iter().filter(|id| voters.contains(id));
+        let asked = asked.map(|id| self.is_contradicted_by(id, index, term));
         let others = futures::future::join_all(asked).await.into_iter().filter(|differs| *differs).count();
         let voters = voters.len();
         if others <= voters / 2 {
@@ -159,17 +160,13 @@ impl Forks {
     }
 
     /// Whether another host answers that it has committed another entry at `index`.
-    async fn is_contradicted_by(&self, channel: Channel, index: Index, term: Term) -> bool {
+    async fn is_contradicted_by(&self, id: NodeId, index: Index, term: Term) -> bool {
         let question = ConditionRequest {
             group: self.group.id,
             entry_index: index,
             entry_term: term,
             ..ConditionRequest::default()
         };
-        let mut request = Request::new(question);
-        introduce(&mut request, &self.host);
-        let mut peer = PeerClient::new(channel);
-        let answer = tokio::time::timeout(ANSWER_TIMEOUT, peer.condition(request)).await;
-        matches!(answer, Ok(Ok(reply)) if reply.get_ref().has_other_entry)
+        Call::to(&self.host, id).within(AT_ONCE).condition(question).await.is_ok_and(|reply| reply.has_other_entry)
     }
 }

@@ -123,15 +123,10 @@ pub fn timing(settings: &Settings) -> String {
     }
 }
 
-/// Adds this host's identity to a call or a stream.
-pub fn introduce<T>(request: &mut Request<T>, host: &HostState) {
-    add_identity(request.metadata_mut(), host);
-}
-
-/// A request to another host, with this host's identity.
+/// A request to another host's services for clients, with this host's identity.
 pub fn introduced<T>(host: &HostState, message: T, timeout: Option<Duration>) -> Request<T> {
     let mut request = Request::new(message);
-    introduce(&mut request, host);
+    add_identity(request.metadata_mut(), host);
     if let Some(timeout) = timeout {
         request.set_timeout(timeout);
     }
@@ -275,8 +270,7 @@ mod tests {
     #[tokio::test]
     async fn a_host_is_known_by_its_cluster_and_its_folder() {
         let host = HostState::alone(Settings::default());
-        let mut request = Request::new(());
-        introduce(&mut request, &host);
+        let mut request = introduced(&host, (), None);
         let own = identify(request.metadata(), &host).unwrap_err();
         assert_eq!(own.cause, Cause::WrongCluster, "it has called itself");
         request.metadata_mut().insert(FROM_KEY, 2.into());

@@ -1,7 +1,8 @@
-//! The other hosts. Owns the connections to them, who they are, the streams of Raft messages, and whether they are
+//! The other hosts. Owns the connections and calls to them, who they are, the streams of Raft messages, and whether they are
 //! up (`liveness`). Decodes the refusals that they send.
 
 pub mod certificate_names;
+pub mod client;
 pub mod dial;
 mod frame;
 mod heartbeats;

@@ -9,13 +9,13 @@ use std::{
 use telegraft_config::settings::HostAddress;
 use telegraft_directory::{DIRECTORY_GROUP, State};
 use telegraft_ports::chain;
-use telegraft_proto::internal::{ConditionRequest, HostState as Standing, peer_client::PeerClient};
+use telegraft_proto::internal::{ConditionRequest, HostState as Standing};
 use telegraft_raft::{Index, NodeId};
-use tonic::Request;
 
 use super::{
+    client::Call,
     dial::Callee,
-    identity::{Caller, channel, introduce},
+    identity::{Caller, channel},
     outboxes::Outboxes,
     silence,
     streams::Sender,
@@ -116,11 +116,9 @@ impl Roster {
             }
             for address in &addresses {
                 let Ok(channel) = channel(address, Callee::any_host(&self.host.ports.peer)) else { continue };
-                let mut request =
-                    Request::new(ConditionRequest { group: DIRECTORY_GROUP, ..ConditionRequest::default() });
-                introduce(&mut request, &self.host);
+                let request = ConditionRequest { group: DIRECTORY_GROUP, ..ConditionRequest::default() };
                 // If that host belongs to the cluster, it opens a stream to this one.
-                let _ = tokio::time::timeout(SEEK_INTERVAL, PeerClient::new(channel).condition(request)).await;
+                let _ = Call::over(&self.host, channel).within(SEEK_INTERVAL).condition(request).await;
             }
         }
     }

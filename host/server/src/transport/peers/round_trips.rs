@@ -7,15 +7,11 @@ use std::{
 
 use futures::future::join_all;
 use telegraft_directory::DIRECTORY_GROUP;
-use telegraft_proto::internal::{ConditionRequest, peer_client::PeerClient};
-use tonic::Request;
+use telegraft_proto::internal::ConditionRequest;
+use telegraft_raft::NodeId;
 
-use super::identity::introduce;
-use crate::{
-    host::state::{HostState, PeerState},
-    process::beat,
-    telemetry::meters::METERS,
-};
+use super::client::{Call, Failure};
+use crate::{host::state::HostState, process::beat, telemetry::meters::METERS};
 
 /// Pause between two measurements.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -28,15 +24,14 @@ pub async fn measure(host: Arc<HostState>) {
         beat::wait(INTERVAL).await;
         let peers = host.peers();
         METERS.round_trips().retain(|id, _| peers.contains_key(id));
-        join_all(peers.values().filter(|(peer, _)| peer.connected()).map(|(peer, _)| measure_one(&host, peer))).await;
+        join_all(peers.keys().filter(|id| !host.is_down(**id)).map(|id| measure_one(&host, *id))).await;
     }
 }
 
-async fn measure_one(host: &HostState, peer: &PeerState) {
-    let mut request = Request::new(ConditionRequest { group: DIRECTORY_GROUP, ..ConditionRequest::default() });
-    introduce(&mut request, host);
-    let (mut client, begun) = (PeerClient::new(peer.channel.clone()), Instant::now());
-    if !matches!(tokio::time::timeout(TIMEOUT, client.condition(request)).await, Ok(Err(_))) {
-        METERS.round_trips().entry(peer.address.id).or_default().record(begun.elapsed());
+async fn measure_one(host: &HostState, id: NodeId) {
+    let request = ConditionRequest { group: DIRECTORY_GROUP, ..ConditionRequest::default() };
+    let (call, begun) = (Call::to(host, id).within(TIMEOUT), Instant::now());
+    if matches!(call.condition(request).await, Ok(_) | Err(Failure::TimedOut)) {
+        METERS.round_trips().entry(id).or_default().record(begun.elapsed());
     }
 }

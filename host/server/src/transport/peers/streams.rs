@@ -12,17 +12,18 @@ use std::{
 
 use telegraft_config::tls::dial::HandshakeError;
 use telegraft_node::Input;
-use telegraft_proto::internal::{HostState as Standing, RaftFrame, RaftFrames, peer_client::PeerClient};
+use telegraft_proto::internal::{HostState as Standing, RaftFrame, RaftFrames};
 use telegraft_raft::{MessageKind, NodeId};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Status, transport::Channel};
+use tonic::transport::Channel;
 
 use super::{
+    client::{Call, Failure},
     dial::Callee,
     frame,
     heartbeats::Heartbeats,
-    identity::{append_channel, introduce, removed},
+    identity::{append_channel, removed},
     outboxes::{Outgoing, Queued},
     plausible, refusals, silence, wire,
 };
@@ -100,13 +101,10 @@ impl Sender {
     /// Runs one stream until it ends. That of appends has `unsent`, which then lists the snapshots that could not be sent. The
     /// other one carries this host's heartbeats.
     async fn carry(&self, channel: Channel, outbox: &mut mpsc::Receiver<Outgoing>, mut unsent: Option<&mut Lost>) {
-        let mut client = PeerClient::new(channel).max_encoding_message_size(usize::MAX);
         let (frames, stream) = mpsc::channel(FRAMES_UNDER_WAY_MAX);
-        let mut request = Request::new(ReceiverStream::new(stream));
-        introduce(&mut request, &self.host);
         // Send an empty frame to open the stream, so that the peer learns that this host is up.
         let _ = frames.try_send(self.in_frames(std::iter::empty(), Duration::ZERO));
-        let mut call = std::pin::pin!(client.raft(request));
+        let mut call = Call::over(&self.host, channel).raft(ReceiverStream::new(stream));
         let (mut messages, mut carried) = (Vec::with_capacity(FRAME_MESSAGES_MAX), frame::Carried::default());
         let mut heartbeats = Heartbeats::new(self.host.settings.raft.host_heartbeat());
         loop {
@@ -153,8 +151,8 @@ impl Sender {
         RaftFrames { frames, condition: Some(condition::of(&self.host, pause)), traced: entries::to_tell(self.id()) }
     }
 
-    fn ended<T>(&self, end: Result<T, Status>) {
-        if let Err(status) = end {
+    fn ended<T>(&self, end: Result<T, Failure>) {
+        if let Err(Failure::Status(status)) = end {
             let refusal = refusals::said_by_host(&status);
             if let Some(refusal) =
                 refusal.filter(|refusal| matches!(refusal.cause, Cause::NoMember | Cause::WrongCluster))

@@ -1,0 +1,117 @@
+//! Calls of another host's service for peers. Owns what each call says of this host, how long its answer may take, and how large
+//! that may be.
+
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use telegraft_proto::internal::{self as wire, peer_client::PeerClient};
+use telegraft_raft::NodeId;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Extensions, Request, Status, Streaming, metadata::MetadataMap, transport::Channel};
+
+use super::identity::{STARTING_KEY, add_identity};
+use crate::host::state::HostState;
+
+/// Time limit for an answer that a leader or a write waits for, and that another host could give instead.
+pub const AT_ONCE: Duration = Duration::from_millis(500);
+/// Time limit for an answer from the other host's memory.
+pub const SOON: Duration = Duration::from_secs(2);
+
+/// Maximum size of an answer without a machine's data, in bytes.
+const SMALL: usize = 4 << 20;
+/// The size of other answers is limited by the machine, or by the host that sends them.
+const LARGE: usize = usize::MAX;
+
+/// Why a call has no answer.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    /// This host does not know the other one: it has just joined, or has left.
+    #[error("the other host is not known")]
+    Unknown,
+    /// The answer, or the head of a stream, did not come in time.
+    #[error("the other host does not answer")]
+    TimedOut,
+    /// The other host has refused the call, or the connection has failed.
+    #[error(transparent)]
+    Status(#[from] Status),
+}
+
+/// One call to another host.
+pub struct Call {
+    /// `None` if the host is not known.
+    channel: Option<Channel>,
+    metadata: MetadataMap,
+    /// Replaces the method's time limit.
+    timeout: Option<Duration>,
+}
+
+impl Call {
+    /// A call to a member of the cluster. It fails if that is not known.
+    pub fn to(host: &HostState, id: NodeId) -> Self {
+        Self::new(host, host.peer(id).map(|peer| peer.channel.clone()))
+    }
+
+    /// A call over a particular connection.
+    pub fn over(host: &HostState, channel: Channel) -> Self {
+        Self::new(host, Some(channel))
+    }
+
+    /// A call by a host that has no identity yet.
+    pub fn anonymous(channel: Channel) -> Self {
+        Self { channel: Some(channel), metadata: MetadataMap::new(), timeout: None }
+    }
+
+    fn new(host: &HostState, channel: Option<Channel>) -> Self {
+        let mut metadata = MetadataMap::new();
+        add_identity(&mut metadata, host);
+        Self { channel, metadata, timeout: None }
+    }
+
+    /// Sets another time limit than the method's.
+    pub fn within(self, timeout: Duration) -> Self {
+        Self { timeout: Some(timeout), ..self }
+    }
+
+    /// Says that this process does not serve yet, and only asks whether its host runs already.
+    pub fn before_start(mut self) -> Self {
+        self.metadata.insert(STARTING_KEY, 1.into());
+        self
+    }
+}
+
+/// Defines each method with its time limit and its largest answer. The futures are boxed, because the tasks of thousands of idle
+/// groups would each have room for one.
+macro_rules! methods {
+    ($($name:ident($request:ty) -> $reply:ty, $timeout:expr, $bytes_max:expr;)*) => {
+        impl Call {$(
+            /// Calls the method of this name.
+            pub fn $name(self, message: $request) -> BoxFuture<'static, Result<$reply, Failure>> {
+                Box::pin(async move {
+                    let channel = self.channel.ok_or(Failure::Unknown)?;
+                    let mut client = PeerClient::new(channel).max_decoding_message_size($bytes_max);
+                    let request = Request::from_parts(self.metadata, Extensions::default(), message);
+                    let answer = tokio::time::timeout(self.timeout.unwrap_or($timeout), client.$name(request)).await;
+                    Ok(answer.map_err(|_| Failure::TimedOut)??.into_inner())
+                })
+            }
+        )*}
+    };
+}
+
+methods! {
+    // Is answered when the stream ends.
+    raft(ReceiverStream<wire::RaftFrames>) -> wire::RaftEnd, Duration::MAX, SMALL;
+    forward(ReceiverStream<wire::ForwardRequest>) -> Streaming<wire::ForwardReply>, AT_ONCE, LARGE;
+    condition(wire::ConditionRequest) -> wire::ConditionReply, SOON, SMALL;
+    members(wire::MembersRequest) -> wire::MembersReply, SOON, SMALL;
+    // The callers of these two ask the hosts in turn, or leave out those that do not answer.
+    state_for(wire::StateForRequest) -> wire::SnapshotInfo, Duration::from_secs(1), SMALL;
+    services(wire::ServicesRequest) -> wire::ServicesReply, Duration::from_secs(1), LARGE;
+    join(wire::JoinRequest) -> wire::JoinReply, Duration::from_secs(5), SMALL;
+    snapshot(wire::SnapshotRequest) -> Streaming<wire::SnapshotChunk>, Duration::from_secs(10), LARGE;
+    // The host may have thousands of machines.
+    needed_modules(wire::NeededModulesRequest) -> wire::NeededModulesReply, Duration::from_secs(20), SMALL;
+    // The callers of these two set the time that their client has left.
+    transfer(wire::TransferRequest) -> wire::TransferReply, SOON, SMALL;
+    read(wire::ReadRequest) -> wire::ReadReply, SOON, LARGE;
+}
