@@ -134,6 +134,10 @@ fn open_here(
     let (index, alarms) = (core.committed().meta.applied, core.committed().live.alarms);
     core.tell(index, index, alarms);
     core.remove_old_states()?;
+    // The host may have been killed for an upgrade, and this engine cannot apply the log again.
+    if core.committed().engine().is_some_and(|engine| engine != core.options().engine) {
+        core.make_durable()?;
+    }
     if let Some(stop) = core.options().stop.clone().filter(|stop| stop.before.is_none()) {
         core.halt(stop.why.into());
     }

@@ -91,7 +91,7 @@ fn the_state_at_a_change_of_the_engine_survives_a_power_loss() {
     let mut rig = Rig::empty();
     rig.follow(&all[..3]);
     let mut rig = rig.reopen_with(new_engine());
-    assert!(rig.machine.durable_index() < 4);
+    assert_eq!(rig.machine.durable_index(), 3);
     rig.follow(&all);
     assert!(rig.machine.durable_index() >= 4, "no host of the new engine could apply the entries before it again");
 }
