@@ -86,6 +86,8 @@ pub struct Subscription<M> {
     /// The host that has the stream, or is asked next.
     host: usize,
     stream: Option<Streaming<Event>>,
+    /// The end of the pause after a stream. A step that is dropped does not begin it again.
+    resume_at: Instant,
 }
 
 /// What [`Subscription::step`] returns.
@@ -109,6 +111,7 @@ impl<M> Subscription<M> {
             decode,
             host: client.current().0,
             stream: None,
+            resume_at: Instant::now(),
         };
         subscription.open().await?;
         Ok(subscription)
@@ -147,7 +150,9 @@ impl<M> Subscription<M> {
     pub async fn step(&mut self) -> Result<Step<M>, Error> {
         loop {
             let Some(stream) = &mut self.stream else {
-                sleep(PAUSES.0.mul_f64(rand::random_range(0.5..1.0))).await;
+                if let Some(left) = self.resume_at.checked_duration_since(Instant::now()) {
+                    sleep(left).await;
+                }
                 return self.open().await.map(|()| Step::Resumed);
             };
             match next_event(stream).await {
@@ -163,6 +168,7 @@ impl<M> Subscription<M> {
                 }
                 Err(error) => {
                     self.stream = None;
+                    self.resume_at = Instant::now() + PAUSES.0.mul_f64(rand::random_range(0.5..1.0));
                     return Ok(Step::Ended(self.host().to_owned(), self.move_on(error)?));
                 }
             }
@@ -197,6 +203,7 @@ impl<M> Subscription<M> {
         let cluster = self.client.cluster.clone();
         let deadline = Instant::now() + self.client.time_limit();
         let (mut limit, mut pause) = (cluster.options.attempt_timeout.min(TIMEOUT_MAX), PAUSES.0);
+        let (first_host, mut was_slow) = (self.host, false);
         loop {
             let begun = Instant::now();
             let error = match cluster.hosts[self.host].watch(self.asked.clone(), deadline.min(begun + limit)).await {
@@ -213,7 +220,9 @@ impl<M> Subscription<M> {
             if deadline.saturating_duration_since(Instant::now()) <= wait {
                 return Err(error);
             }
-            if begun.elapsed() >= limit / 2 {
+            was_slow |= begun.elapsed() >= limit / 2;
+            // Only after all hosts were asked, so that a few frozen ones do not use up the time.
+            if self.host == first_host && std::mem::take(&mut was_slow) {
                 limit = (limit * 2).min(TIMEOUT_MAX);
             }
             pause = (pause * 2).min(PAUSES.1);
