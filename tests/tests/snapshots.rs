@@ -137,7 +137,7 @@ async fn a_host_whose_entries_are_compacted_catches_up_with_a_snapshot() -> Resu
 /// Only a WAL checkpoint between the two snapshots makes the machine durable before its log is compacted up to the first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_busy_machine_survives_a_power_loss_just_after_its_log_is_compacted() -> Result<()> {
-    // More than the 16,000 pages at which the writer waits for a WAL checkpoint.
+    // More than the 16,288 pages at which the writer waits for a WAL checkpoint.
     const KEYS: u32 = 1_100;
     let mut cluster = Cluster::prepare(Plan { hosts: 1, ..Plan::default() }).await?;
     cluster.host_mut(1)?.simulate_disk()?;
