@@ -8,8 +8,10 @@
 //! | `credentials` | from a token or a certificate to an identity |
 //! | `jwt`, `algorithms` | the keys and claims of JWTs, and their signatures |
 //! | `who` | the permissions of an identity, and what a module learns of it |
+//! | `audit` | the records of actions on machines in the audit log |
 
 mod algorithms;
+pub mod audit;
 pub mod credentials;
 pub mod jwt;
 pub mod who;

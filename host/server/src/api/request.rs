@@ -9,7 +9,6 @@ use prost::{
     encoding::{self, DecodeContext},
 };
 use telegraft_config::settings::Settings;
-use telegraft_ports::MachineFault;
 use tonic::{Code, Status, metadata::MetadataMap};
 
 use crate::refusal::{Cause, Refusal};
@@ -55,16 +54,6 @@ pub fn oversize(status: &Status) -> Option<Status> {
     let is_unread = matches!(status.code(), Code::OutOfRange | Code::ResourceExhausted) && status.details().is_empty();
     let message = "the message is far larger than this host accepts (requests.payload_bytes_max), and was not read";
     is_unread.then(|| Refusal::bad_call(message).into())
-}
-
-/// Reads a machine's database for a request. Another thread takes over this one's tasks meanwhile, which include Raft's. A method
-/// that does nothing else must have its turn (`Bounds::begin_inspection`).
-///
-/// # Errors
-///
-/// Returns the refusal to send to the client if the database cannot be read.
-pub fn read_blocking<T>(read: impl FnOnce() -> Result<T, MachineFault>) -> Result<T, Refusal> {
-    tokio::task::block_in_place(read).map_err(Refusal::unread)
 }
 
 /// The value of a text field in an encoded message. If it occurs twice, the last counts.
@@ -117,16 +106,6 @@ pub fn timeout_in(headers: &http::HeaderMap) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn other_tasks_run_while_a_database_is_read() {
-        let reading = tokio::spawn(async {
-            let (ran, has_run) = std::sync::mpsc::channel();
-            tokio::spawn(async move { ran.send(()) });
-            read_blocking(|| Ok(has_run.recv_timeout(Duration::from_secs(30))))
-        });
-        assert_eq!(reading.await.unwrap(), Ok(Ok(())));
-    }
 
     fn parse(text: &str) -> Option<Duration> {
         let mut metadata = MetadataMap::new();

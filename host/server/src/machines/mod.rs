@@ -5,6 +5,9 @@
 //! |---|---|
 //! | `follow`, `elsewhere` | starts and stops as the directory changes; machines that have no replica here |
 //! | `named`, `sealing` | a machine that a call has found by its name; how a machine loses its name |
+//! | `calls`, `select` | the checks that every write and read passes; SQL statements of people |
+//! | `template`, `limits`, `replacing` | what a new machine begins with; limits; whether a machine can replace another |
+//! | `survivor` | a replica that may have lost its majority |
 //! | `copies` | the voters that restored machines have so far |
 //! | `rebuild`, `resume`, `orders`, `engines` | replicas that start again: after damage, by an operator's order, with another engine |
 //! | `directory_data`, `directory_log` | the directory's file and log |
@@ -12,6 +15,7 @@
 //! | `applied_log`, `overview` | a log as it was applied; all machines at a glance |
 
 mod applied_log;
+pub mod calls;
 mod confirm;
 pub mod copies;
 pub mod directory_data;
@@ -20,12 +24,17 @@ mod elsewhere;
 pub mod engines;
 pub mod follow;
 mod frozen;
+pub mod limits;
 pub mod named;
 mod orders;
 pub mod overview;
 pub mod rebuild;
+pub mod replacing;
 pub mod resume;
 pub mod sealing;
+pub mod select;
+pub mod survivor;
+pub mod template;
 mod withheld;
 
 use std::{

@@ -425,6 +425,16 @@ fn stopping() -> Refusal {
     Refusal::new(Cause::Stopping, "this host is stopping: ask another host")
 }
 
+/// Reads a machine's database for a request. Another thread takes over this one's tasks meanwhile, which include Raft's. A method
+/// that does nothing else must have its turn (`Bounds::begin_inspection`).
+///
+/// # Errors
+///
+/// Returns the refusal to send to the client if the database cannot be read.
+pub fn read_blocking<T>(read: impl FnOnce() -> Result<T, MachineFault>) -> Result<T, Refusal> {
+    tokio::task::block_in_place(read).map_err(Refusal::unread)
+}
+
 #[cfg(test)]
 mod tests {
     use tonic::Code;
@@ -457,5 +467,15 @@ mod tests {
             assert_eq!(Refusal::unread(told).cause.code(), code);
             assert_eq!(group.positions.reads_failed.load(Relaxed), 1);
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn other_tasks_run_while_a_database_is_read() {
+        let reading = tokio::spawn(async {
+            let (ran, has_run) = std::sync::mpsc::channel();
+            tokio::spawn(async move { ran.send(()) });
+            read_blocking(|| Ok(has_run.recv_timeout(Duration::from_secs(30))))
+        });
+        assert_eq!(reading.await.unwrap(), Ok(Ok(())));
     }
 }

@@ -8,10 +8,7 @@ use telegraft_proto::v1::{
 };
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{
-    client::Calls,
-    stream::{self, Replies},
-};
+use super::stream::{self, Replies};
 use crate::{
     access::who::Who,
     api::{
@@ -21,7 +18,7 @@ use crate::{
         },
         request::timeout,
     },
-    machines::Machines,
+    machines::{Machines, calls::Calls},
     transport::listen::Stopped,
 };
 

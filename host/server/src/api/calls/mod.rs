@@ -2,6 +2,5 @@
 //! (`by_name`), in a `stream`, or through the module's own service (`native`).
 
 pub mod by_name;
-pub mod client;
 pub mod native;
 mod stream;

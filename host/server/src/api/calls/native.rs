@@ -18,7 +18,6 @@ use tonic::{
     metadata::{MetadataMap, MetadataValue},
 };
 
-use super::client::Calls;
 use crate::{
     access::who::Who,
     api::{
@@ -30,7 +29,7 @@ use crate::{
         front::admission::{account_of, arrived},
         request::{message_bytes_max, timeout},
     },
-    machines::Machines,
+    machines::{Machines, calls::Calls},
     refusal::{Cause, Refusal},
     replica::status::ReplicaStatus,
 };

@@ -33,7 +33,6 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status, Streaming};
 
-use super::client::Calls;
 use crate::{
     access::who::Who,
     admission::memory::{CALL_BYTES, Charge, Weight},
@@ -43,7 +42,7 @@ use crate::{
         request::oversize,
     },
     host::state::{HostState, PeerState},
-    machines::Machines,
+    machines::{Machines, calls::Calls},
     refusal::{Cause, Refusal},
     telemetry::context::Context,
     transport::listen::Stopped,

@@ -1,10 +1,9 @@
 //! `telegraft.v1.Cluster`: the status of this host and its view of the others, changes of the cluster's hosts, and
 //! leadership transfers.
 //!
-//! `access` and `monitor` are the other services for the cluster as a whole, and `audit` records actions in its audit log.
+//! `access` and `monitor` are the other services for the cluster as a whole.
 
 pub mod access;
-pub mod audit;
 pub mod monitor;
 
 use std::{

@@ -14,15 +14,11 @@ use telegraft_proto::{
 use tonic::{Request, Response, Status};
 
 use crate::{
-    access::who::Who,
-    api::{
-        calls::client::Calls,
-        cluster::audit::Action,
-        request::{read_blocking, timeout},
-    },
-    machines::Machines,
+    access::{audit::Action, who::Who},
+    api::request::timeout,
+    machines::{Machines, calls::Calls},
     refusal::Refusal,
-    routing::writes::Writes,
+    routing::{reads::read_blocking, writes::Writes},
 };
 
 /// Default and maximum number of alarms on a page. The default is also the most that are read at once, with their payloads.

@@ -20,10 +20,10 @@ use telegraft_raft::Index;
 use tonic::{Request, Response, Status};
 
 use self::subscriptions::{Form, OfMethod, respond};
-use super::{calls::client::Calls, cluster::audit::Action, front::admission::arrived, request::timeout};
+use super::{front::admission::arrived, request::timeout};
 use crate::{
-    access::who::Who,
-    machines::Machines,
+    access::{audit::Action, who::Who},
+    machines::{Machines, calls::Calls},
     refusal::{Applied, Refusal},
     routing::writes::Writes,
 };

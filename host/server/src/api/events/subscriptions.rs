@@ -30,12 +30,12 @@ use tonic::{Response, Status};
 use crate::{
     admission::memory::Weight,
     api::{
-        calls::client::{Calls, other_module},
         codec::frames::{PLAIN, framed},
         request::text_field,
     },
     events::{Event, Subscriber},
     host::state::HostState,
+    machines::calls::{Calls, other_module},
     refusal::{Cause, POSITION_KEY, Refusal},
 };
 

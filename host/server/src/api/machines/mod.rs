@@ -1,16 +1,10 @@
 //! `telegraft.v1.Machines`: creates, lists, renames and drops machines, changes their limits (through the log), and
 //! shows their history.
 //!
-//! The other files have a machine's `limits`, `backup`, log `entries` and data (`select`), the `template` of a new one, and the
-//! check before `replacing` one. `survivor` describes a replica without a majority.
+//! The other files send a machine's `backup` and its log `entries`.
 
 mod backup;
 pub mod entries;
-mod limits;
-mod replacing;
-mod select;
-mod survivor;
-pub mod template;
 
 use std::{
     sync::Arc,
@@ -35,25 +29,26 @@ use telegraft_proto::{
 };
 use tonic::{Code, Request, Response, Status, Streaming, metadata::MetadataValue};
 
-use self::{backup::Restored, limits::answer, template::Template};
-use super::{
-    calls::{client::Calls, native::consistency},
-    cluster::audit::Action,
-    modules::store_in_directory,
-    request::{read_blocking, timeout},
-};
+use self::backup::Restored;
+use super::{calls::native::consistency, modules::store_in_directory, request::timeout};
 use crate::{
-    access::who::{Scope, Who},
+    access::{
+        audit::Action,
+        who::{Scope, Who},
+    },
     machines::{
         Machines,
+        calls::Calls,
+        limits::{self, answer},
         named::until_record,
-        rebuild,
+        rebuild, replacing,
         resume::{self, Way},
-        sealing,
+        sealing, select, survivor,
+        template::{self, Template},
     },
     refusal::{Applied, Cause, Refusal},
     replica::Replica,
-    routing::writes::Writes,
+    routing::{reads::read_blocking, writes::Writes},
     snapshots::take,
     transport::peers::{
         identity::{introduced, is_introduced},

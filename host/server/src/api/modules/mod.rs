@@ -32,19 +32,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::trial_report::{dry_run_report, rehearsal_message};
-use super::{
-    calls::{client::Calls, native::CONSISTENCY},
-    cluster::{access::check_signature, audit::Action},
-    record::module_info,
-    request::{read_blocking, timeout},
-};
+use super::{calls::native::CONSISTENCY, cluster::access::check_signature, record::module_info, request::timeout};
 use crate::{
-    access::who::Who,
+    access::{audit::Action, who::Who},
     host::state::HostState,
-    machines::Machines,
+    machines::{Machines, calls::Calls, template},
     refusal::{Cause, REMOVE_UNKNOWN, ROLLBACK_NOTHING_BEFORE, Refusal},
     replica::start::module_files,
-    routing::writes::Writes,
+    routing::{reads::read_blocking, writes::Writes},
 };
 
 /// Bytes of a module that one log entry carries.
@@ -114,7 +109,7 @@ impl Modules for ModulesService {
             schema: inspection.schema,
             ..ModuleChunk::default()
         };
-        let limits = super::machines::template::limits_of(&of)?.1;
+        let limits = template::limits_of(&of)?.1;
         let replicated = of.replicate_module(&self.directory, (&head, limits), || Ok(bytes), timeout);
         uploaded.index = action.audited((&of.host, &self.directory), timeout, replicated).await?;
         Ok(Response::new(uploaded))

@@ -10,7 +10,8 @@ use telegraft_proto::v1::{TryModule, UploadModule};
 use tonic::{Status, Streaming};
 
 use crate::{
-    api::{calls::client::Calls, front::naming},
+    api::front::naming,
+    machines::calls::Calls,
     refusal::{Cause, Refusal},
 };
 

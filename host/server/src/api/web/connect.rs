@@ -25,7 +25,6 @@ use super::{
 use crate::{
     admission::memory::Account,
     api::{
-        calls::client::other_module,
         codec::{
             aside,
             frames::{COMPRESSED, END_OF_STREAM, Frames, PLAIN, framed, too_long},
@@ -33,6 +32,7 @@ use crate::{
         events::subscriptions::POSITION_METADATA,
         front::admission::account_of,
     },
+    machines::calls::other_module,
     refusal::{Applied, Cause, Refusal},
 };
 

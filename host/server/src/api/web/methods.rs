@@ -16,10 +16,7 @@ use tonic::{Status, body::Body};
 use super::{head::Head, inside::Inside, json::check_maps};
 use crate::{
     api::{
-        calls::{
-            client::Calls,
-            native::{self, CONSISTENCY},
-        },
+        calls::native::{self, CONSISTENCY},
         codec::{
             aside,
             frames::{Frames, PLAIN, framed},
@@ -27,7 +24,7 @@ use crate::{
         front::naming,
         standard::descriptors,
     },
-    machines::Machines,
+    machines::{Machines, calls::Calls},
     refusal::{Cause, Refusal},
     transport::peers::refusals,
 };

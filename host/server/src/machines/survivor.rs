@@ -8,8 +8,8 @@ use std::{
 use telegraft_directory::has_replica;
 use telegraft_proto::v1::SurvivingReplica;
 
+use super::{Machine, Machines};
 use crate::{
-    machines::{Machine, Machines},
     refusal::{Cause, Refusal},
     replica::status::ReplicaStatus,
 };

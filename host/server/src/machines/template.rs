@@ -12,13 +12,14 @@ use telegraft_proto::{
 };
 use tonic::{Status, transport::Channel};
 
-use super::limits::to_client;
+use super::{Machine, Machines, calls::Calls, limits::to_client};
 use crate::{
-    api::{calls::client::Calls, request::read_blocking},
     host::state::HostState,
-    machines::{Machine, Machines},
     refusal::Refusal,
-    routing::{reads::until_linearizable, writes::Writes},
+    routing::{
+        reads::{read_blocking, until_linearizable},
+        writes::Writes,
+    },
     transport::peers::{identity::introduced, refusals},
 };
 

@@ -8,8 +8,8 @@ use telegraft_directory::{DONE, MAIN_NAME, command, command_by};
 use telegraft_ports::{chain, cut};
 use telegraft_proto::internal::{Actor, AuditRecord, BeginAction, EndAction, directory_command::Body};
 
+use super::who::Who;
 use crate::{
-    access::who::Who,
     host::state::HostState,
     refusal::{Applied, Refusal},
     routing::writes::Writes,

@@ -14,9 +14,9 @@ use telegraft_proto::{
 use telegraft_raft::Index;
 use tonic::Code;
 
+use super::named::Named;
 use crate::{
     admission::memory::Weight,
-    machines::named::Named,
     refusal::{CAUSE_KEY, Cause, INDEX_KEY, ORIGIN_KEY, Refusal},
     routing::reads::until_linearizable,
     telemetry::calls::{Kind, Recording},

@@ -4,8 +4,8 @@
 use telegraft_proto::internal::{ConditionRequest, MachineRecord};
 use telegraft_raft::{Index, NodeId};
 
+use super::Machines;
 use crate::{
-    machines::Machines,
     refusal::{Cause, Refusal},
     transport::peers::client::Call,
 };

@@ -8,11 +8,8 @@ use telegraft_proto::v1::{Consistency, SelectRows, SelectedRows};
 use telegraft_raft::Index;
 use tokio::sync::Mutex;
 
-use crate::{
-    api::calls::client::Calls,
-    machines::named::Named,
-    refusal::{Cause, Refusal, STATEMENT_DENIED, STATEMENT_INVALID},
-};
+use super::{calls::Calls, named::Named};
+use crate::refusal::{Cause, Refusal, STATEMENT_DENIED, STATEMENT_INVALID};
 
 /// The index of the state that was read, and the reply.
 type Answer = (Index, Result<SelectedRows, SelectError>);
