@@ -19,14 +19,14 @@
 //! | `admission` | the bounds against overload |
 //! | `access` | who a caller is, and what it may do |
 //! | `routing` | writes to the leader and back, reads |
-//! | `machines` | which replicas run here, as the directory says |
+//! | `machines` | machines by name, their creation and their calls; which replicas run here |
 //! | `replica` | one Raft group on this host: its state, tasks and threads |
 //! | `membership` | the hosts of the cluster, and the members of each group |
 //! | `leadership` | transfers of leadership, and the spread of leaders |
 //! | `snapshots` | taking and fetching snapshots, compaction of logs |
 //! | `backup` | backups at intervals, archives of logs, restores |
 //! | `events` | subscriptions, webhooks and alarms |
-//! | `modules` | stored modules, their signatures and trials |
+//! | `modules` | stored modules, their changes, signatures and trials |
 //! | `telemetry` | metrics, health checks, logs and traces |
 //! | `host` | this host's identity, data folder and condition |
 //! | `process` | faults, signals, systemd, priorities, crashes |

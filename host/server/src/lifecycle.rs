@@ -38,6 +38,7 @@ use crate::{
         hosts::Hosts,
         joining::{become_member, check_folder, keep, own_address, record},
         members,
+        newcomer::Newcomer,
     },
     modules::unneeded,
     process::{
@@ -117,16 +118,13 @@ impl Sockets {
     }
 
     /// Duplicates the listening sockets. Connections that the first set does not accept wait for the second.
-    fn share(self) -> anyhow::Result<(Self, Self)> {
+    fn share(self) -> anyhow::Result<(Self, [TcpListener; 3])> {
         let twice = |socket: TcpListener| {
             let socket = socket.into_std()?;
             anyhow::Ok((TcpListener::from_std(socket.try_clone()?)?, TcpListener::from_std(socket)?))
         };
         let (client, peer, http) = (twice(self.client)?, twice(self.peer)?, twice(self.http)?);
-        Ok((
-            Self { client: client.0, peer: peer.0, http: http.0 },
-            Self { client: client.1, peer: peer.1, http: http.1 },
-        ))
+        Ok((Self { client: client.0, peer: peer.0, http: http.0 }, [client.1, peer.1, http.1]))
     }
 }
 
@@ -139,7 +137,7 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     let authenticator = Authenticator::start(&settings.access)?;
     settings.exposures().iter().for_each(|exposure| tracing::warn!("{exposure}"));
     // Bind the sockets first: a host that cannot be reached should not touch its data.
-    let (sockets, waiting_sockets) = Sockets::bind(&settings).await?.share()?;
+    let (sockets, listeners) = Sockets::bind(&settings).await?.share()?;
     let ports = Arc::new(Ports::new(&settings).with_tls(&settings)?);
     let mut lock = FolderLock::of(&settings.data_dir)?;
     if settings.log == LogKind::Memory {
@@ -152,11 +150,13 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     }
     // While the host waits to become a member, these servers say why.
     let address = own_address(&settings, settings.host_id)?.client;
-    let Sockets { client, peer, http } = waiting_sockets;
-    let mut waiting = Waiting::start(client, peer, http, &ports, address, &settings, authenticator.clone());
+    let (newcomer, mut asked) = Newcomer::new(&settings);
+    let mut waiting = Waiting::start(newcomer.clone(), listeners, &ports, address, &settings, authenticator.clone());
     let identity = match known {
         Some(identity) if identity.member.is_some() => Some(identity),
-        known => become_member(&settings, &mut waiting, &ports.peer, (known, &mut lock), stop.clone()).await?,
+        known => {
+            become_member(&settings, (&newcomer, &mut asked), &ports.peer, (known, &mut lock), stop.clone()).await?
+        }
     };
     let Some((member, identity)) = identity.and_then(|known| Some((known.member.clone()?, known))) else {
         return Ok(());
@@ -165,7 +165,7 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     if identity.recovery.as_ref().is_some_and(|recovery| !recovery.is_prepared) {
         bail!("`telegraft cluster recover` was interrupted on this host: run it again");
     }
-    waiting.is_member(&member);
+    newcomer.is_member(&member, asked);
 
     let (faults, mut fault_inbox) = mpsc::unbounded_channel();
     let address = own_address(&settings, member.host_id)?;
@@ -173,7 +173,7 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     if let Some(original) = duplicates::find_original(&host, &identity).await? {
         tokio::select! {
             () = stop.wait() => {}
-            () = duplicates::stay_out(&host, &original, &waiting.why) => {}
+            () = duplicates::stay_out(&host, &original, &newcomer.why) => {}
         }
         return Ok(());
     }
@@ -185,8 +185,8 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     let peers = Incoming::new(sockets.peer, host.services.host.ports.peer.clone(), listen::FIRST_BYTE);
     let peer_server = tokio::spawn(listen::serve_peers(peers, host.services.for_peers()));
     tokio::select! {
-        () = host.until_main(&waiting.why) => {}
-        () = systemd::report_waiting(&waiting.why, systemd::SERVING_WAIT_MAX) => {}
+        () = host.until_main(&newcomer.why) => {}
+        () = systemd::report_waiting(&newcomer.why, systemd::SERVING_WAIT_MAX) => {}
         fault = fault_inbox.recv() => {
             return fault.map_or(Ok(()), |fault| Err(fault.into()));
         }

@@ -3,12 +3,11 @@
 
 use std::{
     convert::Infallible,
-    sync::{Arc, OnceLock},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use axum::{Router, http::StatusCode, routing::get};
-use parking_lot::Mutex;
 use telegraft_config::settings::Settings;
 use telegraft_proto::{
     internal::{
@@ -24,11 +23,7 @@ use telegraft_proto::{
         cluster_server::{Cluster, ClusterServer},
     },
 };
-use tokio::{
-    net::TcpListener,
-    sync::{mpsc, oneshot, watch},
-    task::JoinHandle,
-};
+use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
 use tonic::{Request, Response, Status, Streaming, body::Body, service::Routes};
 
 use super::{
@@ -37,7 +32,7 @@ use super::{
 };
 use crate::{
     access::credentials::Authenticator,
-    host::identity::Membership,
+    membership::newcomer::Newcomer,
     refusal::{Cause, Refusal},
     transport::{
         connections::Ports,
@@ -46,38 +41,11 @@ use crate::{
     },
 };
 
-/// Message of a host that has no data and no cluster to join.
-pub const ALONE: &str = "this host belongs to no cluster yet. If it is new, create a cluster with `telegraft cluster init`, or \
-                         start it with `--join` and the peer address of a member. If it was a member before, do not run \
-                         `init`: its data folder is missing (is the disk mounted?). If the data is lost, run `telegraft cluster replace` \
-                         with its old id on another host, and start it with `--join`";
-
-/// How long a host counts as expected after a member has opened a stream to it. Members try twice a second.
-const EXPECTED_LASTS: Duration = Duration::from_secs(3);
-
-/// Time after the start within which a member would have done so. A host that knows no others creates no cluster before.
-const EXPECTED_WITHIN: Duration = Duration::from_millis(750);
-
 /// Time limit for closing connections.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A request to create a cluster.
-pub struct CreateRequest {
-    /// The cluster's name. Empty: the name in the settings.
-    pub name: String,
-    /// Receives the host's membership, or the reason why no cluster was created.
-    pub answer: oneshot::Sender<Result<Membership, String>>,
-}
-
 /// The servers of a host that waits to become a member.
 pub struct Waiting {
-    /// Publishes why the host waits, and what to do.
-    pub why: Arc<watch::Sender<String>>,
-    /// Requests to create a cluster.
-    pub create_requests: mpsc::Receiver<CreateRequest>,
-    /// Says what to do when a cluster has a member at the address of this host, which knows no cluster.
-    pub expected: mpsc::Receiver<String>,
-    member: Arc<OnceLock<Membership>>,
     /// The servers for clients and monitoring.
     servers: Servers,
     /// The server for other hosts; `None` once it has left the port.
@@ -101,46 +69,22 @@ impl Servers {
 
 #[derive(Clone)]
 struct Service {
-    why: Arc<watch::Sender<String>>,
-    member: Arc<OnceLock<Membership>>,
-    create_requests: mpsc::Sender<CreateRequest>,
-    tell_expected: mpsc::Sender<String>,
+    newcomer: Arc<Newcomer>,
     started: Instant,
     address: String,
-    /// The earliest time at which a cluster is created.
-    creates_from: Instant,
-    /// The peer address of the member that has last opened a stream to this host, and when.
-    expected_by: Arc<Mutex<Option<(String, Instant)>>>,
 }
 
 impl Waiting {
     /// Starts serving on the host's ports. `address` is where clients reach the host.
     pub fn start(
-        client: TcpListener,
-        peer: TcpListener,
-        http: TcpListener,
+        newcomer: Arc<Newcomer>,
+        [client, peer, http]: [TcpListener; 3],
         ports: &Ports,
         address: String,
         settings: &Settings,
         authenticator: Arc<Authenticator>,
     ) -> Self {
-        let why = Arc::new(watch::Sender::new(ALONE.to_owned()));
-        let (create_requests, asked) = mpsc::channel(1);
-        let (tell_expected, expected) = mpsc::channel(1);
-        let member = Arc::<OnceLock<Membership>>::default();
-        let (started, expected_by) = (Instant::now(), Arc::default());
-        let knows_hosts = !settings.hosts.is_empty() || !settings.join.is_empty();
-        let creates_from = if knows_hosts { started } else { started + EXPECTED_WITHIN };
-        let service = Service {
-            why: why.clone(),
-            member: member.clone(),
-            create_requests,
-            tell_expected,
-            started,
-            address,
-            creates_from,
-            expected_by,
-        };
+        let service = Service { newcomer, started: Instant::now(), address };
         let (stop, stopped) = watch::channel(());
         let (stop_peers, peers_stopped) = watch::channel(());
         let refusing = service.clone();
@@ -157,7 +101,7 @@ impl Waiting {
         };
         let router = Routes::new(ClusterServer::new(service.clone())).into_axum_router().layer(guard);
         let router = router.fallback_service(refuse(false));
-        let told = service.clone();
+        let told = service.newcomer.clone();
         let health = Router::new().route("/livez", get(async || "ok\n")).route(
             "/readyz",
             get(move || {
@@ -181,15 +125,7 @@ impl Waiting {
         ];
         let peer_tasks = vec![tokio::spawn(listen::serve_clients(others, for_peers, peers_stopped))];
         let peers = Some(Servers { stop: stop_peers, tasks: peer_tasks });
-        Self { why, create_requests: asked, expected, member, servers: Servers { stop, tasks }, peers }
-    }
-
-    /// Reports that the host is a member and is starting. It accepts no more requests to create a cluster.
-    pub fn is_member(&mut self, member: &Membership) {
-        let _ = self.member.set(member.clone());
-        self.why.send_replace("this host is a member of its cluster and is starting: try again soon".to_owned());
-        self.create_requests.close();
-        while self.create_requests.try_recv().is_ok() {}
+        Self { servers: Servers { stop, tasks }, peers }
     }
 
     /// Leaves the peer port to the servers that follow.
@@ -207,42 +143,14 @@ impl Waiting {
 
 impl Service {
     fn refusal(&self) -> Refusal {
-        Refusal::new(Cause::NoCluster, self.why())
-    }
-
-    /// Why this host waits, and what to do.
-    fn why(&self) -> String {
-        self.expected().unwrap_or_else(|| self.why.borrow().clone())
-    }
-
-    /// What to do if this host asks no others, although a cluster has a member at its address. Only they know that it was one.
-    fn expected(&self) -> Option<String> {
-        let expected_by = self.expected_by.lock();
-        let (address, at) = expected_by.as_ref()?;
-        (at.elapsed() < EXPECTED_LASTS && *self.why.borrow() == ALONE).then(|| {
-            format!(
-                "the cluster of the host at {address} has a member at this host's address, but this host does not have that \
-                 member's data folder. Is the disk mounted, and is `data_dir` right? If the data is lost, run `telegraft cluster \
-                 replace` with the member's id on another host, and start this one with `--join {address}`. If that cluster \
-                 was given up, stop its remaining hosts before you create another one"
-            )
-        })
+        Refusal::new(Cause::NoCluster, self.newcomer.why())
     }
 }
 
 #[tonic::async_trait]
 impl Cluster for Service {
     async fn init(&self, request: Request<InitCluster>) -> Result<Response<InitializedCluster>, Status> {
-        tokio::time::sleep_until(self.creates_from.into()).await;
-        if let Some(why) = self.expected() {
-            return Err(Refusal::new(Cause::NotChanged, why).into());
-        }
-        let (answer, created) = oneshot::channel();
-        let create = CreateRequest { name: request.into_inner().name, answer };
-        let stopping = || Refusal::new(Cause::Stopping, "this host is joining a cluster, or stopping");
-        self.create_requests.send(create).await.map_err(|_| stopping())?;
-        let created = created.await.map_err(|_| stopping())?;
-        let member = created.map_err(|why| Refusal::new(Cause::NotChanged, why))?;
+        let member = self.newcomer.create_cluster(request.into_inner().name).await?;
         Ok(Response::new(InitializedCluster {
             cluster_id: member.cluster_id.to_string(),
             name: member.cluster,
@@ -251,7 +159,7 @@ impl Cluster for Service {
     }
 
     async fn status(&self, _: Request<GetStatus>) -> Result<Response<HostStatus>, Status> {
-        let member = self.member.get();
+        let member = self.newcomer.member();
         Ok(Response::new(HostStatus {
             cluster: member.map(|member| member.cluster.clone()).unwrap_or_default(),
             cluster_id: member.map(|member| member.cluster_id.to_string()).unwrap_or_default(),
@@ -259,7 +167,7 @@ impl Cluster for Service {
             client_address: self.address.clone(),
             version: env!("CARGO_PKG_VERSION").into(),
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
-            waiting: self.why(),
+            waiting: self.newcomer.why(),
             ..HostStatus::default()
         }))
     }
@@ -285,13 +193,7 @@ impl Cluster for Service {
 impl Peer for Service {
     async fn raft(&self, request: Request<Streaming<RaftFrames>>) -> Result<Response<RaftEnd>, Status> {
         if let Some(address) = claimed_address(request.metadata()) {
-            let by = (address.to_owned(), Instant::now());
-            let before = self.expected_by.lock().replace(by);
-            if let Some(why) = self.expected().filter(|_| before.is_none()) {
-                tracing::error!("{why}");
-                // There is room for this one message.
-                let _ = self.tell_expected.try_send(why);
-            }
+            self.newcomer.is_called_by(address);
         }
         Err(self.refusal().into())
     }
@@ -337,7 +239,7 @@ impl Peer for Service {
     }
 
     async fn join(&self, _: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
-        if self.member.get().is_some() {
+        if self.newcomer.member().is_some() {
             return Err(Refusal::new(Cause::Stopping, "it is a member and is still starting").into());
         }
         let message = "it belongs to no cluster yet. If that host was a member before, its data folder is missing: is the disk \

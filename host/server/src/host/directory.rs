@@ -1,6 +1,6 @@
 //! This host's copy of the directory's state, which its own task replaces and all others read.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Instant};
 
 use telegraft_directory::State;
 use tokio::sync::watch;
@@ -21,6 +21,12 @@ impl DirectoryCopy {
     /// A receiver that hears of each new state.
     pub fn subscribe(&self) -> watch::Receiver<Arc<State>> {
         self.0.subscribe()
+    }
+
+    /// Waits until the state is as `wanted`. Returns whether it is at the deadline.
+    pub async fn until(&self, deadline: Instant, wanted: impl Fn(&State) -> bool) -> bool {
+        let mut states = self.subscribe();
+        tokio::time::timeout_at(deadline.into(), states.wait_for(|state| wanted(state))).await.is_ok()
     }
 
     /// Replaces the state.

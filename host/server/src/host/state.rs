@@ -206,8 +206,6 @@ pub struct HostState {
     pub damage: Damage,
     /// What RocksDB has found in a table of the log that it could not merge.
     pub damaged_table: watch::Sender<Option<String>>,
-    /// Held by the machine whose checkpoint is next. The others wait in the order of their arrival.
-    pub checkpoint_turn: tokio::sync::Mutex<()>,
     /// The groups that this host leads, and in which a new voter is catching up.
     pub moves: Moves,
     /// Number of groups that this host leads, as of a moment ago.
@@ -253,7 +251,6 @@ impl HostState {
             archives: Backups::new("log archive"),
             damage: Damage::default(),
             damaged_table: watch::Sender::new(None),
-            checkpoint_turn: tokio::sync::Mutex::default(),
             leads: AtomicU32::new(0),
             load: AtomicU32::new(u32::MAX),
             stopping: AtomicBool::new(false),

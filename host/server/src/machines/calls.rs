@@ -1,11 +1,11 @@
 //! Writes and reads of one machine. Owns the checks that every call passes, whichever service it came by.
 
 use std::{
-    ops::Deref,
     sync::atomic::Ordering::Relaxed,
     time::{Duration, Instant},
 };
 
+use bytes::Bytes;
 use telegraft_ports::Cause as Rejected;
 use telegraft_proto::{
     internal::{Call, Caller, Command, command::Body},
@@ -29,18 +29,7 @@ const METHOD_BYTES_MAX: usize = 256;
 /// Time limit for confirming that a module or a method which this replica does not know does not exist.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The calls of one machine.
-pub struct Calls(pub Named);
-
-impl Deref for Calls {
-    type Target = Named;
-
-    fn deref(&self) -> &Named {
-        &self.0
-    }
-}
-
-impl Calls {
+impl Named {
     /// Checks a write and has it applied.
     ///
     /// # Errors
@@ -54,8 +43,7 @@ impl Calls {
         weight: Weight,
     ) -> Result<CallReply, Refusal> {
         let deadline = self.writes.deadline(timeout);
-        self.check(&call.method, call.payload.len())?;
-        self.check_origin(&call.machine, &call.origin, deadline).await?;
+        self.check((&call.machine, &call.origin), &call.method, call.payload.len(), deadline).await?;
         self.check_unary(&call.method)?;
         if call.client_id.len() > CLIENT_ID_BYTES_MAX {
             return Err(Refusal::bad_call(format!(
@@ -142,14 +130,6 @@ impl Calls {
         self.check_name()
     }
 
-    /// Refuses a call to the machine `name` whose index belongs to another log.
-    async fn check_origin(&self, name: &str, origin: &str, deadline: Instant) -> Result<(), Refusal> {
-        if origin.is_empty() || origin == self.origin {
-            return Ok(());
-        }
-        Err(Box::pin(self.refuse_origin(name, deadline)).await)
-    }
-
     /// Origins have no order, so either the client or this host may be behind. A client starts over at `OTHER_ORIGIN`, so this
     /// host says it only after majorities have confirmed that the name is this machine's, and how far its log is.
     async fn refuse_origin(&self, name: &str, deadline: Instant) -> Refusal {
@@ -202,8 +182,7 @@ impl Calls {
         weight: Weight,
     ) -> Result<CallReply, Refusal> {
         let deadline = self.writes.deadline(timeout);
-        self.check(&call.method, call.payload.len())?;
-        self.check_origin(&call.machine, &call.origin, deadline).await?;
+        self.check((&call.machine, &call.origin), &call.method, call.payload.len(), deadline).await?;
         let consistency = Consistency::try_from(call.consistency)
             .map_err(|e| Refusal::bad_call("`consistency` cannot be read").caused_by(e))?;
         // The client decides how long a read waits for an index, so that time says nothing about the queue.
@@ -221,13 +200,19 @@ impl Calls {
         Ok(CallReply { payload, index, origin: self.origin.clone() })
     }
 
-    /// Waits until this host has applied `index`, so that it can answer from its own machine. Returns early at the
-    /// deadline, or when the machine halts.
-    pub async fn wait_for(&self, index: Index, deadline: Instant) {
+    /// Has an operator's change applied, and waits until this host has applied it too, so that its next answer shows it. That
+    /// wait ends early at the deadline, or when the machine halts. Returns the log index and the machine's answer.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal to send to the client.
+    pub async fn change(&self, body: Body, deadline: Instant) -> Result<(Index, Bytes), Refusal> {
+        let (index, reply) = self.submit(Command { body: Some(body), ..Command::default() }, deadline).await?;
         tokio::select! {
             _ = self.group.until_visible(index, deadline) => {}
             _ = self.group.status.until_halted() => {}
         }
+        Ok((index, reply))
     }
 
     /// Refuses a call that this host would answer from a halted machine.
@@ -247,7 +232,14 @@ impl Calls {
         Refusal::halted(why).with_leader(&self.host.client_address(self.group.leader()))
     }
 
-    fn check(&self, method: &str, payload_bytes: usize) -> Result<(), Refusal> {
+    /// Refuses a malformed call to the machine `name`, and one whose index belongs to another log.
+    async fn check(
+        &self,
+        (name, origin): (&str, &str),
+        method: &str,
+        payload_bytes: usize,
+        deadline: Instant,
+    ) -> Result<(), Refusal> {
         // This also refuses the method of alarms, which has no slash.
         let well_formed = method.split('/').count() == 2 && !method.starts_with('/') && !method.ends_with('/');
         if !well_formed || method.len() > METHOD_BYTES_MAX {
@@ -261,6 +253,9 @@ impl Calls {
             return Err(Refusal::bad_call(format!(
                 "the payload is {payload_bytes} bytes long, at most {limit} are allowed (requests.payload_bytes_max)"
             )));
+        }
+        if !origin.is_empty() && origin != self.origin {
+            return Err(Box::pin(self.refuse_origin(name, deadline)).await);
         }
         Ok(())
     }

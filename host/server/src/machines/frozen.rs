@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use telegraft_directory::MAIN_NAME;
+
 use super::Machines;
 use crate::{
     refusal::{Cause, Refusal},
@@ -33,6 +35,14 @@ impl Machines {
         Some(format!(
             "the cluster's directory is quarantined here, so this host serves no clients. {ADVICE}. The cause: {why}"
         ))
+    }
+
+    /// Why the directory has halted on this host. It is reported with `main`, which all hosts have.
+    pub fn directory_trouble(&self, with: &GroupState) -> Option<String> {
+        let why = self.directory_group.get()?.status.halted()?;
+        (self.shared.host.machine_name(with.id) == MAIN_NAME).then(|| {
+            self.directory_quarantine().unwrap_or_else(|| format!("the cluster's directory has halted here: {why}"))
+        })
     }
 
     /// Refuses a client's call if the directory is quarantined.

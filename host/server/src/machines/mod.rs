@@ -1,11 +1,12 @@
 //! The machines that have a replica on this host, and the directory. Owns which replicas run: starts and stops them as the
-//! directory says, and finds them for calls.
+//! directory says, and finds them for calls. Also has what operators do to a machine.
 //!
 //! | file | owns |
 //! |---|---|
 //! | `follow`, `elsewhere` | starts and stops as the directory changes; machines that have no replica here |
 //! | `named`, `sealing` | a machine that a call has found by its name; how a machine loses its name |
 //! | `calls`, `select` | the checks that every write and read passes; SQL statements of people |
+//! | `operation` | how a machine is created, restored, renamed and dropped |
 //! | `template`, `limits`, `replacing` | what a new machine begins with; limits; whether a machine can replace another |
 //! | `survivor` | a replica that may have lost its majority |
 //! | `copies` | the voters that restored machines have so far |
@@ -26,10 +27,11 @@ pub mod follow;
 mod frozen;
 pub mod limits;
 pub mod named;
+pub mod operation;
 mod orders;
 pub mod overview;
 pub mod rebuild;
-pub mod replacing;
+mod replacing;
 pub mod resume;
 pub mod sealing;
 pub mod select;
@@ -145,7 +147,8 @@ pub struct Machines {
     /// Locked while a snapshot is taken: one at a time.
     pub snapshot_turn: Arc<tokio::sync::Mutex<()>>,
     /// Held by the SQL statement of a person, so that several of them never take all threads for reads.
-    pub sql_turn: tokio::sync::Mutex<()>,
+    sql_turn: tokio::sync::Mutex<()>,
+    checkpoint_turn: checkpoints::Turn,
     running: RwLock<BTreeMap<u64, Running>>,
     /// Whether some machines have no replica on this host.
     some_are_elsewhere: AtomicBool,
@@ -185,6 +188,7 @@ impl Machines {
             trial_room,
             snapshot_turn: Arc::default(),
             sql_turn: tokio::sync::Mutex::default(),
+            checkpoint_turn: checkpoints::Turn::default(),
             running: RwLock::default(),
             some_are_elsewhere: AtomicBool::new(false),
             failed: Mutex::default(),
@@ -308,7 +312,7 @@ impl Machines {
             Firing { host: host.clone(), group: group.clone(), machine: reader.clone(), writes: writes.clone() };
         replica.add_task(spawn_task("alarms", faults.clone(), firing.run(next_us)));
         replica.add_task(spawn_task("clock", faults.clone(), clock::watch(reader, group.applied.subscribe())));
-        let checkpoints = checkpoints::propose_checkpoints(host.clone(), group, writes);
+        let checkpoints = checkpoints::propose_checkpoints(host.clone(), group, writes, self.checkpoint_turn.clone());
         replica.add_task(spawn_task("checkpoint", faults.clone(), checkpoints));
         self.add(Running { replica: Arc::new(replica), machine: Some(Arc::new(machine)) });
         Ok(())
@@ -467,15 +471,6 @@ impl Machines {
         machine.snapshots.accept(&machine.reader, info, files)
     }
 
-    /// Checks that this host could run the machine whose backup was unpacked into a folder.
-    ///
-    /// # Errors
-    ///
-    /// Fails if it could not.
-    pub fn check_backup(&self, folder: &Path) -> Result<(), MachineFault> {
-        telegraft_machine::check_folder(&self.compiler, &*self.modules, folder)
-    }
-
     /// The machine of a record. After a start of the host, waits until it runs here.
     async fn of_record(&self, record: &MachineRecord) -> Result<Arc<Machine>, Refusal> {
         if !has_replica(record, self.shared.host.id()) && self.replica(record.group).is_none() {
@@ -554,11 +549,6 @@ impl Machines {
         let has_failed = self.failed.lock().contains_key(&group);
         let (directory, own) = (self.shared.host.directory.current(), self.shared.host.id());
         !has_failed && directory.machines.get(&group).is_some_and(|record| has_replica(record, own))
-    }
-
-    /// The place where all machines run their trials.
-    pub fn trial_room(&self) -> &TrialRoom {
-        &self.trial_room
     }
 
     /// The parts that all groups of this host share.

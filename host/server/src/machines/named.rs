@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use telegraft_directory::DIRECTORY_GROUP;
+use telegraft_directory::{DIRECTORY_GROUP, State};
 use telegraft_proto::internal::{Command, Fence, MachineRecord};
 use telegraft_raft::Index;
 
@@ -107,13 +107,29 @@ impl Machines {
         if is_sealing || named.check_name().is_err() { Box::pin(self.after_seal(name, named)).await } else { Ok(named) }
     }
 
-    /// Like [`Self::named`], but a quarantined directory never learns of a new epoch, so its names pass every fence: a backup
-    /// is the only way to save a machine that has no other replica.
+    /// The machine with this name, when a backup of it would have every write that was acknowledged before.
     ///
     /// # Errors
     ///
-    /// See [`Self::named_for_calls`].
-    pub async fn named_for_backup(&self, name: &str) -> Result<Named, Refusal> {
+    /// See [`Self::named_for_calls`]. Also fails if the machine's state must not be copied, or if no majority confirms it.
+    pub async fn ready_for_backup(&self, name: &str, timeout: Option<Duration>) -> Result<Named, Refusal> {
+        let machine = self.named_for_backup(name).await?;
+        let (group, members) = (&machine.group, machine.group.members());
+        let is_only_voter = members.voters == [machine.host.id()] && members.voters_outgoing.is_empty();
+        // If the log of the only voter is damaged, its database is all that can be saved.
+        if !(group.status.has_forked() && is_only_voter) {
+            machine.check_not_halted()?;
+            group.status.check_sound()?;
+            if let Some(replica) = self.replica(group.id) {
+                replica.until_current(&machine.host, machine.writes.deadline(timeout)).await?;
+            }
+        }
+        Ok(machine)
+    }
+
+    /// Like [`Self::named`], but a quarantined directory never learns of a new epoch, so its names pass every fence: a backup
+    /// is the only way to save a machine that has no other replica.
+    async fn named_for_backup(&self, name: &str) -> Result<Named, Refusal> {
         if self.check_directory().is_ok() {
             return self.named(name).await;
         }
@@ -159,13 +175,12 @@ impl Machines {
 }
 
 /// Waits until a machine's record is as `wanted`, or is gone. Returns whether that has happened in `time`.
-pub async fn until_record(
+pub(super) async fn until_record(
     host: &HostState,
     group: u64,
     time: Duration,
     wanted: impl Fn(&MachineRecord) -> bool,
 ) -> bool {
-    let mut directory = host.directory.subscribe();
-    let changed = directory.wait_for(|state| state.machines.get(&group).is_none_or(|record| wanted(record)));
-    tokio::time::timeout(time, changed).await.is_ok()
+    let is_wanted = |state: &State| state.machines.get(&group).is_none_or(|record| wanted(record));
+    host.directory.until(Instant::now() + time, is_wanted).await
 }

@@ -3,9 +3,11 @@
 use std::sync::Arc;
 
 use telegraft_directory::{DIRECTORY_GROUP, MAIN_NAME, has_replica};
+use telegraft_ports::FaultKind;
+use telegraft_raft::Index;
 
 use super::{Logs, Machine, Machines};
-use crate::host::checks::Check;
+use crate::{host::checks::Check, refusal::Refusal};
 
 /// The part of its limit above which the size of a machine's data counts as a problem.
 const USAGE_NOTABLE: f64 = 0.8;
@@ -44,6 +46,21 @@ pub struct Overview {
 }
 
 impl Machine {
+    /// Computes the digest of the machine's state. Returns it with the log index at which it holds.
+    pub async fn state_digest(&self) -> Result<(Index, String), Refusal> {
+        let reader = self.reader.clone();
+        let computed = tokio::task::spawn_blocking(move || reader.state_digest()).await;
+        let computed = computed.map_err(|e| {
+            Refusal::defect("the digest panicked: this is a bug in Telegraft; please report it").caused_by(e)
+        })?;
+        computed.map_err(|fault| {
+            if fault.kind == FaultKind::Damaged {
+                self.group.report_damage(&self.host, &fault);
+            }
+            Refusal::unread(fault)
+        })
+    }
+
     /// The logical size of the machine's data and its limit, in bytes. The limit is 0 while no module is active.
     pub fn database_usage(&self) -> (u64, u64) {
         (self.reader.data_bytes(), self.reader.active().map_or(0, |active| active.limits.database_bytes))

@@ -6,21 +6,20 @@ use telegraft_machine::{MachineReader, SelectError, Selected, sql_value};
 use telegraft_ports::{Cancellation, MachineFault};
 use telegraft_proto::v1::{Consistency, SelectRows, SelectedRows};
 use telegraft_raft::Index;
-use tokio::sync::Mutex;
 
-use super::{calls::Calls, named::Named};
+use super::{Machines, named::Named};
 use crate::refusal::{Cause, Refusal, STATEMENT_DENIED, STATEMENT_INVALID};
 
 /// The index of the state that was read, and the reply.
 type Answer = (Index, Result<SelectedRows, SelectError>);
 
-/// Runs a statement on one of the threads for reads, when it has the `turn`, or on an older state.
+/// Runs a statement on one of the threads for reads, when no other one runs, or on an older state.
 ///
 /// # Errors
 ///
 /// Returns the refusal to send to the client.
 pub async fn select(
-    turn: &Mutex<()>,
+    machines: &Machines,
     machine: Named,
     asked: SelectRows,
     timeout: Option<Duration>,
@@ -34,14 +33,14 @@ pub async fn select(
     }
     let sql = if schema { None } else { Some(sql) };
     let (index, selected) = if at_index == 0 {
-        let turn = tokio::time::timeout_at(deadline.into(), turn.lock()).await;
+        let turn = tokio::time::timeout_at(deadline.into(), machines.sql_turn.lock()).await;
         let _turn = turn.map_err(|_| Refusal::new(Cause::Overloaded, "another statement is running on this host"))?;
         let reader = machine.reader.clone();
         let query = Box::new(move |canceled: &_| read(&reader, sql.as_deref(), canceled));
         machine.reads.run("SQL".to_owned(), query, consistency, min_index, deadline).await?
     } else if matches!(consistency, Consistency::Unspecified | Consistency::Local) {
         machine.reads.check_member()?;
-        Calls(machine.clone()).check_not_halted()?;
+        machine.check_not_halted()?;
         let read = move |reader: &_, canceled: &_| read(reader, sql.as_deref(), canceled);
         let gone = || Refusal::new(Cause::TrialStopped, "the read was canceled");
         machine.trials.at(at_index, read).await?.ok_or_else(gone)?

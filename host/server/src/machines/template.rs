@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use telegraft_machine::{Limits, MachineReader, ModuleRecord};
 use telegraft_proto::{
-    internal::{self, Command, ModuleChunk, SetLimits, command::Body},
+    internal::{self, ModuleChunk, SetLimits, command::Body},
     v1::{
         ActivateModule, SetMachineLimits, UploadModule, machines_client::MachinesClient, modules_client::ModulesClient,
     },
 };
 use tonic::{Status, transport::Channel};
 
-use super::{Machine, Machines, calls::Calls, limits::to_client};
+use super::{Machine, Machines, limits::to_client};
 use crate::{
     host::state::HostState,
     refusal::Refusal,
@@ -99,14 +99,11 @@ impl Template {
             let applied = self.apply_elsewhere(&machines.shared().host, peer.channel.clone(), name, timeout).await;
             return applied.map_err(|status| refusals::for_client(&status));
         }
-        let calls = Calls(machines.named(name).await?);
+        let calls = machines.named(name).await?;
         // The first activation sets the limits too, but a large module needs them before that.
         if self.module.as_ref().is_none_or(|(record, _)| record.size > Limits::DEFAULT.module_bytes) {
             let set = SetLimits { limits: Some(self.limits.into()) };
-            let command = Command { body: Some(Body::SetLimits(set)), ..Command::default() };
-            let deadline = calls.writes.deadline(timeout);
-            let (index, _) = calls.submit(command, deadline).await?;
-            calls.wait_for(index, deadline).await;
+            calls.change(Body::SetLimits(set), calls.writes.deadline(timeout)).await?;
         }
         let Some((record, reader)) = self.module else { return Ok(()) };
         let head = ModuleChunk {

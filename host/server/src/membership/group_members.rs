@@ -2,9 +2,10 @@
 
 use std::{collections::BTreeMap, time::Instant};
 
-use telegraft_directory::GroupMembers;
+use telegraft_directory::{GroupMembers, State, is_everywhere};
 use telegraft_ports::conf_state;
 use telegraft_proto::internal::MembersRequest;
+use telegraft_raft::NodeId;
 
 use crate::{
     host::state::HostState,
@@ -36,4 +37,12 @@ pub async fn members_elsewhere(host: &HostState, groups: &[u64], deadline: Insta
         }
     }
     found.into_iter().map(|(group, members)| GroupMembers { group, members }).collect()
+}
+
+/// Whether a host still lacks its replica, or its vote, in one of the `groups` that all hosts have.
+pub fn is_joining(directory: &State, groups: &[GroupMembers], id: NodeId) -> bool {
+    groups.iter().any(|group| {
+        let record = directory.machines.get(&group.group).filter(|record| is_everywhere(record));
+        record.is_some_and(|record| !group.has_replica(id) || record.voters.contains(&id) && !group.has_vote(id))
+    })
 }

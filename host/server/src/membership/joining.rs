@@ -12,9 +12,11 @@ use telegraft_proto::internal::{HostRecord, JoinReply, JoinRequest};
 use telegraft_raft::NodeId;
 use tokio::sync::watch;
 
-use super::join_request::Candidate;
+use super::{
+    join_request::Candidate,
+    newcomer::{ALONE, CreateRequest, Newcomer, Requests},
+};
 use crate::{
-    api::waiting::{ALONE, CreateRequest, Waiting},
     host::{
         folder_lock::FolderLock,
         identity::{Id, Identity, Membership},
@@ -68,8 +70,8 @@ pub fn record(settings: &Settings, address: &HostAddress, folder_id: Id) -> Host
 }
 
 /// Waits until this host is a member of a cluster and its membership is on disk, and returns the membership. Returns
-/// `None` if the host is told to stop first. `waiting` serves requests meanwhile; `known` is the content of the data
-/// folder, and `lock` its lock.
+/// `None` if the host is told to stop first. `known` is the content of the data folder,
+/// and `lock` its lock.
 ///
 /// # Errors
 ///
@@ -77,7 +79,7 @@ pub fn record(settings: &Settings, address: &HostAddress, folder_id: Id) -> Host
 /// may have been a member.
 pub async fn become_member(
     settings: &Settings,
-    waiting: &mut Waiting,
+    (newcomer, requests): (&Newcomer, &mut Requests),
     peer_port: &Arc<Port>,
     (known, lock): (Option<Identity>, &mut FolderLock),
     mut stop: Stop,
@@ -102,17 +104,17 @@ pub async fn become_member(
         // Write the folder's id first: the cluster may admit this folder without this host learning of it.
         lock.create(&settings.data_dir)?;
         keep(settings, &folder)?;
-        waiting.why.send_replace("this host is not a member yet: it is asking the others".to_owned());
+        newcomer.why.send_replace("this host is not a member yet: it is asking the others".to_owned());
     }
     let (member, answer) = loop {
         let CreateRequest { name, answer } = tokio::select! {
             () = stop.wait() => return Ok(None),
-            () = systemd::report_waiting(&waiting.why, Duration::ZERO) => continue,
-            reply = join(&request, &candidates, &waiting.why) => break (membership(settings, reply)?, None),
-            Some(why) = waiting.expected.recv(), if !lock.has_folder() => {
+            () = systemd::report_waiting(&newcomer.why, Duration::ZERO) => continue,
+            reply = join(&request, &candidates, &newcomer.why) => break (membership(settings, reply)?, None),
+            Some(why) = requests.expected.recv(), if !lock.has_folder() => {
                 bail!("the data folder {} does not exist: {why}", settings.data_dir.display())
             }
-            Some(create) = waiting.create_requests.recv() => create,
+            Some(create) = requests.create.recv() => create,
         };
         match existing(&request, &settings.join, &candidates).await {
             None => break (first_membership(settings, name), Some(answer)),

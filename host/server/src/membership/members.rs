@@ -14,6 +14,7 @@ use telegraft_node::{ReadOutcome, WriteOutcome};
 use telegraft_raft::{Index, NodeId};
 use tokio::sync::SemaphorePermit;
 
+use super::moves::Paced;
 use crate::{
     host::state::HostState,
     replica::{
@@ -55,7 +56,7 @@ pub async fn watch_directory(host: Arc<HostState>, groups: Groups) {
             if let DiffItem::Add(group, _) | DiffItem::Update { new: (group, _), .. } = change
                 && let Some(node) = groups.get(*group)
             {
-                node.group().record_changed.notify_one();
+                node.group().change.record_changed.notify_one();
             }
         }
         known = state;
@@ -103,7 +104,7 @@ pub async fn follow_directory(host: Arc<HostState>, group: Arc<GroupState>, node
             ends = VecDeque::new();
         }
         let woken = async {
-            tokio::select! { () = group.record_changed.notified() => {}, _ = leadership.changed() => {} }
+            tokio::select! { () = group.change.record_changed.notified() => {}, _ = leadership.changed() => {} }
         };
         let _ = tokio::time::timeout(pause, woken).await;
     }
@@ -112,18 +113,18 @@ pub async fn follow_directory(host: Arc<HostState>, group: Arc<GroupState>, node
 /// Whether a move may only be slow because the host's moves use their rate. A host without disk space is sent the same bytes again.
 fn shares_the_rate(host: &HostState, group: &GroupState) -> bool {
     let is_full = |id: &NodeId| host.peer(*id).is_some_and(|peer| peer.is_full());
-    group.is_paced.load(Relaxed)
+    group.change.paced().is_some()
         && host.moves.are_sending(Instant::now())
         && !group.members().learners.iter().any(is_full)
 }
 
 /// Publishes how a new voter gets its data. If no snapshot could be taken while the move `is_young`, it gets the log after all.
 fn choose_pace(host: &HostState, group: &GroupState, is_young: bool) {
-    let is_paced = is_unhurried(host, group);
-    let by_snapshot = is_paced && (is_young || group.snapshots.index() > 0) && is_large(host, group);
-    group.move_is_paused.store(is_paused(host, group), Relaxed);
-    group.moves_by_snapshot.store(by_snapshot, Relaxed);
-    group.is_paced.store(is_paced, Relaxed);
+    let paced = is_unhurried(host, group).then(|| Paced {
+        by_snapshot: (is_young || group.snapshots.index() > 0) && is_large(host, group),
+        is_paused: is_paused(host, group),
+    });
+    *group.change.paced.lock() = paced;
 }
 
 /// Whether the machine has so much data that it moves by snapshot.

@@ -2,7 +2,7 @@
 //!
 //! | file | owns |
 //! |---|---|
-//! | `joining`, `join_request` | how this host becomes a member; its request to another host |
+//! | `joining`, `join_request`, `newcomer` | how this host becomes a member; its request to another host; why it waits |
 //! | `hosts` | hosts that join, drain, leave or are replaced |
 //! | `members`, `moves` | the steps by which a group's members follow the directory; how many replicas move, and how fast |
 //! | `group_members` | the members of any group, also of one that has no replica here |
@@ -18,4 +18,5 @@ mod join_request;
 pub mod joining;
 pub mod members;
 pub mod moves;
+pub mod newcomer;
 pub mod recovery;

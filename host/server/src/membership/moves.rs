@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
 /// Maximum number of urgent moves at a time, and of the others.
 const MOVES_MAX: usize = 8;
@@ -55,6 +55,30 @@ impl Moves {
     /// time, so they may be waiting for the others.
     pub fn pace(&self) -> Option<&Pace> {
         (self.urgent.available_permits() == MOVES_MAX).then_some(&self.pace)
+    }
+}
+
+/// How a new voter gets its data in a move that is not urgent.
+#[derive(Clone, Copy)]
+pub struct Paced {
+    /// Whether the data begins with a snapshot, even if the log has all entries.
+    pub by_snapshot: bool,
+    /// Whether it gets nothing for now, because a voter is down and the group could lose no other.
+    pub is_paused: bool,
+}
+
+/// The state of a change of one group's members. Only `members` writes it.
+#[derive(Default)]
+pub struct MemberChange {
+    /// Notified when the group's record in the directory changes.
+    pub(super) record_changed: Notify,
+    pub(super) paced: Mutex<Option<Paced>>,
+}
+
+impl MemberChange {
+    /// On the leader: how a new voter gets its data, if that is sent at the host's limited rate.
+    pub fn paced(&self) -> Option<Paced> {
+        *self.paced.lock()
     }
 }
 

@@ -3,10 +3,13 @@
 //! | file | owns |
 //! |---|---|
 //! | `signature` | the format of signed modules |
+//! | `changes`, `names` | upload, activation, rollback and removal; how people name a module |
 //! | `stored`, `unneeded` | the modules in the directory, and their removal |
 //! | `trials`, `readiness` | dry runs and rehearsals; the wait for all compilers before an activation |
 //! | `services` | the gRPC services of the active modules |
 
+pub mod changes;
+pub mod names;
 pub mod readiness;
 pub mod services;
 pub mod signature;

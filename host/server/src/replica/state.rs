@@ -16,13 +16,14 @@ use parking_lot::Mutex;
 use telegraft_ports::MachineFault;
 use telegraft_proto::internal::Resumption;
 use telegraft_raft::{ConfState, Entry, Index, NodeId, Role, Term};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 
 use super::{engines, files::Files, gate::Gate, integrity::doubts::Doubts, status::StatusWatch, visible::Ahead};
 use crate::{
     admission::queue_time::QueueTime,
     backup::archive::needs::Archive,
     host::state::HostState,
+    membership::moves::MemberChange,
     process::{blame::Blame, crashes::Work},
     snapshots::newest::{Replacement, Snapshots},
     telemetry::guests::Logger,
@@ -101,7 +102,7 @@ pub struct GroupState {
     /// Index of the newest applied entry that reads can see.
     pub applied: watch::Sender<Index>,
     /// The newer entries, which the machine has applied but not committed.
-    pub ahead: Ahead,
+    pub(super) ahead: Ahead,
     /// Whether the machine runs, and why not.
     pub status: StatusWatch,
     /// Another host's state with which the machine is to continue.
@@ -126,16 +127,10 @@ pub struct GroupState {
     pub snapshots: Snapshots,
     /// The archive of the machine's log.
     pub archive: Archive,
-    /// Notified when the group's record in the directory changes.
-    pub record_changed: Notify,
-    /// On the leader: whether the data for a new voter is sent at the host's limited rate.
-    pub is_paced: AtomicBool,
-    /// Whether it then begins with a snapshot, even if the log has all entries.
-    pub moves_by_snapshot: AtomicBool,
-    /// Whether it then gets nothing for now, because a voter is down and the group could lose no other.
-    pub move_is_paused: AtomicBool,
+    /// The change of the group's members that is under way.
+    pub change: MemberChange,
     /// Whether the node's ticks are not stretched, because it must replace a leader whose host is gone.
-    pub is_electing: AtomicBool,
+    pub(super) is_electing: AtomicBool,
     /// On the leader: the newest index known to be in each peer's log.
     match_indexes: Mutex<BTreeMap<NodeId, Index>>,
 }
@@ -167,10 +162,7 @@ impl GroupState {
             files: Files::default(),
             snapshots: Snapshots::default(),
             archive: Archive::default(),
-            record_changed: Notify::new(),
-            is_paced: AtomicBool::new(false),
-            moves_by_snapshot: AtomicBool::new(false),
-            move_is_paused: AtomicBool::new(false),
+            change: MemberChange::default(),
             is_electing: AtomicBool::new(false),
             match_indexes: Mutex::default(),
         })
@@ -192,7 +184,7 @@ impl GroupState {
     }
 
     /// Records whether the node is quiescent. Returns whether that has changed.
-    pub fn set_quiescent(&self, quiescent: bool) -> bool {
+    pub(super) fn set_quiescent(&self, quiescent: bool) -> bool {
         self.quiescent.swap(quiescent, Relaxed) != quiescent
     }
 
@@ -207,7 +199,7 @@ impl GroupState {
     }
 
     /// Records how far the peers' logs match, as the leader knows.
-    pub fn set_match_indexes(&self, indexes: BTreeMap<NodeId, Index>) {
+    pub(super) fn set_match_indexes(&self, indexes: BTreeMap<NodeId, Index>) {
         *self.match_indexes.lock() = indexes;
     }
 

@@ -39,7 +39,7 @@ use super::{
 use crate::{
     host::{clock::since_boot, space::Level, state::HostState},
     leadership::successor,
-    membership::moves::Share,
+    membership::moves::{Paced, Share},
     process::faults::Fault,
     telemetry::meters::METERS,
 };
@@ -226,14 +226,12 @@ impl<S: LogReader> Turn<S> {
 
     /// Runs the node once. While a replica moves, limits what its new host gets.
     fn turn(&mut self, lease_now: Duration, now: Instant) -> Result<(), NodeFault> {
-        if !self.group.is_paced.load(Relaxed) {
+        let Some(Paced { by_snapshot, is_paused }) = self.group.change.paced() else {
             self.share = Share::default();
             return self.node.turn(lease_now, self.inbox.drain(..), &mut self.ports);
-        }
+        };
         let (pace, applied) = (self.host.moves.pace(), self.group.positions.applied_bytes.load(Relaxed));
         let bytes_max = pace.map_or(u64::MAX, |pace| self.share.available(pace, applied, now));
-        let [by_snapshot, is_paused] =
-            [&self.group.moves_by_snapshot, &self.group.move_is_paused].map(|flag| flag.load(Relaxed));
         self.node.limit_catch_up(Some(CatchUp { bytes_max, by_snapshot, is_paused }));
         let turned = self.node.turn(lease_now, self.inbox.drain(..), &mut self.ports);
         let sent = self.node.limit_catch_up(None);

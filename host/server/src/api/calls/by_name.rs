@@ -18,7 +18,7 @@ use crate::{
         },
         request::timeout,
     },
-    machines::{Machines, calls::Calls},
+    machines::Machines,
     transport::listen::Stopped,
 };
 
@@ -37,7 +37,7 @@ impl Telegraft for ClientService {
         let (who, timeout, call) = (Who::of(request.extensions()), timeout(request.metadata()), request.into_inner());
         let caller = who.calling(&self.machines.shared().host, Permission::Write, &call.machine)?;
         Ok(Response::new(
-            Calls(self.machines.named_for_calls(&call.machine).await?).write(call, caller, timeout, weight).await?,
+            self.machines.named_for_calls(&call.machine).await?.write(call, caller, timeout, weight).await?,
         ))
     }
 
@@ -46,7 +46,7 @@ impl Telegraft for ClientService {
         let (who, timeout, call) = (Who::of(request.extensions()), timeout(request.metadata()), request.into_inner());
         let caller = who.calling(&self.machines.shared().host, Permission::Read, &call.machine)?;
         Ok(Response::new(
-            Calls(self.machines.named_for_calls(&call.machine).await?).read(call, caller, timeout, weight).await?,
+            self.machines.named_for_calls(&call.machine).await?.read(call, caller, timeout, weight).await?,
         ))
     }
 

@@ -29,7 +29,7 @@ use crate::{
         front::admission::{account_of, arrived},
         request::{message_bytes_max, timeout},
     },
-    machines::{Machines, calls::Calls},
+    machines::{Machines, named::Named},
     refusal::{Cause, Refusal},
     replica::status::ReplicaStatus,
 };
@@ -75,7 +75,7 @@ impl NativeService {
         let timeout = timeout(request.metadata());
         let (who, host) = (Who::of(request.extensions()), &self.machines.shared().host);
         let machine = text(request.metadata(), MACHINE_METADATA)?.unwrap_or_default();
-        let calls = Calls(self.machines.named_for_calls(machine).await?);
+        let calls = self.machines.named_for_calls(machine).await?;
         let is_query = is_query(&calls, &method, timeout).await?;
         let caller = who.calling(host, if is_query { Permission::Read } else { Permission::Write }, machine)?;
         if is_query && calls.is_subscription(&method) {
@@ -122,11 +122,11 @@ impl NativeService {
 /// # Errors
 ///
 /// Fails if there is no such method, or if this host cannot tell within `timeout`.
-pub async fn is_query(calls: &Calls, method: &str, timeout: Option<Duration>) -> Result<bool, Refusal> {
+pub async fn is_query(calls: &Named, method: &str, timeout: Option<Duration>) -> Result<bool, Refusal> {
     calls.find(timeout, || is_query_here(calls, method)).await
 }
 
-fn is_query_here(calls: &Calls, method: &str) -> Result<bool, Refusal> {
+fn is_query_here(calls: &Named, method: &str) -> Result<bool, Refusal> {
     // Writes are forwarded to the leader even if this machine has halted, and reads if it waits for a change of the engine.
     // But its module may be outdated, so this host cannot tell which methods exist and which are reads.
     let is_query = || calls.reader.active().and_then(|active| active.is_query(method));

@@ -42,7 +42,7 @@ use crate::{
         request::oversize,
     },
     host::state::{HostState, PeerState},
-    machines::{Machines, calls::Calls},
+    machines::Machines,
     refusal::{Cause, Refusal},
     telemetry::context::Context,
     transport::listen::Stopped,
@@ -261,7 +261,7 @@ async fn carry_out(
     {
         return forward(machines.shared().host.clone(), peer, (who, weight), call, timeout).boxed().await;
     }
-    let calls = Calls(machines.named_for_calls(machine).await?);
+    let calls = machines.named_for_calls(machine).await?;
     Ok(match call {
         Call::Write(write) => calls.write(write, caller, timeout, weight).await?,
         Call::Read(read) => calls.read(read, caller, timeout, weight).await?,

@@ -21,8 +21,7 @@ use crate::{
     },
     api::request::timeout,
     host::state::HostState,
-    modules::signature::Signed,
-    refusal::{Cause, Refusal},
+    refusal::Refusal,
     routing::writes::Writes,
 };
 
@@ -46,8 +45,7 @@ impl AccessService {
     pub async fn change(&self, who: &Who, body: Body, timeout: Option<Duration>) -> Result<(), Refusal> {
         let deadline = self.directory.deadline(timeout);
         let (index, _) = self.directory.submit(command_by(who.actor(), body), deadline).await?;
-        let mut directory = self.host.directory.subscribe();
-        let _ = tokio::time::timeout_at(deadline.into(), directory.wait_for(|state| state.index >= index)).await;
+        self.host.directory.until(deadline, |state| state.index >= index).await;
         Ok(())
     }
 }
@@ -116,29 +114,6 @@ impl Access for AccessService {
         Ok(Response::new(AuditLog {
             entries: directory.audit.after(after).take(limit as usize).map(audit_entry).collect(),
         }))
-    }
-}
-
-/// Refuses a module that none of the cluster's signers has signed, if it has any. Returns the signer's name.
-///
-/// # Errors
-///
-/// Returns the refusal to send to the client.
-pub fn check_signature(host: &HostState, module: &[u8]) -> Result<Option<String>, Refusal> {
-    let directory = host.directory.current();
-    let mut signers = directory.access.list(AccessKind::Signer).peekable();
-    if signers.peek().is_none() {
-        return Ok(None);
-    }
-    let refuse =
-        |why: &str| Refusal::new(Cause::Unsigned, format!("this cluster takes only signed modules, and {why}"));
-    let signed = Signed::of(module).ok_or_else(|| refuse("this one is not: sign it with `telegraft module sign`"))?;
-    let signer = signers.find(|signer| signer.key == signed.key);
-    let signer = signer.ok_or_else(|| refuse("this one's key is not among those of `telegraft signer list`"))?;
-    if signed.is_valid() {
-        Ok(Some(signer.name.clone()))
-    } else {
-        Err(refuse("this one was changed after it was signed"))
     }
 }
 

@@ -11,8 +11,7 @@ use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
-use telegraft_directory::{DIRECTORY_GROUP, GroupMembers, MAIN_NAME, Permission, State, is_everywhere};
-use telegraft_ports::FaultKind;
+use telegraft_directory::{GroupMembers, Permission, State};
 use telegraft_proto::{
     internal::HostState as Standing,
     v1::{
@@ -34,9 +33,11 @@ use crate::{
     },
     leadership::transfer::Transferred,
     machines::{Machine, Machines},
-    membership::hosts::{Change, Hosts},
+    membership::{
+        group_members::is_joining,
+        hosts::{Change, Hosts},
+    },
     refusal::{Cause, Refusal},
-    replica::state::GroupState,
     routing::deadline::deadline,
 };
 
@@ -60,7 +61,7 @@ impl Cluster for ClusterService {
         all.retain(|machine| who.may(host, Permission::Inspect, &host.machine_name(machine.group.id)));
         futures::future::join_all(all.iter().map(|machine| machine.group.refresh())).await;
         for machine in all {
-            let digest = if request.get_ref().digest { Some(state_digest(&machine).await?) } else { None };
+            let digest = if request.get_ref().digest { Some(machine.state_digest().await?) } else { None };
             machines.push(self.machine_status(&machine, digest));
         }
         let failed = self.machines.all_failed().into_iter().map(|(group, why)| self.failed_status(group, &why));
@@ -148,14 +149,6 @@ impl ClusterService {
         let count = |is: &dyn Fn(&GroupMembers) -> bool| {
             u32::try_from(groups.iter().filter(|group| is(group)).count()).unwrap_or(u32::MAX)
         };
-        let is_joining = |id| {
-            let record =
-                |group: &GroupMembers| directory.machines.get(&group.group).filter(|record| is_everywhere(record));
-            let lacks = |group: &GroupMembers, wanted: &[NodeId]| {
-                !group.has_replica(id) || wanted.contains(&id) && !group.has_vote(id)
-            };
-            groups.iter().any(|group| record(group).is_some_and(|record| lacks(group, &record.voters)))
-        };
         let hosts = directory.present().map(|host| {
             let id = host.id;
             HostInfo {
@@ -165,7 +158,7 @@ impl ClusterService {
                 state: match host.state() {
                     Standing::Invited => WireState::Invited,
                     Standing::Draining => WireState::Draining,
-                    _ if is_joining(id) => WireState::Joining,
+                    _ if is_joining(directory, &groups, id) => WireState::Joining,
                     _ => WireState::Active,
                 }
                 .into(),
@@ -251,7 +244,10 @@ impl ClusterService {
                 .chain(reader.alarms())
                 .chain(failing_webhooks(&self.host, group))
                 .collect(),
-            troubles: troubles(&self.host, group, reader).into_iter().chain(self.directory_trouble(group)).collect(),
+            troubles: troubles(&self.host, group, reader)
+                .into_iter()
+                .chain(self.machines.directory_trouble(group))
+                .collect(),
         }
     }
 
@@ -268,16 +264,6 @@ impl ClusterService {
         }
     }
 
-    /// Why the directory has halted on this host. It is reported with `main`, which all hosts have.
-    fn directory_trouble(&self, with: &GroupState) -> Option<String> {
-        let why = self.machines.replica(DIRECTORY_GROUP)?.group.status.halted()?;
-        (self.host.machine_name(with.id) == MAIN_NAME).then(|| {
-            self.machines
-                .directory_quarantine()
-                .unwrap_or_else(|| format!("the cluster's directory has halted here: {why}"))
-        })
-    }
-
     fn peer_status(&self, id: NodeId, match_index: Index) -> PeerStatus {
         let peer = self.host.peer(id);
         PeerStatus {
@@ -288,21 +274,6 @@ impl ClusterService {
             match_index,
         }
     }
-}
-
-/// Computes the digest of a machine's state. Returns it with the log index at which it holds.
-async fn state_digest(machine: &Machine) -> Result<(Index, String), Refusal> {
-    let reader = machine.reader.clone();
-    let computed = tokio::task::spawn_blocking(move || reader.state_digest()).await;
-    let computed = computed.map_err(|e| {
-        Refusal::defect("the digest panicked: this is a bug in Telegraft; please report it").caused_by(e)
-    })?;
-    computed.map_err(|fault| {
-        if fault.kind == FaultKind::Damaged {
-            machine.group.report_damage(&machine.host, &fault);
-        }
-        Refusal::unread(fault)
-    })
 }
 
 fn hexadecimal(bytes: &[u8]) -> String {

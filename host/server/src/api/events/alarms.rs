@@ -8,7 +8,7 @@ use telegraft_directory::Permission;
 use telegraft_machine::{AlarmKey, MachineReader};
 use telegraft_ports::MachineFault;
 use telegraft_proto::{
-    internal::{ChangeAlarms, Command, command::Body},
+    internal::{ChangeAlarms, command::Body},
     v1::{AlarmList, ChangeAlarm, ChangedAlarm, ListAlarms, alarms_server::Alarms},
 };
 use tonic::{Request, Response, Status};
@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status};
 use crate::{
     access::{audit::Action, who::Who},
     api::request::timeout,
-    machines::{Machines, calls::Calls},
+    machines::Machines,
     refusal::Refusal,
     routing::{reads::read_blocking, writes::Writes},
 };
@@ -51,7 +51,7 @@ impl Alarms for AlarmsService {
             _ => return Err(Refusal::bad_call(format!("`limit` is at most {PAGE_MAX}")).into()),
         };
         let after = begin_of_page(&page_token, only_parked)?;
-        let calls = Calls(self.machines.named(&machine).await?);
+        let calls = self.machines.named(&machine).await?;
         calls.check_not_halted()?;
         let _turn = host.ports.bounds.begin_inspection().await?;
         let mut list = read_blocking(|| page(&calls.reader, after, limit))?;
@@ -71,18 +71,14 @@ impl Alarms for AlarmsService {
             let message = format!("the name of an alarm has at most {NAME_BYTES_MAX} bytes, and no control characters");
             return Err(Refusal::bad_call(message).into());
         }
-        let calls = Calls(self.machines.named(&machine).await?);
+        let calls = self.machines.named(&machine).await?;
         calls.check_not_halted()?;
         let detail = if name.is_empty() { "all parked alarms".to_owned() } else { format!("the alarm {name}") };
         let action =
             Action { who: &who, name: if cancel { "alarm.cancel" } else { "alarm.retry" }, machine: &machine, detail };
-        let command = Command { body: Some(Body::ChangeAlarms(ChangeAlarms { name, cancel })), ..Command::default() };
-        let deadline = calls.writes.deadline(timeout);
-        let submitted = calls.submit(command, deadline);
+        let submitted = calls.change(Body::ChangeAlarms(ChangeAlarms { name, cancel }), calls.writes.deadline(timeout));
         let (index, reply) = action.audited((host, &self.directory), timeout, submitted).await?;
         let changed = ChangedAlarm::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
-        // So that this host's next list shows the change.
-        calls.wait_for(index, deadline).await;
         Ok(Response::new(ChangedAlarm { index, ..changed }))
     }
 }

@@ -23,7 +23,7 @@ use self::subscriptions::{Form, OfMethod, respond};
 use super::{front::admission::arrived, request::timeout};
 use crate::{
     access::{audit::Action, who::Who},
-    machines::{Machines, calls::Calls},
+    machines::{Machines, named::Named},
     refusal::{Applied, Refusal},
     routing::writes::Writes,
 };
@@ -54,7 +54,7 @@ impl Events for EventsService {
         check_selection(&asked)?;
         host.subscribers.check_topics(asked.topics.len(), asked.prefixes.len(), &host.ports.bounds)?;
         let WatchEvents { machine, topics, after, prefixes, method, request } = asked;
-        let calls = Calls(self.machines.named_for_calls(&machine).await?);
+        let calls = self.machines.named_for_calls(&machine).await?;
         let deadline = calls.writes.deadline(timeout);
         let after = calls.events.position(&after, deadline).await?;
         let subscriber = if method.is_empty() {
@@ -73,7 +73,7 @@ impl Events for EventsService {
     async fn settings(&self, request: Request<GetEventSettings>) -> Result<Response<EventSettings>, Status> {
         let machine = &request.get_ref().machine;
         Who::of(request.extensions()).permit(&self.machines.shared().host, Permission::Inspect, machine)?;
-        let calls = Calls(self.machines.named_for_calls(machine).await?);
+        let calls = self.machines.named_for_calls(machine).await?;
         let deadline = calls.writes.deadline(timeout(request.metadata()));
         Ok(Response::new(settings(&calls, Consistency::Local, 0, deadline).await?))
     }
@@ -84,7 +84,7 @@ impl Events for EventsService {
         let timeout = timeout(request.metadata());
         let ConfigureEvents { machine, events_bytes, events_age_us, add_tables, remove_tables } = request.into_inner();
         let set = SetEvents { events_bytes, events_age_us, add_tables, remove_tables };
-        let calls = Calls(self.machines.named_for_calls(&machine).await?);
+        let calls = self.machines.named_for_calls(&machine).await?;
         let deadline = calls.writes.deadline(timeout);
         check_settings(&set, &settings(&calls, Consistency::Linearizable, 0, deadline).await?.tables)?;
         check_tables(&calls, &set.add_tables, deadline).await?;
@@ -136,7 +136,7 @@ fn check_settings(set: &SetEvents, watched: &[String]) -> Result<(), Refusal> {
 }
 
 /// Refuses tables that the machine does not have: a misspelled name would give a feed that stays empty.
-async fn check_tables(calls: &Calls, added: &[String], deadline: Instant) -> Result<(), Refusal> {
+async fn check_tables(calls: &Named, added: &[String], deadline: Instant) -> Result<(), Refusal> {
     if added.is_empty() {
         return Ok(());
     }
@@ -167,7 +167,7 @@ fn detail(set: &SetEvents) -> String {
 }
 
 async fn settings(
-    calls: &Calls,
+    calls: &Named,
     consistency: Consistency,
     min_index: Index,
     deadline: Instant,

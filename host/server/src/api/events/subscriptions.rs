@@ -35,7 +35,7 @@ use crate::{
     },
     events::{Event, Subscriber},
     host::state::HostState,
-    machines::calls::{Calls, other_module},
+    machines::{calls::other_module, named::Named},
     refusal::{Cause, POSITION_KEY, Refusal},
 };
 
@@ -75,7 +75,7 @@ impl OfMethod {
     /// Returns the refusal to send to the client.
     pub async fn subscribe(
         self,
-        calls: &Calls,
+        calls: &Named,
         timeout: Option<Duration>,
         weight: Weight,
     ) -> Result<(Subscriber, Form), Refusal> {
@@ -117,7 +117,7 @@ impl OfMethod {
 }
 
 /// The fields of a streaming method, and the index at which its module was activated.
-fn stream_fields(calls: &Calls, method: &str) -> Result<(StreamFields, u64), Refusal> {
+fn stream_fields(calls: &Named, method: &str) -> Result<(StreamFields, u64), Refusal> {
     calls.group.check_first_state()?;
     let active = calls.reader.active();
     let active = active.ok_or_else(|| Refusal::new(Cause::NoModule, "no module is active: upload and activate one"))?;

@@ -12,13 +12,13 @@ use std::{
 };
 
 use prost::Message as _;
-use telegraft_directory::{DIRECTORY_GROUP, Permission, command_by, has_replica, limits_detail};
+use telegraft_directory::{Permission, command_by, limits_detail};
 use telegraft_machine::{HistoryPart, HistoryRecord, Limits};
 use telegraft_proto::{
     WARNING_METADATA,
     internal::{
-        self, Command, CreateMachine, DropMachine, MachineRecord, RenameMachine, StandIn,
-        begin_sealing::Change as Unnaming, command::Body, directory_command::Body as Change,
+        self, DropMachine, MachineRecord, RenameMachine, StandIn, begin_sealing::Change as Unnaming, command::Body,
+        directory_command::Body as Change,
     },
     v1::{
         self, BackupMachine, Consistency, DetailPart, DroppedMachine, GetDefaultLimits, GetHistory, GetLimits,
@@ -27,49 +27,35 @@ use telegraft_proto::{
         TakenSnapshot, detail_part, machines_client::MachinesClient, machines_server::Machines as MachinesApi,
     },
 };
-use tonic::{Code, Request, Response, Status, Streaming, metadata::MetadataValue};
+use tonic::{Request, Response, Status, Streaming, metadata::MetadataValue};
 
-use self::backup::Restored;
-use super::{calls::native::consistency, modules::store_in_directory, request::timeout};
+use super::{calls::native::consistency, request::timeout};
 use crate::{
     access::{
         audit::Action,
         who::{Scope, Who},
     },
+    backup::restores::Restored,
     machines::{
         Machines,
-        calls::Calls,
         limits::{self, answer},
-        named::until_record,
-        rebuild, replacing,
+        operation::{COPY_TIME_MAX, Operation, check_restore},
+        rebuild,
         resume::{self, Way},
-        sealing, select, survivor,
-        template::{self, Template},
+        select, survivor, template,
     },
-    refusal::{Applied, Cause, Refusal},
-    replica::Replica,
+    refusal::{Cause, Refusal},
     routing::{reads::read_blocking, writes::Writes},
     snapshots::take,
     transport::peers::{
         identity::{introduced, is_introduced},
-        liveness::Verdict,
         refusals,
     },
 };
 
-/// Interval at which a host checks whether a machine that was just created runs on it.
-const PAUSE: Duration = Duration::from_millis(10);
-
-/// Maximum time for which a client waits until data has been copied.
-const COPY_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
-
 /// Default and maximum number of machines on a page of the list.
 const PAGE: usize = 100;
 const PAGE_MAX: usize = 1_000;
-/// How long a creation waits for the new machine's first leader. The machine exists without one too.
-const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
-/// How long a restoration waits until the machine takes writes, if the client can follow that in the list.
-const COPIES_PATIENCE: Duration = Duration::from_secs(5);
 
 /// The gRPC service `telegraft.v1.Machines`.
 #[derive(Clone)]
@@ -81,139 +67,15 @@ pub struct MachinesService {
 }
 
 impl MachinesService {
-    /// Has the directory change a machine. Returns the machine's record; it is empty if the reply has none.
-    async fn change(&self, who: &Who, body: Change, timeout: Option<Duration>) -> Result<MachineRecord, Refusal> {
-        let command = command_by(who.actor(), body.clone());
-        match self.directory.submit(command, self.directory.deadline(timeout)).await {
-            Ok((_, reply)) => MachineRecord::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e)),
-            Err(refusal) => Err(self.explain(who, refusal, &body, timeout).await),
-        }
-    }
-
-    /// Drops or renames a machine, after those that lose their names are sealed. Returns the result of [`Self::change`], and
-    /// warnings for people.
-    async fn unname(
-        &self,
-        who: Who,
-        (change, force): (Unnaming, bool),
-        timeout: Option<Duration>,
-    ) -> Result<(MachineRecord, Option<String>), Refusal> {
-        let dropped = match &change {
-            Unnaming::Drop(dropped) => Some(dropped.name.clone()),
-            Unnaming::Rename(rename) => (rename.replace && rename.to != rename.name).then(|| rename.to.clone()),
-        };
-        let command = |change, sealed| match change {
-            Unnaming::Drop(dropped) => Change::DropMachine(DropMachine { sealed, ..dropped }),
-            Unnaming::Rename(rename) => Change::RenameMachine(RenameMachine { sealed, ..rename }),
-        };
-        let service = self.clone();
-        // If the client leaves, this ends all the same: a sealed machine serves nobody.
-        let work = async move {
-            let sealed = match service.machines.seal(change.clone(), force, service.directory.deadline(timeout)).await {
-                Ok(sealed) => sealed,
-                Err(refusal) => return Err(service.explain(&who, refusal, &command(change, None), timeout).await),
-            };
-            let changed = service.change(&who, command(change, sealed.fences.clone()), timeout).await;
-            if let Some(sealed) = sealed.fences.filter(|_| changed.as_ref().is_err_and(|e| e.applied == Applied::No)) {
-                tokio::spawn(async move { sealing::undo(&service.directory, sealed.fences).await });
-            }
-            Ok((changed?, sealed.warning))
-        };
-        let unnamed =
-            async { tokio::spawn(work).await.map_err(|e| Refusal::defect("the change panicked").caused_by(e))? };
-        let ((record, forced), unarchived) =
-            self.machines.check_archive_after(unnamed, dropped.as_deref(), timeout).await?;
-        Ok((record, forced.into_iter().chain(unarchived).reduce(|one, other| format!("{one}; {other}"))))
-    }
-
-    /// Adds to the directory's refusal of a change who has got there first.
-    async fn explain(&self, who: &Who, refusal: Refusal, change: &Change, timeout: Option<Duration>) -> Refusal {
-        // The name that must exist, and the one that must not.
-        let (old, new) = match change {
-            Change::CreateMachine(create) => ("", &*create.name),
-            Change::DropMachine(dropped) => (&*dropped.name, ""),
-            Change::RenameMachine(rename) => (&*rename.name, &*rename.to),
-            _ => Default::default(),
-        };
-        match refusal.cause.code() {
-            Code::NotFound if !old.is_empty() => self.missing(who, refusal, old, timeout).await,
-            Code::AlreadyExists => match self.changer(who, new, timeout).await {
-                Some(changer) => Refusal { message: format!("{}: {changer}", refusal.message), ..refusal },
-                None => refusal,
-            },
-            _ => refusal,
-        }
-    }
-
-    /// Improves the directory's refusal of an unknown machine. That suggests names which the caller may not know.
-    async fn missing(&self, who: &Who, refusal: Refusal, name: &str, timeout: Option<Duration>) -> Refusal {
-        let host = &self.machines.shared().host;
-        match self.changer(who, name, timeout).await {
-            Some(changer) => Refusal { message: format!("there is no machine {name}: {changer}"), ..refusal },
-            None if host.settings.access.required => host.unknown_machine(name),
-            None => refusal,
-        }
-    }
-
-    /// Says who has last changed a machine, if the caller may read the audit log.
-    async fn changer(&self, who: &Who, name: &str, timeout: Option<Duration>) -> Option<String> {
-        let host = &self.machines.shared().host;
-        let directory =
-            self.machines.replica(DIRECTORY_GROUP).filter(|_| who.may_everywhere(host, Permission::Audit))?;
-        directory.until_current(host, self.directory.deadline(timeout)).await.ok()?;
-        host.directory.current().who_changed(name)
+    /// The work on the directory for one request.
+    fn operation(&self, who: Who, timeout: Option<Duration>) -> Operation {
+        Operation { machines: self.machines.clone(), directory: self.directory.clone(), who, timeout }
     }
 
     /// Returns the caller of a request, if it has the permission for a machine.
     fn permit<T>(&self, request: &Request<T>, permission: Permission, machine: &str) -> Result<Who, Refusal> {
         let who = Who::of(request.extensions());
         who.permit(&self.machines.shared().host, permission, machine).map(|()| who)
-    }
-
-    /// Waits until a list would have all machines of the cluster. Refuses a caller that may see only some.
-    async fn until_complete(&self, who: &Who, timeout: Option<Duration>) -> Result<(), Refusal> {
-        let host = &self.machines.shared().host;
-        if !who.may_everywhere(host, Permission::Inspect) {
-            return Err(who.refusal(Permission::Inspect, Scope::Cluster));
-        }
-        let directory = self.machines.replica(DIRECTORY_GROUP);
-        let directory = directory.ok_or_else(|| Refusal::new(Cause::Stopping, "this host is stopping"))?;
-        if let Some(why) = directory.group.status.halted() {
-            let message = format!("the cluster's directory has halted on this host; ask another host. {why}");
-            return Err(Refusal::new(Cause::Halted, message));
-        }
-        directory.until_current(host, self.directory.deadline(timeout)).await
-    }
-
-    /// The hosts that a new machine should avoid.
-    fn hosts_down(&self) -> Vec<u64> {
-        let host = &self.machines.shared().host;
-        host.peers().keys().copied().filter(|id| host.verdict(*id) >= Verdict::Suspect).collect()
-    }
-
-    /// Waits until this host knows of a new machine, for which the client may send its next call.
-    async fn until_known(&self, group: u64, timeout: Option<Duration>) {
-        let mut directory = self.machines.shared().host.directory.subscribe();
-        let knows = directory.wait_for(|state| state.machines.contains_key(&group));
-        let _ = tokio::time::timeout_at(self.directory.deadline(timeout).into(), knows).await;
-    }
-
-    /// Waits until a new machine runs on this host, to which the client may send its next call. Does not wait for one that is
-    /// on other hosts.
-    async fn until_it_runs(
-        &self,
-        created: &MachineRecord,
-        timeout: Option<Duration>,
-        ready: impl Fn(&Replica) -> bool,
-    ) {
-        let deadline = self.directory.deadline(timeout);
-        let here = has_replica(created, self.machines.shared().host.id());
-        while here
-            && !self.machines.replica(created.group).is_some_and(|replica| ready(&replica))
-            && Instant::now() < deadline
-        {
-            tokio::time::sleep(PAUSE).await;
-        }
     }
 }
 
@@ -242,45 +104,29 @@ impl MachinesApi for MachinesService {
             self.permit(&request, Permission::Machines, &request.get_ref().from)?;
         }
         let v1::CreateMachine { name, replicas, from } = request.into_inner();
+        let operation = self.operation(who, timeout);
         if !from.is_empty()
             && !forwarded
             && let Some(peer) = self.machines.elsewhere(&from, false)
         {
             let mut request =
                 introduced(&self.machines.shared().host, v1::CreateMachine { name, replicas, from }, timeout);
-            who.forward(request.metadata_mut());
+            operation.who.forward(request.metadata_mut());
             let created = MachinesClient::new(peer.channel.clone()).create(request).await;
             let created = created.map_err(|status| refusals::of_this_host(&status).map_or(status, Status::from))?;
-            self.until_known(created.get_ref().group, timeout).await;
+            operation.until_known(created.get_ref().group).await;
             return Ok(created);
         }
-        // Read this first, so that nothing is created if the other machine does not exist.
-        let template =
-            if from.is_empty() { None } else { Some(Template::of(&self.machines.named(&from).await?.machine)?) };
-        let create = CreateMachine { name, replicas, down: self.hosts_down(), ..CreateMachine::default() };
-        let created = self.change(&who, Change::CreateMachine(create), timeout).await?;
-        self.until_known(created.group, timeout).await;
-        // Until its first turn, the replica would be taken for one that does not vote.
-        self.until_it_runs(&created, timeout, |replica| !replica.group.members().voters.is_empty()).await;
-        // Otherwise a client could create machines faster than they elect their leaders.
-        let patience = timeout.map_or(ELECTION_PATIENCE, |timeout| ELECTION_PATIENCE.min(timeout / 2));
-        self.until_it_runs(&created, Some(patience), |replica| replica.group.leader() != 0).await;
-        if let Some(template) = template.or_else(|| Template::of_cluster(&self.machines.shared().host))
-            && let Err(refusal) = template.apply((&self.machines, &self.directory), &created.name, timeout).await
-        {
-            // Another client may already have written to it, so it is not dropped here.
-            let setup = if from.is_empty() { "with the default limits".to_owned() } else { format!("like {from}") };
-            let (name, why) = (&created.name, &refusal.message);
-            let message = format!("the machine {name} was created, but it could not be set up {setup}: {why}");
-            return Err(Refusal { message, applied: Applied::Unknown, ..refusal }.into());
-        }
-        Ok(Response::new(info(&created)))
+        Ok(Response::new(info(&operation.create(name, replicas, &from).await?)))
     }
 
     async fn list(&self, request: Request<ListMachines>) -> Result<Response<MachineList>, Status> {
         let (who, host) = (Who::of(request.extensions()), &self.machines.shared().host);
         if consistency(request.metadata())?.0 == Consistency::Linearizable {
-            self.until_complete(&who, timeout(request.metadata())).await?;
+            if !who.may_everywhere(host, Permission::Inspect) {
+                return Err(who.refusal(Permission::Inspect, Scope::Cluster).into());
+            }
+            self.machines.until_all_are_known(self.directory.deadline(timeout(request.metadata()))).await?;
         }
         let ListMachines { prefix, limit, page_token } = request.into_inner();
         let limit = match limit as usize {
@@ -303,7 +149,7 @@ impl MachinesApi for MachinesService {
         let who = self.permit(&request, Permission::Machines, &request.get_ref().name)?;
         let v1::DropMachine { name, force } = request.into_inner();
         let (_, warning) =
-            self.unname(who, (Unnaming::Drop(DropMachine { name, sealed: None }), force), timeout).await?;
+            self.operation(who, timeout).unname(Unnaming::Drop(DropMachine { name, sealed: None }), force).await?;
         Ok(with_warning(DroppedMachine {}, warning))
     }
 
@@ -312,11 +158,8 @@ impl MachinesApi for MachinesService {
         let who = self.permit(&request, Permission::Machines, &request.get_ref().name)?;
         self.permit(&request, Permission::Machines, &request.get_ref().to)?;
         let v1::RenameMachine { name, to, replace, force } = request.into_inner();
-        if replace {
-            replacing::check(&self.machines, &name).await?;
-        }
         let rename = Unnaming::Rename(RenameMachine { name, to, replace, sealed: None });
-        let (renamed, warning) = self.unname(who, (rename, force), timeout).await?;
+        let (renamed, warning) = self.operation(who, timeout).unname(rename, force).await?;
         Ok(with_warning(info(&renamed), warning))
     }
 
@@ -332,17 +175,15 @@ impl MachinesApi for MachinesService {
         let who = self.permit(&request, Permission::Machines, &request.get_ref().machine)?;
         let timeout = timeout(request.metadata());
         let SetMachineLimits { machine, limits } = request.into_inner();
-        let calls = Calls(self.machines.named(&machine).await?);
+        let calls = self.machines.named(&machine).await?;
         calls.check_not_halted()?;
         let asked = limits::checked(limits)?;
         let deadline = calls.writes.deadline(timeout);
         let set = template::setting(&calls, asked, deadline).await?;
-        let command = Command { body: Some(Body::SetLimits(set)), ..Command::default() };
         let action = Action { who: &who, name: "machine.limits", machine: &machine, detail: limits_detail(&asked) };
-        let submitted = calls.submit(command, deadline);
+        let submitted = calls.change(Body::SetLimits(set), deadline);
         let (index, reply) = action.audited((&calls.host, &self.directory), timeout, submitted).await?;
         let in_force = internal::Limits::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
-        calls.wait_for(index, deadline).await;
         let (_, _, used) = read_blocking(|| calls.reader.limits())?;
         Ok(Response::new(answer(index, Limits::from(&in_force), calls.host.initial_limits(), used)))
     }
@@ -360,8 +201,7 @@ impl MachinesApi for MachinesService {
         let (index, reply) = self.directory.submit(command, deadline).await?;
         let set = internal::Limits::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e))?;
         // The client's next call may ask this host for them.
-        let mut directory = host.directory.subscribe();
-        let _ = tokio::time::timeout_at(deadline.into(), directory.wait_for(|state| state.index >= index)).await;
+        host.directory.until(deadline, |state| state.index >= index).await;
         Ok(Response::new(answer(index, Limits::from(&set).or(host.initial_limits()), Limits::DEFAULT, 0)))
     }
 
@@ -380,19 +220,8 @@ impl MachinesApi for MachinesService {
     async fn backup(&self, request: Request<BackupMachine>) -> Result<Response<Self::BackupStream>, Status> {
         self.permit(&request, Permission::Backup, &request.get_ref().machine)?;
         let timeout = timeout(request.metadata());
-        let machine = self.machines.named_for_backup(&request.get_ref().machine).await?;
-        // If the log of the only voter is damaged, its database is all that can be saved.
-        let members = machine.group.members();
-        let is_only_voter = members.voters == [machine.host.id()] && members.voters_outgoing.is_empty();
-        if !(machine.group.status.has_forked() && is_only_voter) {
-            Calls(machine.clone()).check_not_halted()?;
-            machine.group.status.check_sound()?;
-            // So that it has every write that was acknowledged before.
-            if let Some(replica) = self.machines.replica(machine.group.id) {
-                replica.until_current(&machine.host, self.directory.deadline(timeout)).await?;
-            }
-        }
-        let slot = self.machines.trial_room().enter().await?;
+        let machine = self.machines.ready_for_backup(&request.get_ref().machine, timeout).await?;
+        let slot = self.machines.trial_room.enter().await?;
         machine.check_name()?;
         let name = machine.host.machine_name(machine.group.id);
         Ok(Response::new(backup::send(machine.machine, name, slot)))
@@ -423,25 +252,9 @@ impl MachinesApi for MachinesService {
         let RestoreMachine { name, replicas, data, replaced_index } = stream.message().await?.unwrap_or_default();
         let host = &self.machines.shared().host;
         who.permit(host, Permission::Restore, &name)?;
-        let directory = host.directory.current();
-        if !directory.active().any(|active| active.id == host.id()) {
-            let message = "this host is draining, and gets no new replicas: restore through another one";
-            return Err(Refusal::new(Cause::NotChanged, message).into());
-        }
-        if name.is_empty() {
-            return Err(Refusal::bad_call("the request has no name for the new machine").into());
-        }
-        if directory.machine(&name).is_some() {
-            let message = format!("the machine {name:?} already exists: name another one");
-            return Err(Refusal::new(Cause::NotChanged, message).into());
-        }
+        check_restore(host, &name)?;
         let restored = Restored::receive(host, (data, replaced_index), stream).await?;
-        // If the client leaves now, this ends all the same: a machine may have been created, and need the files.
-        let service = self.clone();
-        let created =
-            tokio::spawn(async move { service.create_restored(&who, restored, (name, replicas), timeout).await });
-        let created = created.await.map_err(|e| Refusal::defect("the restoration panicked").caused_by(e))?;
-        Ok(Response::new(info(&created?)))
+        Ok(Response::new(info(&self.operation(who, timeout).restore(restored, name, replicas).await?)))
     }
 
     async fn snapshot(&self, request: Request<TakeSnapshot>) -> Result<Response<TakenSnapshot>, Status> {
@@ -484,46 +297,7 @@ impl MachinesApi for MachinesService {
         self.permit(&request, Permission::Sql, &request.get_ref().machine)?;
         let timeout = timeout(request.metadata());
         let machine = self.machines.named(&request.get_ref().machine).await?;
-        Ok(Response::new(select::select(&self.machines.sql_turn, machine, request.into_inner(), timeout).await?))
-    }
-}
-
-impl MachinesService {
-    /// Creates a machine with the state of a backup.
-    async fn create_restored(
-        &self,
-        who: &Who,
-        restored: Restored,
-        (name, replicas): (String, u32),
-        timeout: Option<Duration>,
-    ) -> Result<MachineRecord, Refusal> {
-        let host = &self.machines.shared().host;
-        let unreadable = |e: std::io::Error| Refusal::defect("a module of the backup cannot be read").caused_by(e);
-        for (digest, file) in &restored.modules {
-            let bytes = tokio::fs::read(file).await.map_err(unreadable)?;
-            store_in_directory(host, &self.directory, digest, bytes.into(), timeout).await?;
-            let _ = host.directory.subscribe().wait_for(|state| state.offers_module(digest)).await;
-            tokio::fs::remove_file(file).await.map_err(unreadable)?;
-        }
-        let (machines, folder) = (self.machines.clone(), restored.folder().to_owned());
-        let checked = tokio::task::spawn_blocking(move || machines.check_backup(&folder)).await;
-        let checked = checked.map_err(|e| Refusal::defect("the check of the backup panicked").caused_by(e))?;
-        checked.map_err(|e| Refusal::bad_call("this host cannot run the machine in the backup").caused_by(e))?;
-        let create =
-            CreateMachine { name, replicas, founder: host.id(), restored: restored.name(), down: self.hosts_down() };
-        // Even if this host stops now, the machine may be created, and need the files.
-        let folder = restored.keep();
-        let created = self.change(who, Change::CreateMachine(create), timeout).await;
-        if created.as_ref().is_err_and(|refusal| refusal.applied == Applied::No) {
-            let _ = tokio::fs::remove_dir_all(folder).await;
-        }
-        let created = created?;
-        // It begins as a group of one, which elects itself.
-        self.until_it_runs(&created, timeout, |replica| replica.group.leader() != 0).await;
-        let patience = if who.may(host, Permission::Inspect, &created.name) { COPIES_PATIENCE } else { COPY_TIME_MAX };
-        let patience = timeout.map_or(patience, |timeout| patience.min(timeout / 4));
-        until_record(host, created.group, patience, |record| !record.awaits_copies).await;
-        Ok(host.directory.current().machines.get(&created.group).map_or(created, |now| MachineRecord::clone(now)))
+        Ok(Response::new(select::select(&self.machines, machine, request.into_inner(), timeout).await?))
     }
 }
 

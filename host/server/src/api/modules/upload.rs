@@ -11,7 +11,7 @@ use tonic::{Status, Streaming};
 
 use crate::{
     api::front::naming,
-    machines::calls::Calls,
+    machines::named::Named,
     refusal::{Cause, Refusal},
 };
 
@@ -58,7 +58,7 @@ pub async fn first<P: UploadMessage>(stream: &mut Streaming<P>) -> Result<P, Sta
 /// # Errors
 ///
 /// Returns the refusal to send to the client, or the status with which its stream failed.
-pub async fn module(calls: &Calls, mut first: UploadModule, stream: Streaming<UploadModule>) -> Result<Bytes, Status> {
+pub async fn module(calls: &Named, mut first: UploadModule, stream: Streaming<UploadModule>) -> Result<Bytes, Status> {
     receive(calls, &mut first, stream).await
 }
 
@@ -68,7 +68,7 @@ pub async fn module(calls: &Calls, mut first: UploadModule, stream: Streaming<Up
 ///
 /// Returns the refusal to send to the client, or the status with which its stream failed.
 pub async fn candidate(
-    calls: &Calls,
+    calls: &Named,
     mut head: TryModule,
     stream: Streaming<TryModule>,
 ) -> Result<(Candidate, u64), Status> {
@@ -85,7 +85,7 @@ pub async fn candidate(
 }
 
 /// Concatenates the bytes of all messages.
-async fn receive<P: UploadMessage>(calls: &Calls, first: &mut P, mut stream: Streaming<P>) -> Result<Bytes, Status> {
+async fn receive<P: UploadMessage>(calls: &Named, first: &mut P, mut stream: Streaming<P>) -> Result<Bytes, Status> {
     let limit = calls.host.settings.machine.module_bytes_max;
     let mut bytes = BytesMut::from(first.take());
     let machine = if first.machine().is_empty() { MAIN_NAME } else { first.machine() }.to_owned();

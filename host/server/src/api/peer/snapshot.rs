@@ -3,7 +3,7 @@
 use std::{
     io::SeekFrom,
     path::{Path, PathBuf},
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     time::Duration,
 };
 
@@ -71,7 +71,7 @@ pub async fn send(
             };
             sent += part.len() as u64;
             if let Some(pace) = host.moves.pace()
-                && group.is_paced.load(Relaxed)
+                && group.change.paced().is_some()
                 && !group.members().voters.contains(&to)
             {
                 pace.take(part.len() as u64).await;

@@ -24,7 +24,7 @@ use crate::{
         front::naming,
         standard::descriptors,
     },
-    machines::{Machines, calls::Calls},
+    machines::Machines,
     refusal::{Cause, Refusal},
     transport::peers::refusals,
 };
@@ -139,7 +139,7 @@ impl Methods {
     /// Finds a method of a machine that has a replica on this host.
     async fn here(&self, machine: &str, method: &str, catches_up: bool) -> Result<MethodDescriptor, Refusal> {
         let starting = || Refusal::new(Cause::NoCluster, "this host runs no machines yet");
-        let calls = Calls(self.machines.as_ref().ok_or_else(starting)?.named_for_calls(machine).await?);
+        let calls = self.machines.as_ref().ok_or_else(starting)?.named_for_calls(machine).await?;
         if catches_up {
             calls.catch_up(None).await?;
         }

@@ -41,8 +41,12 @@ const LOOK_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const ATTEMPTS: u32 = 4;
 const PAUSE: Duration = Duration::from_millis(250);
 
+/// Held by the machine whose checkpoint is next. The others wait in the order of their arrival. Cheap to clone.
+#[derive(Clone, Default)]
+pub struct Turn(Arc<tokio::sync::Mutex<()>>);
+
 /// Proposes checkpoints while this host leads. Runs as long as the group.
-pub async fn propose_checkpoints(host: Arc<HostState>, group: Arc<GroupState>, writes: Writes) {
+pub async fn propose_checkpoints(host: Arc<HostState>, group: Arc<GroupState>, writes: Writes, turn: Turn) {
     let interval = host.settings.machine.digest_interval;
     if interval.is_zero() {
         return;
@@ -71,7 +75,7 @@ pub async fn propose_checkpoints(host: Arc<HostState>, group: Arc<GroupState>, w
             continue;
         }
         if !unsettled {
-            Box::pin(wait_for_turn(&host, &group)).await;
+            Box::pin(wait_for_turn(&host, &group, &turn)).await;
         }
         since = Instant::now();
         let Some(checkpoint) = checkpoint_of(group.members().voters, host.directory.current().level) else { continue };
@@ -91,9 +95,9 @@ fn checkpoint_of(ids: Vec<NodeId>, level: u32) -> Option<Checkpoint> {
 
 /// Waits until the machines before this one have proposed their checkpoints, or until it has applied so many entries that
 /// it cannot wait.
-async fn wait_for_turn(host: &HostState, group: &GroupState) {
+async fn wait_for_turn(host: &HostState, group: &GroupState, turn: &Turn) {
     let turn = async {
-        let _turn = host.checkpoint_turn.lock().await;
+        let _turn = turn.0.lock().await;
         tokio::time::sleep(host.settings.machine.digest_interval / PER_INTERVAL_MAX).await;
     };
     let last = group.positions.checkpoint.load(Relaxed).saturating_add(ENTRIES_BETWEEN_MAX);

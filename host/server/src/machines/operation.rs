@@ -1,0 +1,240 @@
+//! Creates, restores, renames and drops machines. Owns the steps around the directory's command: what is checked before, what
+//! a client may rely on when it has the answer, and what continues if the client leaves.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use prost::Message as _;
+use telegraft_directory::{DIRECTORY_GROUP, Permission, command_by, has_replica};
+use telegraft_proto::internal::{
+    CreateMachine, DropMachine, MachineRecord, RenameMachine, begin_sealing::Change as Unnaming,
+    directory_command::Body as Change,
+};
+use tonic::Code;
+
+use super::{Machines, named::until_record, replacing, sealing, template::Template};
+use crate::{
+    access::who::Who,
+    backup::restores::Restored,
+    host::state::HostState,
+    modules::changes::store_in_directory,
+    refusal::{Applied, Cause, Refusal},
+    replica::Replica,
+    routing::writes::Writes,
+    transport::peers::liveness::Verdict,
+};
+
+/// Interval at which a host checks whether a machine that was just created runs on it.
+const PAUSE: Duration = Duration::from_millis(10);
+/// Maximum time for which a client waits until data has been copied.
+pub const COPY_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
+/// How long a creation waits for the new machine's first leader. The machine exists without one too.
+const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
+/// How long a restoration waits until the machine takes writes, if the client can follow that in the list.
+const COPIES_PATIENCE: Duration = Duration::from_secs(5);
+
+/// One request that changes the cluster's machines. Its caller has the permissions for it.
+pub struct Operation {
+    /// The machines that run on this host.
+    pub machines: Arc<Machines>,
+    /// Submits writes to the directory.
+    pub directory: Writes,
+    /// The caller.
+    pub who: Who,
+    /// The caller's time limit, which each step gets anew.
+    pub timeout: Option<Duration>,
+}
+
+/// Refuses to restore a machine as `name`, before its backup is received.
+pub fn check_restore(host: &HostState, name: &str) -> Result<(), Refusal> {
+    let directory = host.directory.current();
+    if !directory.active().any(|active| active.id == host.id()) {
+        let message = "this host is draining, and gets no new replicas: restore through another one";
+        return Err(Refusal::new(Cause::NotChanged, message));
+    }
+    if name.is_empty() {
+        return Err(Refusal::bad_call("the request has no name for the new machine"));
+    }
+    if directory.machine(name).is_some() {
+        return Err(Refusal::new(Cause::NotChanged, format!("the machine {name:?} already exists: name another one")));
+    }
+    Ok(())
+}
+
+impl Operation {
+    /// Creates a machine, with the module and the limits of the machine `from` unless that is empty.
+    pub async fn create(&self, name: String, replicas: u32, from: &str) -> Result<MachineRecord, Refusal> {
+        let (host, timeout) = (&self.machines.shared.host, self.timeout);
+        // Read this first, so that nothing is created if the other machine does not exist.
+        let template =
+            if from.is_empty() { None } else { Some(Template::of(&self.machines.named(from).await?.machine)?) };
+        let create = CreateMachine { name, replicas, down: self.hosts_down(), ..CreateMachine::default() };
+        let created = self.change(Change::CreateMachine(create)).await?;
+        self.until_known(created.group).await;
+        // Until its first turn, the replica would be taken for one that does not vote.
+        self.until_it_runs(&created, timeout, |replica| !replica.group.members().voters.is_empty()).await;
+        // Otherwise a client could create machines faster than they elect their leaders.
+        let patience = timeout.map_or(ELECTION_PATIENCE, |timeout| ELECTION_PATIENCE.min(timeout / 2));
+        self.until_it_runs(&created, Some(patience), |replica| replica.group.leader() != 0).await;
+        if let Some(template) = template.or_else(|| Template::of_cluster(host))
+            && let Err(refusal) = template.apply((&self.machines, &self.directory), &created.name, timeout).await
+        {
+            // Another client may already have written to it, so it is not dropped here.
+            let setup = if from.is_empty() { "with the default limits".to_owned() } else { format!("like {from}") };
+            let (name, why) = (&created.name, &refusal.message);
+            let message = format!("the machine {name} was created, but it could not be set up {setup}: {why}");
+            return Err(Refusal { message, applied: Applied::Unknown, ..refusal });
+        }
+        Ok(created)
+    }
+
+    /// Creates a machine with the state of a backup.
+    pub async fn restore(self, restored: Restored, name: String, replicas: u32) -> Result<MachineRecord, Refusal> {
+        // If the client leaves now, this ends all the same: a machine may have been created, and need the files.
+        let created = tokio::spawn(async move { self.create_restored(restored, name, replicas).await });
+        created.await.map_err(|e| Refusal::defect("the restoration panicked").caused_by(e))?
+    }
+
+    async fn create_restored(&self, restored: Restored, name: String, replicas: u32) -> Result<MachineRecord, Refusal> {
+        let (host, timeout) = (&self.machines.shared.host, self.timeout);
+        let unreadable = |e: std::io::Error| Refusal::defect("a module of the backup cannot be read").caused_by(e);
+        for (digest, file) in &restored.modules {
+            let bytes = tokio::fs::read(file).await.map_err(unreadable)?;
+            store_in_directory(host, &self.directory, digest, bytes.into(), timeout).await?;
+            let _ = host.directory.subscribe().wait_for(|state| state.offers_module(digest)).await;
+            tokio::fs::remove_file(file).await.map_err(unreadable)?;
+        }
+        let (machines, folder) = (self.machines.clone(), restored.folder().to_owned());
+        let check = move || telegraft_machine::check_folder(&machines.compiler, &*machines.modules, &folder);
+        let checked = tokio::task::spawn_blocking(check).await;
+        let checked = checked.map_err(|e| Refusal::defect("the check of the backup panicked").caused_by(e))?;
+        checked.map_err(|e| Refusal::bad_call("this host cannot run the machine in the backup").caused_by(e))?;
+        let create =
+            CreateMachine { name, replicas, founder: host.id(), restored: restored.name(), down: self.hosts_down() };
+        // Even if this host stops now, the machine may be created, and need the files.
+        let folder = restored.keep();
+        let created = self.change(Change::CreateMachine(create)).await;
+        if created.as_ref().is_err_and(|refusal| refusal.applied == Applied::No) {
+            let _ = tokio::fs::remove_dir_all(folder).await;
+        }
+        let created = created?;
+        // It begins as a group of one, which elects itself.
+        self.until_it_runs(&created, timeout, |replica| replica.group.leader() != 0).await;
+        let can_follow = self.who.may(host, Permission::Inspect, &created.name);
+        let patience = if can_follow { COPIES_PATIENCE } else { COPY_TIME_MAX };
+        let patience = timeout.map_or(patience, |timeout| patience.min(timeout / 4));
+        until_record(host, created.group, patience, |record| !record.awaits_copies).await;
+        Ok(host.directory.current().machines.get(&created.group).map_or(created, |now| MachineRecord::clone(now)))
+    }
+
+    /// Drops or renames a machine, after those that lose their names are sealed. Returns the record of a renamed one, and
+    /// warnings for people.
+    pub async fn unname(self, change: Unnaming, force: bool) -> Result<(MachineRecord, Option<String>), Refusal> {
+        let (machines, timeout) = (self.machines.clone(), self.timeout);
+        let dropped = match &change {
+            Unnaming::Drop(dropped) => Some(dropped.name.clone()),
+            Unnaming::Rename(rename) if rename.replace => {
+                replacing::check(&machines, &rename.name).await?;
+                (rename.to != rename.name).then(|| rename.to.clone())
+            }
+            Unnaming::Rename(_) => None,
+        };
+        let command = |change, sealed| match change {
+            Unnaming::Drop(dropped) => Change::DropMachine(DropMachine { sealed, ..dropped }),
+            Unnaming::Rename(rename) => Change::RenameMachine(RenameMachine { sealed, ..rename }),
+        };
+        // If the client leaves, this ends all the same: a sealed machine serves nobody.
+        let work = async move {
+            let sealed = match self.machines.seal(change.clone(), force, self.deadline()).await {
+                Ok(sealed) => sealed,
+                Err(refusal) => return Err(self.explain(refusal, &command(change, None)).await),
+            };
+            let changed = self.change(command(change, sealed.fences.clone())).await;
+            if let Some(sealed) = sealed.fences.filter(|_| changed.as_ref().is_err_and(|e| e.applied == Applied::No)) {
+                tokio::spawn(async move { sealing::undo(&self.directory, sealed.fences).await });
+            }
+            Ok((changed?, sealed.warning))
+        };
+        let unnamed =
+            async { tokio::spawn(work).await.map_err(|e| Refusal::defect("the change panicked").caused_by(e))? };
+        let ((record, forced), unarchived) = machines.check_archive_after(unnamed, dropped.as_deref(), timeout).await?;
+        Ok((record, forced.into_iter().chain(unarchived).reduce(|one, other| format!("{one}; {other}"))))
+    }
+
+    fn deadline(&self) -> Instant {
+        self.directory.deadline(self.timeout)
+    }
+
+    /// Has the directory change a machine. Returns the machine's record; it is empty if the reply has none.
+    async fn change(&self, body: Change) -> Result<MachineRecord, Refusal> {
+        match self.directory.submit(command_by(self.who.actor(), body.clone()), self.deadline()).await {
+            Ok((_, reply)) => MachineRecord::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e)),
+            Err(refusal) => Err(self.explain(refusal, &body).await),
+        }
+    }
+
+    /// Adds to the directory's refusal of a change who has got there first.
+    async fn explain(&self, refusal: Refusal, change: &Change) -> Refusal {
+        let host = &self.machines.shared.host;
+        // The name that must exist, and the one that must not.
+        let (old, new) = match change {
+            Change::CreateMachine(create) => ("", &*create.name),
+            Change::DropMachine(dropped) => (&*dropped.name, ""),
+            Change::RenameMachine(rename) => (&*rename.name, &*rename.to),
+            _ => Default::default(),
+        };
+        match refusal.cause.code() {
+            Code::NotFound if !old.is_empty() => match self.changer(old).await {
+                Some(changer) => Refusal { message: format!("there is no machine {old}: {changer}"), ..refusal },
+                // The directory suggests names which the caller may not know.
+                None if host.settings.access.required => host.unknown_machine(old),
+                None => refusal,
+            },
+            Code::AlreadyExists => match self.changer(new).await {
+                Some(changer) => Refusal { message: format!("{}: {changer}", refusal.message), ..refusal },
+                None => refusal,
+            },
+            _ => refusal,
+        }
+    }
+
+    /// Says who has last changed a machine, if the caller may read the audit log.
+    async fn changer(&self, name: &str) -> Option<String> {
+        let host = &self.machines.shared.host;
+        let directory =
+            self.machines.replica(DIRECTORY_GROUP).filter(|_| self.who.may_everywhere(host, Permission::Audit))?;
+        directory.until_current(host, self.deadline()).await.ok()?;
+        host.directory.current().who_changed(name)
+    }
+
+    /// The hosts that a new machine should avoid.
+    fn hosts_down(&self) -> Vec<u64> {
+        let host = &self.machines.shared.host;
+        host.peers().keys().copied().filter(|id| host.verdict(*id) >= Verdict::Suspect).collect()
+    }
+
+    /// Waits until this host knows of a new machine, for which the client may send its next call.
+    pub async fn until_known(&self, group: u64) {
+        self.machines.shared.host.directory.until(self.deadline(), |state| state.machines.contains_key(&group)).await;
+    }
+
+    /// Waits until a new machine runs on this host, to which the client may send its next call. Does not wait for one that is
+    /// on other hosts.
+    async fn until_it_runs(
+        &self,
+        created: &MachineRecord,
+        timeout: Option<Duration>,
+        ready: impl Fn(&Replica) -> bool,
+    ) {
+        let deadline = self.directory.deadline(timeout);
+        let here = has_replica(created, self.machines.shared.host.id());
+        while here
+            && !self.machines.replica(created.group).is_some_and(|replica| ready(&replica))
+            && Instant::now() < deadline
+        {
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+}
