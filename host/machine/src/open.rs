@@ -135,7 +135,7 @@ fn open_here(
     core.tell(index, index, alarms);
     core.remove_old_states()?;
     // The host may have been killed for an upgrade, and this engine cannot apply the log again.
-    if core.committed().engine().is_some_and(|engine| engine != core.options().engine) {
+    if core.belongs_to_another_engine(core.committed()) {
         core.make_durable()?;
     }
     if let Some(stop) = core.options().stop.clone().filter(|stop| stop.before.is_none()) {
