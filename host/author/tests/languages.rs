@@ -240,6 +240,7 @@ fn play(module: &[u8]) -> Result<(Vec<Answer>, Vec<String>)> {
         };
         answers.push(answer);
     }
+    ensure!(!cfg!(target_os = "linux") || rig.compiler.restored_bytes() > 0, "the module is not restorable");
     Ok((answers, rig.rows()?))
 }
 

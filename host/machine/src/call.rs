@@ -64,7 +64,7 @@ impl Core {
         let (mut guest, answer) = loop {
             let guest = match reused.take() {
                 Some(guest) => guest,
-                None => active.instantiate()?,
+                None => active.fresh(self.compiler())?,
             };
             let asked = self.ask(batch.meta(), guest, &limits, ask, restart_reach)?;
             restart_reach = asked.restart_reach;
@@ -81,6 +81,8 @@ impl Core {
         let died = was_reused && guest.is_dead();
         if kept && !guest.is_dead() && self.compiler().may_keep(&mut guest) {
             batch.keep_instance(guest);
+        } else {
+            self.compiler().give_back(guest);
         }
         Ok(Called { answer, worn, died })
     }

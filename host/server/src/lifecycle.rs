@@ -13,7 +13,6 @@ use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_log::KEEP_DATA;
 use telegraft_ports::{LogWriter, chain};
 use telegraft_proto::internal::{FoundCluster, HostRecord, SnapshotInfo, directory_command::Body};
-use telegraft_wasm::{Compiler, CompilerOptions};
 use tokio::{
     net::TcpListener,
     sync::{mpsc, watch},
@@ -40,7 +39,7 @@ use crate::{
         members,
         newcomer::Newcomer,
     },
-    modules::unneeded,
+    modules::{instances, unneeded},
     process::{
         blame,
         crashes::{self, Crashes},
@@ -217,13 +216,7 @@ impl Host {
         let settings = &host.settings;
         telegraft_machine::keep_temporary_files_in(&settings.data_dir);
         let crashes = watch_crashes(&settings.data_dir)?;
-        let process =
-            settings.machine.compiler_process().context("cannot find this program, which compiles modules")?;
-        let compiler = Compiler::new(CompilerOptions {
-            cache_dir: settings.data_dir.join("modules"),
-            module_bytes_max: settings.machine.module_bytes_max,
-            process: Some(process),
-        })?;
+        let compiler = instances::start(settings, &faults)?;
         start_telemetry(&host, &faults)?;
         let (logs, writer) = open_log(&host, identity.has_log)?;
         let (log, log_thread) = LogThread::start(writer, faults.clone())?;

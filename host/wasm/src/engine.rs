@@ -35,6 +35,7 @@ pub const SETTINGS: u32 = 3;
 
 /// The Wasm proposals that modules may use, for the engine and the validator. All others are off, also those that a later
 /// Wasmtime turns on by default. A proposal that a release has allowed must stay, because stored modules may use it.
+/// If a new one has state, `compiler::extend` must know it.
 ///
 /// Of `GC`, modules get only subtypes of functions: `GC_TYPES` is off, and Wasmtime is built without a collector, which exceptions
 /// need too. Threads race, async component functions interleave in an order that the host chooses, and the growth of a 64-bit
@@ -55,9 +56,13 @@ pub const PROPOSALS: WasmFeatures = WasmFeatures::FLOATS
     .union(WasmFeatures::GC)
     .union(WasmFeatures::COMPONENT_MODEL);
 
-/// Maximum number of guest instances in one engine at a time. Reads take at most [`QUERY_INSTANCES_MAX`] of them, and
-/// at most [`KEPT_INSTANCES_MAX`] are kept, so that applying entries and inspecting uploads always find one.
-pub(crate) const INSTANCES_MAX: u32 = 128;
+/// Maximum number of guest instances in one engine at a time. Reads take at most [`QUERY_INSTANCES_MAX`] of them, at most
+/// [`KEPT_INSTANCES_MAX`] are kept for reuse, and at most [`SPARE_INSTANCES_MAX`] wait, so that applying entries and inspecting
+/// uploads always find one.
+pub(crate) const INSTANCES_MAX: u32 = 192;
+
+/// Maximum number of restored instances that wait for a call.
+pub(crate) const SPARE_INSTANCES_MAX: u32 = 64;
 
 /// Maximum number of guest instances that machines keep for reuse, for entries or for reads. Further machines get fresh ones.
 pub(crate) const KEPT_INSTANCES_MAX: u32 = 64;

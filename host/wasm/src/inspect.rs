@@ -13,7 +13,7 @@ use wasmtime::{
     component::{Component, types::ComponentItem},
 };
 
-use crate::bindings::Contract;
+use crate::{bindings::Contract, restore::part_prefix};
 
 /// Maximum bytes of a module's name, and of its version.
 const LABEL_BYTES_MAX: usize = 64;
@@ -212,11 +212,13 @@ pub(crate) struct Interfaces {
     pub exports: Vec<String>,
 }
 
-/// Returns the names of a component's imports and exports. Refuses those that are not part of the world.
-pub(crate) fn check_world(engine: &Engine, component: &Component) -> Result<Interfaces, BadModule> {
+/// Returns the names of the imports and exports of the module with this digest. Refuses those that are not part of the world.
+pub(crate) fn check_world(engine: &Engine, component: &Component, digest: &Digest) -> Result<Interfaces, BadModule> {
     let ty = component.component_type();
     let imports: Vec<String> = ty.imports(engine).map(|(name, _)| name.to_owned()).collect();
-    let exports: Vec<String> = ty.exports(engine).map(|(name, _)| name.to_owned()).collect();
+    let added = part_prefix(digest);
+    let exports = ty.exports(engine).map(|(name, _)| name.to_owned());
+    let exports: Vec<String> = exports.filter(|name| !name.starts_with(&added)).collect();
     // Of several versions the oldest counts, as on hosts that do not know the newer ones.
     let contract = Contract::ALL.into_iter().find(|contract| {
         let machine = ty.get_export(engine, &contract.name("machine")).map(|export| export.ty);

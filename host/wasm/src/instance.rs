@@ -3,7 +3,7 @@
 use std::{mem, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use telegraft_ports::{Cause, Ended, MachineFault, cause::Limit};
+use telegraft_ports::{Cause, Digest, Ended, MachineFault, cause::Limit};
 use telegraft_proto::internal::{Caller, caller::Kind};
 use telegraft_sqlite::{Database, Stamp};
 use wasmtime::{
@@ -16,8 +16,10 @@ use crate::{
     engine::{INSPECTION_FUEL, INSTANTIATION_FUEL},
     inspect::{BadModule, Description, Service, check_description, label},
     limits::{HOSTCALL_BYTES_MAX, InstanceLimits},
+    pages::Pages,
     prepared::{Functions, Prepared},
-    slots::{KeptSlot, KeptSlots},
+    restore::{Image, Origin},
+    slots::{Room, Share},
     state::{Call, GuestState, lacking},
     traps::{self, engine_fault, refused, trapped},
     watch,
@@ -59,8 +61,11 @@ pub struct Guest {
     exports: Exports,
     dead: bool,
     refused_growth: bool,
+    /// Set if the instance can be restored.
+    origin: Option<Origin>,
+    restored: bool,
     /// Set if the instance may be kept between calls. Dropped after the store.
-    kept: Option<KeptSlot>,
+    kept: Option<Share>,
 }
 
 /// What `apply` and `query` return.
@@ -69,7 +74,7 @@ type Answer = Result<Vec<u8>, types::Failure>;
 /// What `init` and `downgrade` return.
 type Migrated = Result<(), types::Failure>;
 
-/// The exports of an instance. Most instances get one call, so only the type of that function is checked again.
+/// The exports of an instance. Many instances get one call, so only the type of that function is checked again.
 struct Exports {
     instance: Instance,
     functions: Arc<Functions>,
@@ -185,7 +190,7 @@ pub enum Ask<'a> {
 }
 
 impl Guest {
-    /// Creates a fresh instance. `fuel` limits its start functions; the default is [`INSTANTIATION_FUEL`].
+    /// Creates a new instance. `fuel` limits its start functions; the default is [`INSTANTIATION_FUEL`].
     pub fn instantiate(
         prepared: &Prepared,
         limits: InstanceLimits,
@@ -201,7 +206,15 @@ impl Guest {
         match pre.instantiate(&mut store) {
             Ok(instance) => {
                 let exports = Exports { instance, functions: Arc::clone(functions), checked: None };
-                Ok(Guest { store, exports, dead: false, refused_growth: false, kept: None })
+                Ok(Guest {
+                    store,
+                    exports,
+                    dead: false,
+                    refused_growth: false,
+                    origin: None,
+                    restored: false,
+                    kept: None,
+                })
             }
             Err(error) => Err(match mem::take(&mut store.data_mut().call).ended {
                 Some(ended) => ended,
@@ -217,8 +230,12 @@ impl Guest {
     }
 
     /// Takes one of `slots`, unless the instance has one, or at most `spared` are free. Returns whether it has one now.
-    pub(crate) fn take_slot(&mut self, slots: &KeptSlots, spared: u32) -> bool {
-        self.kept = self.kept.take().or_else(|| slots.take(spared));
+    pub(crate) fn take_slot(&mut self, slots: &Room, spared: usize) -> bool {
+        self.kept = self.kept.take().or_else(|| slots.take(1, spared));
+        if self.kept.is_some() {
+            // It is never restored, and must not keep the module's image alive.
+            self.origin = None;
+        }
         self.kept.is_some()
     }
 
@@ -296,6 +313,45 @@ impl Guest {
         };
         self.dead |= result.is_err();
         (database, result)
+    }
+}
+
+/// Restoring.
+impl Guest {
+    /// Whether the instance has had calls before, and was restored. Only for tests and benchmarks: no call can tell.
+    pub fn is_restored(&self) -> bool {
+        self.restored
+    }
+
+    /// The size of the instance's memories together, in bytes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.store.data().memory_bytes()
+    }
+
+    /// Copies the memories of an instance that has had no call; see [`Image::of`].
+    pub(crate) fn image(&mut self, room: &Room, spared: usize) -> Option<Image> {
+        Image::of(&mut self.store, self.exports.instance, &self.exports.functions.parts, room, spared)
+    }
+
+    /// Makes an instance restorable that has had no call. `image` is that of its module, which has this digest.
+    pub(crate) fn save(&mut self, digest: Digest, image: Arc<Image>, pages: &Pages) {
+        let Exports { instance, functions, .. } = &self.exports;
+        self.origin = Origin::of(&mut self.store, *instance, (digest, &functions.parts), image, pages);
+    }
+
+    /// Makes the instance fresh again. Returns its module's digest and how many bytes of memory are its own. With `None` it must be
+    /// dropped.
+    pub(crate) fn restore(&mut self, pages: &Pages) -> Option<(Digest, usize)> {
+        let origin = self.origin.as_mut().filter(|_| !self.dead)?;
+        let own_bytes = origin.restore(&mut self.store, pages)?;
+        (self.restored, self.refused_growth) = (true, false);
+        Some((origin.digest, own_bytes))
+    }
+
+    /// Gives a restored instance the limits and the label of its next call.
+    pub(crate) fn assign(&mut self, limits: InstanceLimits, module: Arc<str>) {
+        let state = self.store.data_mut();
+        (state.limits, state.module) = (limits, module);
     }
 }
 

@@ -9,8 +9,9 @@
 //! ```text
 //! let compiler = Compiler::new(CompilerOptions::new(folder))?;
 //! let prepared = compiler.prepare(&digest, || bytes)??;
-//! let mut guest = Guest::instantiate(&prepared, limits, label, None)?;
+//! let mut guest = compiler.fresh(&prepared, limits, label)?;
 //! let (database, answer) = guest.ask(database, context, &Ask::Query { method, payload, caller });
+//! compiler.give_back(guest);
 //! ```
 //!
 //! This crate uses `telegraft-sqlite` for the SQL that a guest calls, and knows nothing about logs, entries or
@@ -20,12 +21,14 @@
 //! | module | what it is |
 //! |---|---|
 //! | `bindings` | generated from the contract, `wit/machine.wit`; its versions |
-//! | `slots`, `limits` | the number of instances for reads; the limits of an instance |
+//! | `slots`, `limits` | the number of instances for reads, and the room for kept ones; the limits of an instance |
 //! | `engine` | every setting of Wasmtime, each with its reason |
 //! | `inspect`, `traps` | the checks before a module runs; the ends of calls |
 //! | `watch` | the lines and the slow calls of guests, for the host's monitoring |
 //! | `state`, `imports`, `outputs` | the data of an instance; the functions that it may call |
+//! | `pages`, `restore` | the written pages of a memory; making a used instance fresh again |
 //! | `prepared`, `instance` | a module ready to be instantiated; an instance, and the calls into it |
+//! | `spares` | the restored instances that wait for a call |
 //! | `compiler` | compiling in a process of its own, and the cache of compiled modules |
 
 #![deny(unsafe_code)]
@@ -40,8 +43,11 @@ mod inspect;
 mod instance;
 mod limits;
 mod outputs;
+mod pages;
 mod prepared;
+mod restore;
 mod slots;
+mod spares;
 mod state;
 mod traps;
 mod watch;

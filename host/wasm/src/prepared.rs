@@ -3,19 +3,21 @@
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
-use telegraft_ports::Opaque;
+use telegraft_ports::{Digest, Opaque};
 use wasmtime::component::{ComponentExportIndex, InstancePre};
 
 use crate::{
     bindings::Contract,
     inspect::{BadModule, Description, Interfaces, Service, decode_service},
     limits::InstanceLimits,
+    restore::part_prefix,
     state::GuestState,
 };
 
 /// A module that can be instantiated.
 #[derive(Clone)]
 pub struct Prepared {
+    pub(crate) digest: Digest,
     pub(crate) pre: Opaque<InstancePre<GuestState>>,
     pub(crate) functions: Arc<Functions>,
     pub(crate) imports: Arc<[String]>,
@@ -32,16 +34,20 @@ pub(crate) struct Functions {
     pub apply: ComponentExportIndex,
     pub query: ComponentExportIndex,
     pub downgrade: Option<ComponentExportIndex>,
+    /// The [parts](crate::restore) that restore an instance; empty if the module is not restorable.
+    pub parts: Vec<ComponentExportIndex>,
 }
 
 impl Functions {
-    fn of(pre: &InstancePre<GuestState>, contract: Contract) -> wasmtime::Result<Self> {
+    fn of(pre: &InstancePre<GuestState>, contract: Contract, digest: &Digest) -> wasmtime::Result<Self> {
         let find = |interface: &str, name: &str| {
             let (component, interface) = (pre.component(), contract.name(interface));
             let within = component.get_export_index(None, interface.as_str());
             let missing = || wasmtime::Error::msg(format!("its export `{interface}` has no `{name}`"));
             within.and_then(|within| component.get_export_index(Some(&within), name)).ok_or_else(missing)
         };
+        let prefix = part_prefix(digest);
+        let part = |number: u32| pre.component().get_export_index(None, format!("{prefix}{number}").as_str());
         Ok(Self {
             contract,
             describe: find("machine", "describe")?,
@@ -49,6 +55,7 @@ impl Functions {
             apply: find("machine", "apply")?,
             query: find("machine", "query")?,
             downgrade: find("downgrade", "downgrade").ok(),
+            parts: (0..).map_while(part).collect(),
         })
     }
 }
@@ -63,10 +70,10 @@ struct Known {
 
 impl Prepared {
     /// Fails if a function of the interface `machine` is missing.
-    pub(crate) fn new(pre: InstancePre<GuestState>, interfaces: Interfaces) -> wasmtime::Result<Self> {
+    pub(crate) fn new(digest: Digest, pre: InstancePre<GuestState>, interfaces: Interfaces) -> wasmtime::Result<Self> {
         let Interfaces { contract, imports, exports } = interfaces;
-        let (functions, known) = (Arc::new(Functions::of(&pre, contract)?), Arc::default());
-        Ok(Self { pre: Opaque::new(pre), functions, imports: imports.into(), exports: exports.into(), known })
+        let (functions, known) = (Arc::new(Functions::of(&pre, contract, &digest)?), Arc::default());
+        Ok(Self { digest, pre: Opaque::new(pre), functions, imports: imports.into(), exports: exports.into(), known })
     }
 
     fn known(&self) -> MutexGuard<'_, Known> {

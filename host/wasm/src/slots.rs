@@ -1,10 +1,10 @@
-//! The instance slots for reads, and for instances that are kept for reuse. There are few enough of them that applying
+//! The instance slots for reads, and the room for instances that are kept. There are few enough of them that applying
 //! entries and inspecting modules always find an instance.
 
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicU32, Ordering::SeqCst},
+        atomic::{AtomicU32, AtomicUsize, Ordering::SeqCst},
     },
     time::Duration,
 };
@@ -56,29 +56,33 @@ impl Drop for SlotGuard<'_> {
     }
 }
 
-/// The number of free slots for kept instances.
-pub(crate) struct KeptSlots(Arc<AtomicU32>);
+/// What is free of a bounded amount: of places for kept instances, or of bytes.
+pub(crate) struct Room(Arc<AtomicUsize>);
 
-/// The slot of a kept instance. It is returned on drop.
-pub(crate) struct KeptSlot(Arc<AtomicU32>);
+/// A part of a [`Room`]. It is returned on drop.
+pub(crate) struct Share(Arc<AtomicUsize>, usize);
 
-impl KeptSlots {
-    pub(crate) fn new(free: u32) -> Self {
-        KeptSlots(Arc::new(AtomicU32::new(free)))
+impl Room {
+    pub(crate) fn new(free: usize) -> Self {
+        Room(Arc::new(AtomicUsize::new(free)))
     }
 
-    /// Takes a slot; `None` if at most `spared` are free.
-    pub(crate) fn take(&self, spared: u32) -> Option<KeptSlot> {
+    pub(crate) fn free(&self) -> usize {
+        self.0.load(SeqCst)
+    }
+
+    /// Takes an amount; `None` if less than `spared` would stay free.
+    pub(crate) fn take(&self, amount: usize, spared: usize) -> Option<Share> {
         self.0
-            .fetch_update(SeqCst, SeqCst, |free| (free > spared).then(|| free - 1))
+            .fetch_update(SeqCst, SeqCst, |free| free.checked_sub(amount).filter(|left| *left >= spared))
             .ok()
-            .map(|_| KeptSlot(Arc::clone(&self.0)))
+            .map(|_| Share(Arc::clone(&self.0), amount))
     }
 }
 
-impl Drop for KeptSlot {
+impl Drop for Share {
     fn drop(&mut self) {
-        self.0.fetch_add(1, SeqCst);
+        self.0.fetch_add(self.1, SeqCst);
     }
 }
 

@@ -37,6 +37,11 @@ impl GuestState {
         GuestState { limits, module, call: Call::default(), memory_used: 0 }
     }
 
+    /// The size of the instance's memories together, in bytes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        usize::try_from(self.memory_used).unwrap_or(usize::MAX)
+    }
+
     /// Ends the guest's call for `reason`. The returned error only unwinds the guest.
     pub(crate) fn end(&mut self, reason: Ended) -> wasmtime::Error {
         self.call.ended.get_or_insert(reason);

@@ -363,7 +363,7 @@ impl Inner {
     ) -> Result<(Box<Database>, Outcome), MachineFault> {
         let context = context(&view.meta);
         loop {
-            let (kept, fresh) = (view.instance.take(), || active.instantiate());
+            let (kept, fresh) = (view.instance.take(), || active.fresh(&self.compiler));
             let was_kept = kept.is_some();
             let mut guest = match kept.map_or_else(fresh, Ok) {
                 Ok(guest) => guest,
@@ -380,6 +380,8 @@ impl Inner {
             let is_sound = !guest.is_dead() && !guest.is_worn();
             if is_sound && active.reuse && self.compiler.may_keep_for_reads(&mut guest) {
                 view.instance = Some(guest);
+            } else {
+                self.compiler.give_back(guest);
             }
             if is_sound || !was_kept || cancellation.is_canceled() {
                 return Ok((database, outcome));

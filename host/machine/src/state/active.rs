@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc};
 
 use telegraft_ports::{Cause, Ended, Rejection};
-use telegraft_wasm::{Guest, Prepared, Service, label};
+use telegraft_wasm::{Compiler, Guest, Prepared, Service, label};
 
 use super::{limits::Limits, record::ModuleRecord};
 
@@ -44,9 +44,9 @@ impl ActiveModule {
         }
     }
 
-    /// Creates a fresh instance.
-    pub(crate) fn instantiate(&self) -> Result<Guest, Ended> {
-        Guest::instantiate(&self.prepared, self.limits.instance(), Arc::clone(&self.label), None)
+    /// A fresh instance. Give it back to the compiler after the call.
+    pub(crate) fn fresh(&self, compiler: &Compiler) -> Result<Guest, Ended> {
+        compiler.fresh(&self.prepared, self.limits.instance(), Arc::clone(&self.label))
     }
 
     /// The same module with other limits.

@@ -340,7 +340,7 @@ fn a_host_that_was_restarted_compares_its_first_calls_and_they_decide_nothing() 
     assert_eq!(proposals(&mut rig), [EndReuse { digest, index: rig.next() - 1 }]);
 }
 
-/// An engine has 128 instances. This test has an engine of its own, because it uses up those that may be kept.
+/// An engine has 192 instances. This test has an engine of its own, because it uses up those that may be kept.
 #[test]
 fn more_machines_may_reuse_instances_than_the_engine_has() {
     let folder = tempfile::tempdir().unwrap();
@@ -349,7 +349,7 @@ fn more_machines_may_reuse_instances_than_the_engine_has() {
     let bodies = [whole(&module), activation(&module, true), call("q", "SELECT 1"), call("q", "SELECT 2")];
     let entries: Vec<_> = bodies.into_iter().zip(1..).map(|(body, index)| entry(index, command(index, body))).collect();
     let mut machines = Vec::new();
-    for name in 0..130 {
+    for name in 0..194 {
         let dir = folder.path().join(name.to_string());
         std::fs::create_dir(&dir).unwrap();
         let (mut machine, _) = telegraft_machine::open(compiler.clone(), &dir).unwrap();

@@ -6,9 +6,11 @@
 //! | `changes`, `names` | upload, activation, rollback and removal; how people name a module |
 //! | `stored`, `unneeded` | the modules in the directory, and their removal |
 //! | `trials`, `readiness` | dry runs and rehearsals; the wait for all compilers before an activation |
+//! | `instances` | the compiler, and the end of idle instances |
 //! | `services` | the gRPC services of the active modules |
 
 pub mod changes;
+pub mod instances;
 pub mod names;
 pub mod readiness;
 pub mod services;

@@ -28,6 +28,8 @@ pub struct Conditions {
     pub nodes_per_stretch: Option<NonZero<usize>>,
     /// Growth of a machine's WAL at which a WAL checkpoint begins, in bytes. Its steps and limits scale with it.
     pub checkpoint_bytes: Option<u64>,
+    /// Whether each call gets a new instance, and none is restored.
+    pub fresh_instances: bool,
 }
 
 /// Where to read the simulated conditions.

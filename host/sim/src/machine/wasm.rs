@@ -10,6 +10,7 @@
 //! (<https://www.sqlite.org/walformat.html> §2.1; <https://www.sqlite.org/fileformat2.html> §4)
 
 use std::{
+    cell::Cell,
     fs::{self, File, OpenOptions},
     io::{self, Read, Seek, SeekFrom, Write},
     path::{Path, PathBuf},
@@ -70,7 +71,7 @@ struct WasmMachine {
 }
 
 impl WasmDisk {
-    /// Creates an empty disk.
+    /// Creates an empty disk. The machines of every other disk restore no instances, so that replicas of both kinds must agree.
     ///
     /// # Errors
     ///
@@ -78,7 +79,9 @@ impl WasmDisk {
     pub fn new() -> Result<WasmDisk, MachineFault> {
         let folder = folder().map_err(disk_fault)?;
         let options = MachineOptions::default();
-        Ok(WasmDisk { compiler: shared_compiler()?, folder, options, synced: Synced::default(), lost_power: false })
+        let shared = shared_compiler()?;
+        let compiler = if RESTORES.replace(!RESTORES.get()) { shared } else { shared.without_restoring() };
+        Ok(WasmDisk { compiler, folder, options, synced: Synced::default(), lost_power: false })
     }
 
     /// Reads the log's index, and records the part of it that is lost when a process opens the log again.
@@ -94,6 +97,11 @@ impl WasmDisk {
     fn path(&self, name: &str) -> PathBuf {
         self.folder.path().join(name)
     }
+}
+
+thread_local! {
+    /// Whether the machines of this thread's next disk restore instances. It decides no result, so it is not drawn from a seed.
+    static RESTORES: Cell<bool> = const { Cell::new(true) };
 }
 
 static COMPILER: Mutex<Option<Compiler>> = Mutex::new(None);

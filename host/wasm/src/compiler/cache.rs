@@ -17,6 +17,8 @@ use telegraft_ports::{Digest, chain};
 use tempfile::NamedTempFile;
 use wasmtime::{Engine, component::Component};
 
+use super::extend;
+
 const MAGIC: &[u8; 8] = b"TGCWASM1";
 const HEAD: usize = MAGIC.len() + 32;
 
@@ -30,6 +32,7 @@ pub(crate) struct Cache {
 pub(crate) fn fingerprint(engine: &Engine) -> u64 {
     let mut hasher = DefaultHasher::new();
     engine.precompile_compatibility_hash().hash(&mut hasher);
+    extend::VERSION.hash(&mut hasher);
     hasher.finish()
 }
 

@@ -1,7 +1,7 @@
 //! The process that compiles one module for a host, and then ends. It has limits of its own, so a module that exhausts
 //! the compiler ends only this process, not the host.
 //!
-//! Standard input has the task: five numbers of 8 bytes, little-endian (see [`Task`]), then the module. The exit code
+//! Standard input has the task: six numbers of 8 bytes, little-endian (see [`Task`]), then the module. The exit code
 //! is the result. With code 0, standard output has a file for the cache; with the code of an [`End`], its text.
 
 use std::{
@@ -38,11 +38,20 @@ pub(super) struct Task {
     pub seconds: u64,
     /// Whether to compile at idle priority.
     pub idle: bool,
+    /// Whether to make the module restorable, if it can be.
+    pub restorable: bool,
 }
 
 impl Task {
     pub(super) fn write(&self, to: &mut impl Write) -> io::Result<()> {
-        let numbers = [self.parent, self.engine, self.memory_bytes, self.seconds, u64::from(self.idle)];
+        let numbers = [
+            self.parent,
+            self.engine,
+            self.memory_bytes,
+            self.seconds,
+            u64::from(self.idle),
+            u64::from(self.restorable),
+        ];
         to.write_all(&numbers.map(u64::to_le_bytes).concat())
     }
 
@@ -57,6 +66,7 @@ impl Task {
             memory_bytes: number()?,
             seconds: number()?,
             idle: number()? != 0,
+            restorable: number()? != 0,
         })
     }
 }
@@ -132,7 +142,7 @@ fn answer(input: &mut impl Read) -> Result<Vec<u8>, (End, String)> {
     let mut module = Vec::new();
     input.read_to_end(&mut module).map_err(unable)?;
     let mut exhausted = false;
-    let compiled = compile(&module, |bytes| {
+    let compiled = compile(&module, task.restorable, |bytes| {
         engine.precompile_component(bytes).inspect_err(|error| exhausted = error.is::<OutOfMemory>())
     });
     let artifact = compiled.map_err(|bad| match bad {
@@ -233,7 +243,7 @@ mod tests {
 
     #[test]
     fn a_task_is_read_as_it_was_written() {
-        let task = Task { parent: 1, engine: u64::MAX, memory_bytes: 3, seconds: 4, idle: true };
+        let task = Task { parent: 1, engine: u64::MAX, memory_bytes: 3, seconds: 4, idle: true, restorable: false };
         let mut bytes = Vec::new();
         task.write(&mut bytes).unwrap();
         let mut input = &*bytes;

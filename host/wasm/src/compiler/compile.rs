@@ -3,7 +3,7 @@
 
 use wasmparser::Validator;
 
-use super::complexity::too_complex;
+use super::{complexity::too_complex, extend::extend};
 use crate::{
     engine,
     inspect::{BadModule, source},
@@ -22,9 +22,20 @@ pub fn check_complexity(bytes: &[u8]) -> Result<(), BadModule> {
     }
 }
 
-/// Checks the complexity of a module's bytes, and passes them to the engine's compiler `with`.
-pub(crate) fn compile<T>(bytes: &[u8], with: impl FnOnce(&[u8]) -> wasmtime::Result<T>) -> Result<T, BadModule> {
+/// Checks the complexity of a module's bytes, and passes them to the engine's compiler `with`. With `restorable`, the module is
+/// [extended](extend) if it can be. Only the module's own bytes decide whether it is refused, and why.
+pub(crate) fn compile<T>(
+    bytes: &[u8],
+    restorable: bool,
+    mut with: impl FnMut(&[u8]) -> wasmtime::Result<T>,
+) -> Result<T, BadModule> {
     check_complexity(bytes)?;
+    if restorable
+        && let Some(extended) = extend(bytes)
+        && let Ok(compiled) = with(&extended)
+    {
+        return Ok(compiled);
+    }
     with(bytes).map_err(|error| {
         // The validator sees only the bytes. If it accepts them and the engine does not, this host is the reason.
         match Validator::new_with_features(engine::PROPOSALS).validate_all(bytes) {

@@ -6,16 +6,18 @@ mod child;
 mod claims;
 mod compile;
 mod complexity;
+mod extend;
 mod process;
 
 use std::{
     fmt,
     path::PathBuf,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use parking_lot::Mutex;
-use telegraft_ports::{Advised, Cancellation, Digest, MachineFault, Opaque, chain};
+use telegraft_ports::{Advised, Cancellation, Digest, Ended, MachineFault, Opaque, chain};
 use wasmtime::{
     Engine,
     component::{Component, Linker},
@@ -36,7 +38,8 @@ use crate::{
     instance::{Guest, describe},
     limits::InstanceLimits,
     prepared::Prepared,
-    slots::{KeptSlots, SlotGuard, Slots},
+    slots::{Room, SlotGuard, Slots},
+    spares::Spares,
     state::GuestState,
 };
 
@@ -68,6 +71,8 @@ impl CompilerOptions {
 #[derive(Clone)]
 pub struct Compiler {
     inner: Opaque<Inner>,
+    /// Whether [`Compiler::fresh`] may return a restored instance.
+    restores: bool,
 }
 
 struct Inner {
@@ -78,7 +83,8 @@ struct Inner {
     process: Option<CompilerProcess>,
     modules: Modules<Result<Prepared, BadModule>>,
     query_slots: Slots,
-    kept_slots: KeptSlots,
+    kept_slots: Room,
+    spares: Spares,
     inspecting: Mutex<()>,
 }
 
@@ -109,10 +115,18 @@ impl Compiler {
                 process: options.process,
                 modules: Modules::default(),
                 query_slots: Slots::new(engine::QUERY_INSTANCES_MAX as usize),
-                kept_slots: KeptSlots::new(engine::KEPT_INSTANCES_MAX),
+                kept_slots: Room::new(engine::KEPT_INSTANCES_MAX as usize),
+                spares: Spares::new(),
                 inspecting: Mutex::default(),
             }),
+            restores: true,
         })
+    }
+
+    /// The same compiler, but with a new instance for each call. Results are the same, which tests check with it.
+    #[must_use]
+    pub fn without_restoring(&self) -> Self {
+        Compiler { restores: false, ..self.clone() }
     }
 
     /// Checks a module before it is replicated: its size, form, world and imports, and that `describe` returns a valid
@@ -243,6 +257,36 @@ impl Compiler {
         self.inner.cache.clear_leftovers();
     }
 
+    /// A fresh instance of a module: a new one, or one that was [given back](Self::give_back) and restored. No call can tell
+    /// them apart.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Guest::instantiate`].
+    pub fn fresh(&self, prepared: &Prepared, limits: InstanceLimits, label: Arc<str>) -> Result<Guest, Ended> {
+        if self.restores {
+            self.inner.spares.take(prepared, limits, label)
+        } else {
+            Guest::instantiate(prepared, limits, label, None)
+        }
+    }
+
+    /// Takes an instance that is no longer needed. Restores it for a later [`Self::fresh`] if it can, and drops it otherwise.
+    pub fn give_back(&self, guest: Guest) {
+        self.inner.spares.give_back(guest);
+    }
+
+    /// Drops the restored instances that have had no call since the previous call of this function. May take milliseconds.
+    pub fn drop_idle_instances(&self) {
+        self.inner.spares.drop_idle();
+    }
+
+    /// The bytes that restored instances and the images of their modules count toward their bound.
+    #[must_use]
+    pub fn restored_bytes(&self) -> usize {
+        self.inner.spares.bytes()
+    }
+
     /// Whether an instance may be kept for further calls. Only a limited number may, of all machines together.
     pub fn may_keep(&self, guest: &mut Guest) -> bool {
         guest.take_slot(&self.inner.kept_slots, 0)
@@ -250,7 +294,7 @@ impl Compiler {
 
     /// Like [`Self::may_keep`], for an instance that answers reads. These leave most places to instances that apply entries.
     pub fn may_keep_for_reads(&self, guest: &mut Guest) -> bool {
-        guest.take_slot(&self.inner.kept_slots, engine::KEPT_INSTANCES_MAX / 4 * 3)
+        guest.take_slot(&self.inner.kept_slots, engine::KEPT_INSTANCES_MAX as usize / 4 * 3)
     }
 
     /// Waits for one of the instance slots that reads may use; `None` if the read is canceled meanwhile.
@@ -261,7 +305,7 @@ impl Compiler {
     /// The module from the cache folder; `None` if it is not there.
     fn cached(&self, digest: &Digest) -> Option<Result<Prepared, BadModule>> {
         let component = self.inner.cache.load(&self.inner.engine, digest)?;
-        Some(self.link(&component))
+        Some(self.link(digest, &component))
     }
 
     /// Compiles a module, and stores it in the cache folder.
@@ -271,27 +315,38 @@ impl Compiler {
         let Inner { engine, cache, process, .. } = &*self.inner;
         let component = match process {
             Some(process) => {
-                let compiled = process.compile(bytes, cache, priority)?;
-                cache
-                    .adopt(engine, digest, compiled)
+                let adopt = |restorable| {
+                    process.compile(bytes, restorable, cache, priority).map(|draft| cache.adopt(engine, digest, draft))
+                };
+                // What is added may take the module over a limit of the pool, which only this process knows.
+                let adopted = match adopt(true)? {
+                    Ok(component) => Ok(component),
+                    Err(_) => adopt(false)?,
+                };
+                adopted
                     .map_err(|error| BadModule::NotChecked("the engine rejected it".to_owned(), Some(source(error))))?
             }
             None => {
-                let component = compile(bytes, |bytes| Component::from_binary(engine, bytes))?;
+                let component = compile(bytes, true, |bytes| Component::from_binary(engine, bytes))?;
                 cache.store(digest, &component);
                 component
             }
         };
         tracing::debug!(%digest, took = ?begun.elapsed(), "module compiled");
-        self.link(&component)
+        self.link(digest, &component)
     }
 
-    fn link(&self, component: &Component) -> Result<Prepared, BadModule> {
-        let interfaces = check_world(&self.inner.engine, component)?;
+    fn link(&self, digest: &Digest, component: &Component) -> Result<Prepared, BadModule> {
+        let interfaces = check_world(&self.inner.engine, component, digest)?;
         let contract = interfaces.contract;
-        self.inner.linker.instantiate_pre(component).and_then(|pre| Prepared::new(pre, interfaces)).map_err(|error| {
-            BadModule::WrongTypes(contract, source(Advised::new(error, "Build it against this host's wit/machine.wit")))
-        })
+        self.inner.linker.instantiate_pre(component).and_then(|pre| Prepared::new(*digest, pre, interfaces)).map_err(
+            |error| {
+                BadModule::WrongTypes(
+                    contract,
+                    source(Advised::new(error, "Build it against this host's wit/machine.wit")),
+                )
+            },
+        )
     }
 }
 

@@ -72,17 +72,25 @@ impl CompilerProcess {
         Ok(Self { program, arguments: vec![Self::ARGUMENT.into()], memory_bytes_max, time_max })
     }
 
-    /// Compiles a module into a draft of the cache.
-    pub(super) fn compile(&self, wasm: &[u8], cache: &Cache, priority: Priority) -> Result<NamedTempFile, BadModule> {
+    /// Compiles a module into a draft of the cache. With `restorable`, makes it restorable if it can be.
+    pub(super) fn compile(
+        &self,
+        wasm: &[u8],
+        restorable: bool,
+        cache: &Cache,
+        priority: Priority,
+    ) -> Result<NamedTempFile, BadModule> {
         let longest = self.time_max.saturating_mul(CLOCK_TIMES);
         if priority == Priority::Idle {
             let per_byte = IDLE_MAX_PER_BYTE.saturating_mul(u32::try_from(wasm.len()).unwrap_or(u32::MAX));
-            if let Some(ended) = self.run(wasm, cache, true, longest.min(IDLE_MAX + per_byte)).map_err(not_run)? {
+            if let Some(ended) =
+                self.run(wasm, restorable, cache, true, longest.min(IDLE_MAX + per_byte)).map_err(not_run)?
+            {
                 return self.explain(wasm, ended);
             }
             tracing::info!("this host's cores are not idle: the module is compiled again, at normal priority");
         }
-        match self.run(wasm, cache, false, longest).map_err(not_run)? {
+        match self.run(wasm, restorable, cache, false, longest).map_err(not_run)? {
             Some(ended) => self.explain(wasm, ended),
             None => Err(self.too_long()),
         }
@@ -92,6 +100,7 @@ impl CompilerProcess {
     fn run(
         &self,
         wasm: &[u8],
+        restorable: bool,
         cache: &Cache,
         idle: bool,
         within: Duration,
@@ -102,6 +111,7 @@ impl CompilerProcess {
             memory_bytes: self.memory_bytes_max,
             seconds: self.time_max.as_secs().max(1),
             idle,
+            restorable,
         };
         // Use files instead of pipes, so that this thread never blocks while it writes or reads.
         let (mut input, output) = (cache.scratch()?, cache.draft()?);
@@ -199,9 +209,9 @@ mod tests {
         let cache = Cache::open(folder.path(), &Engine::default()).unwrap();
         let arguments = arguments.iter().map(OsString::from).collect();
         let process = CompilerProcess { program: program.into(), arguments, memory_bytes_max: 7 << 20, time_max };
-        let compiled = process.compile(b"a module", &cache, Priority::Normal);
+        let compiled = process.compile(b"a module", true, &cache, Priority::Normal);
         let said = |compiled: &Result<_, BadModule>| compiled.as_ref().err().map(|bad| chain(bad));
-        assert_eq!(said(&process.compile(b"a module", &cache, Priority::Idle)), said(&compiled));
+        assert_eq!(said(&process.compile(b"a module", true, &cache, Priority::Idle)), said(&compiled));
         compiled
     }
 

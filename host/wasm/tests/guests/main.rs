@@ -1,9 +1,10 @@
 //! Tests guests without a machine: real components in real instances, over a small SQLite database. Covers the ends of
-//! calls, the functions of the store, and refused components.
+//! calls, the functions of the store, restored instances, and refused components.
 
 mod calls;
 mod database;
 mod module;
 mod proposals;
 mod refused;
+mod restored;
 mod store;

@@ -1,0 +1,61 @@
+//! Tells which pages of a guest's memory may have been written, so that a restore can skip all others.
+//!
+//! Wasmtime maps a memory privately: the module's data from a file that never changes, and zeros around it. The first write to a
+//! page, by the guest or by the host, makes the kernel give this process a page of its own. So a page that is neither such a page
+//! nor swapped out has what the mapping began with. Linux reports this in `/proc/self/pagemap`, to any process about itself
+//! (<https://docs.kernel.org/admin-guide/mm/pagemap.html>).
+
+use std::{fs::File, hint::black_box, os::unix::fs::FileExt as _};
+
+/// Memories of up to this many bytes count as written throughout: comparing them takes about as long as asking the kernel.
+const SMALL_BYTES_MAX: usize = 256 << 10;
+
+/// The bits of a page's entry: it is in memory; it is swapped out or being moved; it belongs to a file.
+const PRESENT: u64 = 1 << 63;
+const SWAPPED: u64 = 1 << 62;
+const OF_FILE: u64 = 1 << 61;
+
+/// The kernel's account of this process's pages.
+pub(crate) struct Pages {
+    /// `None` if the system has no such account.
+    map: Option<File>,
+    /// The size of a page, in bytes. It divides that of a Wasm page.
+    pub bytes: usize,
+}
+
+impl Pages {
+    pub(crate) fn open() -> Pages {
+        // SAFETY: the call takes a number and returns one.
+        #[allow(unsafe_code, reason = "the libraries in use have no safe form of it")]
+        let size = usize::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) });
+        let map = size.ok().and_then(|_| File::open("/proc/self/pagemap").ok());
+        let pages = Pages { map, bytes: size.unwrap_or(4096) };
+        // A sandbox may offer the file and report nothing in it.
+        let written = black_box(Box::new(1_u8));
+        let works = pages.ask((&raw const *written).addr(), 1).is_some_and(|own| own == [true]);
+        Pages { map: pages.map.filter(|_| works), ..pages }
+    }
+
+    /// Whether [`Pages::written`] works for a memory of this many bytes.
+    pub(crate) fn covers(&self, bytes: usize) -> bool {
+        bytes <= SMALL_BYTES_MAX || self.map.is_some()
+    }
+
+    /// For each page of a guest's memory, whether it may differ from what the mapping began with; `None` if that is unknown.
+    pub(crate) fn written(&self, memory: &[u8]) -> Option<Vec<bool>> {
+        let count = memory.len().div_ceil(self.bytes);
+        if memory.len() <= SMALL_BYTES_MAX {
+            return Some(vec![true; count]);
+        }
+        let start = memory.as_ptr().addr();
+        if start.is_multiple_of(self.bytes) { self.ask(start, count) } else { None }
+    }
+
+    /// For `count` pages, beginning with that of an address, whether each is this process's own.
+    fn ask(&self, address: usize, count: usize) -> Option<Vec<bool>> {
+        let mut entries = vec![[0_u8; 8]; count];
+        self.map.as_ref()?.read_exact_at(entries.as_flattened_mut(), (address / self.bytes * 8) as u64).ok()?;
+        let is_own = |entry: u64| entry & (PRESENT | SWAPPED) != 0 && entry & OF_FILE == 0;
+        Some(entries.iter().map(|entry| is_own(u64::from_ne_bytes(*entry))).collect())
+    }
+}

@@ -1,0 +1,194 @@
+//! Puts an instance back into the state that it had after its instantiation, so that it is a fresh instance again.
+//!
+//! A host that restores instances and one that creates them must compute the same. This is all state of an instance:
+//!
+//! | state | why no call can leave anything in it |
+//! |---|---|
+//! | the bytes of memories, also those that the host writes | each page that [may differ](crate::pages) is compared with an [`Image`], and copied back |
+//! | mutable globals | a function that is added to the module copies them back |
+//! | the sizes of memories, and with them the limiter's count | an instance that has grown is dropped |
+//! | tables, segments, handles of resources | a module that could change them is not made restorable |
+//! | Wasmtime's flags of the component | a call that returns sets them back, after its post-return function. Any other end drops the instance |
+//! | elements of tables that Wasmtime fills in at their first use | that takes no fuel, and they have the same value before and after |
+//! | fuel, limits, the data of the call | the host sets them for each call |
+//!
+//! A component cannot export memories or globals. So a restorable module has further exports, its *parts*, which
+//! `compiler::extend` adds: one for each memory, and one for each other core instance with mutable globals. A part is a
+//! `func(save: bool)`. It saves or restores the globals of its core instance, and the host reaches its memory while it passes
+//! the parameter.
+
+use std::{mem::MaybeUninit, sync::Arc};
+
+use parking_lot::Mutex;
+use telegraft_ports::Digest;
+use wasmtime::component::{
+    __internal::{CanonicalAbiInfo, InstanceType, InterfaceType, LowerContext},
+    ComponentExportIndex, ComponentType, Func, Instance, Lower,
+};
+
+use crate::{
+    pages::Pages,
+    slots::{Room, Share},
+    state::GuestState,
+};
+
+type Store = wasmtime::Store<GuestState>;
+
+/// Fuel for a call of a part, which has no loop and needs far less.
+const PART_FUEL: u64 = 1 << 32;
+
+/// An instance is dropped when restores have compared this many bytes that only earlier calls have written. A written page stays
+/// the process's own, so one large call would otherwise slow all later ones. Comparing them takes ten times as long as
+/// instantiating an interpreter.
+const IN_VAIN_BYTES_MAX: usize = 1 << 30;
+
+/// What the names of a module's parts begin with. No module can have such an export itself, because it would have to contain
+/// its own digest.
+pub(crate) fn part_prefix(digest: &Digest) -> String {
+    format!("restore-h{digest}-p")
+}
+
+/// The memories of a module's instances after their instantiation, which is deterministic.
+pub(crate) struct Image {
+    /// For each part; empty if it has no memory.
+    memories: Vec<Vec<u8>>,
+    _share: Share,
+}
+
+impl Image {
+    /// Copies the memories of an instance that has had no call. `None` if they do not fit into `room`, less `spared` bytes.
+    pub(crate) fn of(
+        store: &mut Store,
+        instance: Instance,
+        parts: &[ComponentExportIndex],
+        room: &Room,
+        spared: usize,
+    ) -> Option<Image> {
+        let share = room.take(store.data().memory_bytes(), spared)?;
+        let copy = |part| {
+            let func = instance.get_func(&mut *store, part)?;
+            visit(store, func, true, |memory| {
+                let mut copy = Vec::new();
+                copy.try_reserve_exact(memory.len()).ok()?;
+                copy.extend_from_slice(memory);
+                Some(copy)
+            })
+        };
+        Some(Image { memories: parts.iter().map(copy).collect::<Option<_>>()?, _share: share })
+    }
+}
+
+/// What is needed to restore one instance.
+pub(crate) struct Origin {
+    /// The module's digest.
+    pub digest: Digest,
+    image: Arc<Image>,
+    /// Each part, with the pages of its memory that were written before the first call. These are always compared: the kernel
+    /// may take back a page that a call has filled with zeros.
+    parts: Vec<(Func, Vec<bool>)>,
+    in_vain_bytes: usize,
+}
+
+impl Origin {
+    /// Records the state of an instance that has had no call.
+    pub(crate) fn of(
+        store: &mut Store,
+        instance: Instance,
+        (digest, parts): (Digest, &[ComponentExportIndex]),
+        image: Arc<Image>,
+        pages: &Pages,
+    ) -> Option<Origin> {
+        let save = |part| {
+            let func = instance.get_func(&mut *store, part)?;
+            Some((func, visit(store, func, true, |memory| pages.written(memory))?))
+        };
+        Some(Origin { digest, image, parts: parts.iter().map(save).collect::<Option<_>>()?, in_vain_bytes: 0 })
+    }
+
+    /// Restores an instance whose calls have all returned, and returns how many bytes of memory are its own. With `None` it must be
+    /// dropped.
+    pub(crate) fn restore(&mut self, store: &mut Store, pages: &Pages) -> Option<usize> {
+        let (mut own_bytes, in_vain_bytes) = (0, &mut self.in_vain_bytes);
+        for ((func, at_first), image) in self.parts.iter().zip(&self.image.memories) {
+            visit(store, *func, false, |memory| {
+                if memory.len() != image.len() {
+                    return None;
+                }
+                let written = pages.written(memory)?;
+                let both = memory.chunks_mut(pages.bytes).zip(image.chunks(pages.bytes));
+                for ((page, original), (&now, &at_first)) in both.zip(written.iter().zip(at_first)) {
+                    if !(now || at_first) {
+                        continue;
+                    }
+                    own_bytes += page.len();
+                    if page != original {
+                        page.copy_from_slice(original);
+                    } else if !at_first {
+                        *in_vain_bytes += page.len();
+                    }
+                }
+                Some(())
+            })?;
+        }
+        (self.in_vain_bytes <= IN_VAIN_BYTES_MAX).then_some(own_bytes)
+    }
+}
+
+/// Calls a part, which saves or restores its globals, and `with` on its memory. The memory is empty if the part has none.
+fn visit<R: Send>(
+    store: &mut Store,
+    part: Func,
+    save: bool,
+    mut with: impl FnMut(&mut [u8]) -> Option<R> + Send,
+) -> Option<R> {
+    let mut result = None;
+    let mut with = |memory: &mut [u8]| result = with(memory);
+    store.set_fuel(PART_FUEL).ok()?;
+    let typed = part.typed::<(Visit<'_>,), ()>(&*store).ok()?;
+    typed.call(store, (Visit { save, with: Mutex::new(&mut with) },)).ok()?;
+    result
+}
+
+type WithMemory<'a> = &'a mut (dyn FnMut(&mut [u8]) + Send);
+
+/// The parameter of a part: a `bool` for the guest. When Wasmtime lowers it, it lends the function's memory, as it does to a string.
+struct Visit<'a> {
+    save: bool,
+    with: Mutex<WithMemory<'a>>,
+}
+
+// SAFETY: the traits require that layout, check and lowering describe one type of the component model. All three are those of
+// `bool`. The memory is a slice that Wasmtime lends, with its bounds and its lifetime.
+#[allow(unsafe_code, reason = "Wasmtime has no other way to the memory of a component")]
+unsafe impl ComponentType for Visit<'_> {
+    type Lower = <bool as ComponentType>::Lower;
+
+    const ABI: CanonicalAbiInfo = bool::ABI;
+
+    fn typecheck(ty: &InterfaceType, types: &InstanceType<'_>) -> wasmtime::Result<()> {
+        bool::typecheck(ty, types)
+    }
+}
+
+// SAFETY: see above.
+#[allow(unsafe_code, reason = "Wasmtime has no other way to the memory of a component")]
+unsafe impl Lower for Visit<'_> {
+    fn linear_lower_to_flat<T>(
+        &self,
+        cx: &mut LowerContext<'_, T>,
+        ty: InterfaceType,
+        dst: &mut MaybeUninit<Self::Lower>,
+    ) -> wasmtime::Result<()> {
+        (self.with.lock())(cx.as_slice_mut());
+        self.save.linear_lower_to_flat(cx, ty, dst)
+    }
+
+    fn linear_lower_to_memory<T>(
+        &self,
+        cx: &mut LowerContext<'_, T>,
+        ty: InterfaceType,
+        offset: usize,
+    ) -> wasmtime::Result<()> {
+        self.save.linear_lower_to_memory(cx, ty, offset)
+    }
+}

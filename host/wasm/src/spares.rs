@@ -1,0 +1,130 @@
+//! The restored instances of a host, which wait for their next call. A restored instance is a fresh one, so all machines with
+//! its module share it, for writes and for reads. Nothing here affects a result.
+
+use std::{collections::BTreeMap, mem, sync::Arc};
+
+use parking_lot::Mutex;
+use telegraft_ports::{Digest, Ended};
+
+use crate::{
+    engine::SPARE_INSTANCES_MAX,
+    instance::Guest,
+    limits::InstanceLimits,
+    pages::Pages,
+    prepared::Prepared,
+    restore::Image,
+    slots::{Room, Share},
+};
+
+/// Maximum bytes of all waiting instances and of their modules' images. Further calls get new instances.
+const BYTES_MAX: usize = 256 << 20;
+
+/// Bytes that an instance counts in addition to the pages that it has written. They cover its tables and Wasmtime's data, and
+/// bound the number of instances.
+const INSTANCE_BYTES: usize = BYTES_MAX / SPARE_INSTANCES_MAX as usize;
+
+/// Bytes that images leave to instances, without which they are useless.
+const SPARED_BYTES: usize = BYTES_MAX / 4;
+
+/// The number of new instances at which a module gets an image. Copying one takes as long as several instantiations, so a module
+/// with rare calls is faster without.
+const IMAGE_AT: u64 = 4;
+
+/// After this many new instances without a restore, only one in this many is made restorable, which takes time. The module's
+/// calls probably all grow its memory.
+const TRIES: u64 = 16;
+
+/// The restored instances of all modules.
+pub(crate) struct Spares {
+    modules: Mutex<BTreeMap<Digest, Module>>,
+    room: Room,
+    pages: Pages,
+}
+
+/// A module that has had calls lately.
+#[derive(Default)]
+struct Module {
+    image: Option<Arc<Image>>,
+    /// The most recently used last.
+    spares: Vec<Spare>,
+    /// Number of new instances since the last restore.
+    made: u64,
+    /// Whether it has had no call since the last [`Spares::drop_idle`].
+    idle: bool,
+}
+
+struct Spare {
+    guest: Guest,
+    /// Whether it has had no call since the last [`Spares::drop_idle`].
+    idle: bool,
+    _share: Share,
+}
+
+impl Spares {
+    pub(crate) fn new() -> Spares {
+        Spares { modules: Mutex::default(), room: Room::new(BYTES_MAX), pages: Pages::open() }
+    }
+
+    /// A fresh instance: a restored one, or else a new one.
+    pub(crate) fn take(&self, prepared: &Prepared, limits: InstanceLimits, label: Arc<str>) -> Result<Guest, Ended> {
+        if prepared.functions.parts.is_empty() {
+            return Guest::instantiate(prepared, limits, label, None);
+        }
+        let (image, made) = {
+            let mut modules = self.modules.lock();
+            let module = modules.entry(prepared.digest).or_default();
+            module.idle = false;
+            // With a lower limit the instantiation fails, and must do so here too.
+            let fits = |spare: &mut Spare| spare.guest.memory_bytes() as u64 <= limits.memory_bytes;
+            if let Some(Spare { mut guest, .. }) = module.spares.pop_if(fits) {
+                guest.assign(limits, label);
+                return Ok(guest);
+            }
+            module.made += 1;
+            (module.image.clone(), module.made)
+        };
+        let mut guest = Guest::instantiate(prepared, limits, label, None)?;
+        match image {
+            Some(image) if made < TRIES || made.is_multiple_of(TRIES) => {
+                guest.save(prepared.digest, image, &self.pages)
+            }
+            // This instance is not restored itself: reading has mapped all of its pages, which would slow each restore.
+            None if made % TRIES == IMAGE_AT && self.pages.covers(guest.memory_bytes()) => {
+                let image = guest.image(&self.room, SPARED_BYTES);
+                if let Some((module, image)) = self.modules.lock().get_mut(&prepared.digest).zip(image) {
+                    (module.image, module.made) = (Some(Arc::new(image)), 0);
+                }
+            }
+            _ => (),
+        }
+        Ok(guest)
+    }
+
+    /// Restores an instance and keeps it, if it can be restored and there is room.
+    pub(crate) fn give_back(&self, mut guest: Guest) {
+        let Some((digest, own_bytes)) = guest.restore(&self.pages) else { return };
+        let Some(share) = self.room.take(INSTANCE_BYTES + own_bytes, 0) else { return };
+        if let Some(module) = self.modules.lock().get_mut(&digest) {
+            module.made = 0;
+            module.spares.push(Spare { guest, idle: false, _share: share });
+        }
+    }
+
+    /// Drops the instances and the images that were not used since the previous call of this function.
+    pub(crate) fn drop_idle(&self) {
+        let mut modules = self.modules.lock();
+        let idle_modules: Vec<_> = modules.extract_if(.., |_, module| mem::replace(&mut module.idle, true)).collect();
+        let mut idle_spares = Vec::new();
+        for module in modules.values_mut() {
+            idle_spares.extend(module.spares.extract_if(.., |spare| mem::replace(&mut spare.idle, true)));
+        }
+        // Dropping them takes time, in which calls must not wait.
+        drop(modules);
+        drop((idle_modules, idle_spares));
+    }
+
+    /// The bytes that instances and images count now.
+    pub(crate) fn bytes(&self) -> usize {
+        BYTES_MAX - self.room.free()
+    }
+}
