@@ -2,7 +2,7 @@
 //!
 //! Wasmtime maps a memory privately: the module's data from a file that never changes, and zeros around it. The first write to a
 //! page, by the guest or by the host, makes the kernel give this process a page of its own. So a page that is neither such a page
-//! nor swapped out has what the mapping began with. Linux reports this in `/proc/self/pagemap`, to any process about itself
+//! nor swapped out has what the mapping began with. Linux reports this in `/proc/self/pagemap`, unless the process is not dumpable
 //! (<https://docs.kernel.org/admin-guide/mm/pagemap.html>).
 
 use std::{fs::File, hint::black_box, os::unix::fs::FileExt as _};
@@ -33,6 +33,9 @@ impl Pages {
         // A sandbox may offer the file and report nothing in it.
         let written = black_box(Box::new(1_u8));
         let works = pages.ask((&raw const *written).addr(), 1).is_some_and(|own| own == [true]);
+        if !works && cfg!(target_os = "linux") {
+            tracing::info!("/proc/self/pagemap cannot be read: calls of modules with large memories are slower");
+        }
         Pages { map: pages.map.filter(|_| works), ..pages }
     }
 

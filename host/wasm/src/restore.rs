@@ -37,10 +37,9 @@ type Store = wasmtime::Store<GuestState>;
 /// Fuel for a call of a part, which has no loop and needs far less.
 const PART_FUEL: u64 = 1 << 32;
 
-/// An instance is dropped when restores have compared this many bytes that only earlier calls have written. A written page stays
-/// the process's own, so one large call would otherwise slow all later ones. Comparing them takes ten times as long as
-/// instantiating an interpreter.
-const IN_VAIN_BYTES_MAX: usize = 1 << 30;
+/// An instance is dropped when restores have compared this many times its memory in pages that only earlier calls have written. A
+/// written page stays the process's own, so one large call would otherwise slow all later ones.
+const IN_VAIN_MAX: usize = 32;
 
 /// What the names of a module's parts begin with. No module can have such an export itself, because it would have to contain
 /// its own digest.
@@ -130,7 +129,7 @@ impl Origin {
                 Some(())
             })?;
         }
-        (self.in_vain_bytes <= IN_VAIN_BYTES_MAX).then_some(own_bytes)
+        (self.in_vain_bytes / IN_VAIN_MAX <= store.data().memory_bytes()).then_some(own_bytes)
     }
 }
 

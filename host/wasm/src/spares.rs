@@ -102,6 +102,9 @@ impl Spares {
 
     /// Restores an instance and keeps it, if it can be restored and there is room.
     pub(crate) fn give_back(&self, mut guest: Guest) {
+        if self.room.free() < INSTANCE_BYTES {
+            return;
+        }
         let Some((digest, own_bytes)) = guest.restore(&self.pages) else { return };
         let Some(share) = self.room.take(INSTANCE_BYTES + own_bytes, 0) else { return };
         if let Some(module) = self.modules.lock().get_mut(&digest) {

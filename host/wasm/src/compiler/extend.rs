@@ -5,7 +5,7 @@
 //! copy of each mutable global, and one function that saves to these copies or restores from them. No global and no memory
 //! becomes exported: Wasmtime assumes that exported ones may be the same, and would optimize their uses in another way.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, collections::HashSet};
 
 use telegraft_ports::Digest;
 use wasm_encoder::{
@@ -29,6 +29,10 @@ const EXPORT: &str = "telegraft:restore";
 
 /// Maximum number of mutable globals in all core modules together. It bounds the added code.
 const GLOBALS_MAX: usize = 4_096;
+
+/// Maximum number of different core types. The added one moves those of later core modules up by one, and near 4,096 that would
+/// change how ARM64 code loads them.
+const TYPES_MAX: usize = 1_000;
 
 /// The sections of a core module, in the order in which they must appear.
 const ORDER: [SectionId; 13] = [
@@ -70,6 +74,7 @@ pub(super) fn extend(bytes: &[u8]) -> Option<Vec<u8>> {
     let (mut component, sections) = (Component::new(), sections(bytes)?);
     // The state of each core module, and the module of each core instance that has one.
     let (mut states, mut instances, mut globals) = (Vec::new(), Vec::new(), 0);
+    let mut core_types = HashSet::new();
     for (id, content) in &sections {
         let mut extended = None;
         match *id {
@@ -77,7 +82,10 @@ pub(super) fn extend(bytes: &[u8]) -> Option<Vec<u8>> {
                 let types = self::types(content)?;
                 let state = state(content, &types)?;
                 globals += state.globals.len();
-                if globals > GLOBALS_MAX {
+                let all = types.as_ref();
+                core_types
+                    .extend((0..all.core_type_count_in_module()).map(|at| all[all.core_type_at_in_module(at)].clone()));
+                if globals > GLOBALS_MAX || core_types.len() > TYPES_MAX {
                     return None;
                 }
                 if !(state.globals.is_empty() && state.memories.is_empty()) {

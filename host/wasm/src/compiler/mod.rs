@@ -321,7 +321,10 @@ impl Compiler {
                 // What is added may take the module over a limit of the pool, which only this process knows.
                 let adopted = match adopt(true)? {
                     Ok(component) => Ok(component),
-                    Err(_) => adopt(false)?,
+                    Err(error) => {
+                        tracing::info!(%digest, %error, "each call of this module gets a new instance");
+                        adopt(false)?
+                    }
                 };
                 adopted
                     .map_err(|error| BadModule::NotChecked("the engine rejected it".to_owned(), Some(source(error))))?
