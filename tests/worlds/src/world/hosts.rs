@@ -147,6 +147,7 @@ impl Hosts {
             format!("expiry_entries = {}", self.expiry_entries),
             format!("nodes_per_stretch = {}", self.stage.pick(&[2, 100, 100, 100, 100, 100])),
             format!("checkpoint_bytes = {}", self.stage.pick(&[100_000, 1_000_000, 100_000_000])),
+            format!("fresh_instances = {}", self.stage.one_in(3)),
         ];
         self.stage.note(format_args!("a new host has {conditions:?}"));
         conditions.join("\n")
