@@ -27,7 +27,7 @@ impl Usage {
         let status = read("status")?;
         let megabytes = |name| Some(field(&status, name)? * 1024 / 1_000_000);
         Some(Self {
-            cpu_seconds: cpu_time(&read("stat")?)?,
+            cpu_seconds: cpu_time(&read("stat")?, OWN)?,
             disk_bytes: read("io").and_then(|io| field(&io, "write_bytes:")),
             memory_mb: megabytes("VmRSS:")?,
             own_memory_mb: megabytes("RssAnon:").or_else(|| megabytes("VmRSS:"))?,
@@ -36,12 +36,16 @@ impl Usage {
 
     /// The CPU time of a process and its children, without the other figures. `None` like [`Self::of`].
     pub fn of_family(pid: u32) -> Option<Self> {
-        let (own, parent) = (cpu_time(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)?, pid.to_string());
+        let (own, parent) =
+            (cpu_time(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?, WITH_ENDED)?, pid.to_string());
         let stats =
             fs::read_dir("/proc").ok()?.filter_map(|entry| fs::read_to_string(entry.ok()?.path().join("stat")).ok());
         let children =
             stats.filter(|stat| fields_from(stat, 4).and_then(|mut fields| fields.next()) == Some(parent.as_str()));
-        Some(Self { cpu_seconds: own + children.filter_map(|stat| cpu_time(&stat)).sum::<f64>(), ..Self::default() })
+        Some(Self {
+            cpu_seconds: own + children.filter_map(|stat| cpu_time(&stat, WITH_ENDED)).sum::<f64>(),
+            ..Self::default()
+        })
     }
 
     /// What the process has used since `before`.
@@ -72,10 +76,14 @@ fn fields_from(stat: &str, number: usize) -> Option<impl Iterator<Item = &str>> 
     Some(stat.rsplit_once(')')?.1.split_ascii_whitespace().skip(number - 3))
 }
 
-/// The sum of user and system time, also of the children that have ended (fields 14 to 17), in seconds.
-fn cpu_time(stat: &str) -> Option<f64> {
+/// Numbers of fields with CPU times: the user and system time of a process, and with those of its children that have ended.
+const OWN: usize = 2;
+const WITH_ENDED: usize = 4;
+
+/// The sum of so many CPU times, in seconds.
+fn cpu_time(stat: &str, times: usize) -> Option<f64> {
     let mut fields = fields_from(stat, 14)?;
-    let ticks: Option<u64> = (0..4).map(|_| fields.next()?.parse::<u64>().ok()).sum();
+    let ticks: Option<u64> = (0..times).map(|_| fields.next()?.parse::<u64>().ok()).sum();
     Some(ticks? as f64 / TICKS_PER_SECOND)
 }
 
@@ -106,9 +114,9 @@ mod tests {
     #[test]
     fn a_program_name_with_parentheses_and_blanks_is_skipped() {
         let stat = "42 (a) b (c) S 1 2 3 4 5 6 7 8 9 10 150 50 30 20 20";
-        assert_eq!(cpu_time(stat), Some(2.5));
-        assert_eq!(cpu_time("42 (a) S 1"), None);
-        assert_eq!(cpu_time(""), None);
+        assert_eq!((cpu_time(stat, OWN), cpu_time(stat, WITH_ENDED)), (Some(2.0), Some(2.5)));
+        assert_eq!(cpu_time("42 (a) S 1", OWN), None);
+        assert_eq!(cpu_time("", OWN), None);
     }
 
     #[test]
