@@ -355,8 +355,12 @@ async fn more_idle_machines_than_are_woken_at_once_get_new_leaders_and_catch_up_
         Ok(())
     })
     .await?;
-    let metrics = http::get(cluster.host(3)?.addresses().http, "/metrics").await?.body;
-    ensure!(metrics.contains(&format!("telegraft_machines_without_leader {}\n", MACHINES + 1)), "host 3 has leaders");
+    until("host 3 to know that it has no leaders", PATIENCE, async || {
+        let metrics = http::get(cluster.host(3)?.addresses().http, "/metrics").await?.body;
+        ensure!(metrics.contains(&format!("telegraft_machines_without_leader {}\n", MACHINES + 1)), "it has some");
+        Ok(())
+    })
+    .await?;
 
     cluster.heal()?;
     until("host 3 to have all entries", PATIENCE, async || {

@@ -178,7 +178,8 @@ async fn an_impossible_transfer_is_refused_with_a_reason_on_every_host() -> Resu
     // A transfer to a paused or killed host is refused soon, and the leader stays.
     let followers: Vec<u64> = cluster.ids().into_iter().filter(|id| *id != leader.id).collect();
     cluster.host_mut(followers[0])?.pause()?;
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    // Longer than an announced pause and the silence that makes it suspect.
+    tokio::time::sleep(Duration::from_secs(2)).await;
     for through in [leader.id, followers[1]] {
         let (code, reason, message) = refused(transfer(cluster.client(through)?, followers[0], PATIENCE).await)?;
         ensure!((code, reason.as_str()) == (Code::Unavailable, "NOT_TRANSFERRED"), "{message}");

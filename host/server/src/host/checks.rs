@@ -71,7 +71,7 @@ impl GroupState {
     /// Whether there is no quorum without the hosts that are suspect or down. The node may still name its last leader: it is
     /// quiescent, has just been woken, or has stretched ticks. One that is awake and hears its leader is not cut off.
     pub fn is_cut_off(&self, host: &HostState) -> bool {
-        let is_heard = |id| host.verdict(id) < Verdict::Suspect;
+        let is_heard = |id| host.steady_verdict(id) < Verdict::Suspect;
         let leader = self.leader();
         (self.is_quiescent() || leader == host.id() || !is_heard(leader))
             && !host.peers().keys().all(|id| is_heard(*id))

@@ -22,6 +22,7 @@ use super::{
 use crate::{
     process::{beat, simulated::Simulated},
     replica::state::GroupState,
+    transport::peers::liveness::Verdict,
 };
 
 /// Interval at which the condition is examined.
@@ -75,7 +76,7 @@ fn examine_space(host: &HostState, simulated: Option<u64>) {
 /// Compares this host's clock with those of the hosts that are not down: all of them then come to the same result.
 fn compare_clocks(host: &HostState) {
     let peers = host.peers();
-    let up = peers.values().filter(|(peer, _)| peer.connected());
+    let up = peers.values().filter(|(peer, _)| host.steady_verdict(peer.address.id) != Verdict::Down);
     host.clock.compare(|| up.filter_map(|(peer, _)| peer.clock()).collect());
 }
 
@@ -147,7 +148,7 @@ pub fn lacks_space(host: &HostState, group: &GroupState) -> Option<String> {
     }
     let me = host.id();
     let is_full = |id| if id == me { host.space.is_full() } else { host.peer(id).is_some_and(|peer| peer.is_full()) };
-    let mut full = full_voters(&group.members(), is_full, |id| host.is_down(id));
+    let mut full = full_voters(&group.members(), is_full, |id| host.steady_verdict(id) == Verdict::Down);
     if full.is_empty() && host.space.level() == Level::Reserve {
         // The others may continue without this host, but not with it as their leader.
         full.push(me);

@@ -367,6 +367,12 @@ impl HostState {
         liveness.verdict(Instant::now(), self.settings.raft.election_min, load)
     }
 
+    /// Like [`Self::verdict`], but a host that may only be reconnecting is late. For conditions that must not flicker.
+    pub fn steady_verdict(&self, id: NodeId) -> Verdict {
+        let may_reconnect = self.peer(id).is_some_and(|peer| peer.liveness.lock().may_reconnect(Instant::now()));
+        if may_reconnect { Verdict::Late } else { self.verdict(id) }
+    }
+
     /// Whether the [verdict](Self::verdict) on a host is [`Verdict::Down`].
     pub fn is_down(&self, id: NodeId) -> bool {
         self.verdict(id) == Verdict::Down

@@ -31,8 +31,8 @@ struct Voter {
     same_engine: bool,
 }
 
-/// Chooses the next leader: `to`, or the voter with the most complete log among those with this host's engine, and one that is
-/// late only if no other is up. Must run on the current leader.
+/// Chooses the next leader: `to`, or the voter with the most complete log among those with this host's engine.
+/// Must run on the current leader.
 pub fn choose<S: Storage>(host: &HostState, raft: &Raft<S>, to: Option<NodeId>) -> Result<NodeId, Unfit> {
     if raft.role() != Role::Leader {
         return Err(Unfit::NotLeader);
@@ -61,9 +61,9 @@ fn choose_among(
         Some(to) if to == me || fit.clone().any(|voter| voter.id == to) => Ok(to),
         Some(to) => Err(Unfit::Silent(to)),
         None => {
-            // If several are equally complete, the lowest id wins.
+            // If several are equally complete, one that is up wins, and then the lowest id.
             let best =
-                fit.min_by_key(|voter| (!voter.same_engine, voter.verdict, Reverse(voter.match_index), voter.id));
+                fit.min_by_key(|voter| (!voter.same_engine, Reverse(voter.match_index), voter.verdict, voter.id));
             best.map(|voter| voter.id).ok_or(Unfit::Alone)
         }
     }
@@ -88,7 +88,8 @@ mod tests {
         assert_eq!(chosen(&[voter(2, 5, Up), voter(3, 7, Up)], None), Ok(3));
         assert_eq!(chosen(&[voter(2, 7, Up), voter(3, 7, Up)], None), Ok(2));
         assert_eq!(chosen(&[voter(2, 5, Up), voter(3, 7, Suspect)], None), Ok(2));
-        assert_eq!(chosen(&[voter(2, 5, Up), voter(3, 7, Late)], None), Ok(2));
+        assert_eq!(chosen(&[voter(2, 5, Up), voter(3, 7, Late)], None), Ok(3));
+        assert_eq!(chosen(&[voter(2, 7, Late), voter(3, 7, Up)], None), Ok(3));
         assert_eq!(chosen(&[voter(2, 5, Late), voter(3, 7, Down)], None), Ok(2));
         let upgraded = Voter { same_engine: false, ..voter(2, 9, Up) };
         assert_eq!(chosen(&[upgraded, voter(3, 7, Up)], None), Ok(3));

@@ -10,6 +10,10 @@ pub const IDLE_HEARTBEAT: Duration = Duration::from_millis(500);
 /// The longest silence in which messages are only delayed, if the streams stay open. After a longer one, queues may have overflowed.
 /// The pause of an idle host comes on top, so the sum stays well below the time after which streams are closed.
 const DELAY_MAX: Duration = Duration::from_secs(1);
+/// The time in which a host that runs has opened its streams again.
+const RECONNECTION_MAX: Duration = Duration::from_millis(600);
+/// Number of election timeouts of silence that make a host suspect, if they are longer than that.
+const SUSPECT_TIMEOUTS: u32 = 4;
 /// Number of machines for each further election timeout for which a host may be silent. Tasks that look at thousands of machines
 /// delay heartbeats, and would cause elections in an idle cluster.
 const MACHINES_PER_TIMEOUT: usize = 2_500;
@@ -21,7 +25,7 @@ pub enum Verdict {
     Up,
     /// It has been silent for an election timeout, as a busy host sometimes is. Only elections cannot wait for more.
     Late,
-    /// It is late, and silent for longer than [`DELAY_MAX`]. It is avoided, and may have missed messages.
+    /// It is late, and silent for longer than both [`DELAY_MAX`] and [`SUSPECT_TIMEOUTS`] election timeouts. It is avoided.
     Suspect,
     /// It has no stream to this host: it has stopped, or has not answered the probes of its connections. Silence alone never
     /// means this, because replicas move and members change on it.
@@ -41,6 +45,8 @@ pub struct Load {
 pub struct Liveness {
     /// Number of its open streams of Raft messages: two, or briefly more while it reconnects.
     streams: u32,
+    /// Whether it has ever had one.
+    was_up: bool,
     /// When it was last heard from, or the end of the pause that it has announced.
     heard: Instant,
     /// The factor by which it wants ticks to be longer.
@@ -50,13 +56,13 @@ pub struct Liveness {
 impl Liveness {
     /// Begins with a host that is down.
     pub fn new(now: Instant) -> Self {
-        Self { streams: 0, heard: now, stretch: 1 }
+        Self { streams: 0, was_up: false, heard: now, stretch: 1 }
     }
 
     /// Records that the host has opened a stream. Returns whether it was down.
     pub fn opened(&mut self, now: Instant) -> bool {
         self.heard = self.heard.max(now);
-        self.streams += 1;
+        (self.streams, self.was_up) = (self.streams + 1, true);
         self.streams == 1
     }
 
@@ -80,11 +86,21 @@ impl Liveness {
             Verdict::Down
         } else if silence < timeout || silence < timeout.saturating_mul(load().timeouts()) {
             Verdict::Up
-        } else if silence <= DELAY_MAX {
+        } else if silence <= DELAY_MAX.max(timeout * SUSPECT_TIMEOUTS) {
             Verdict::Late
         } else {
             Verdict::Suspect
         }
+    }
+
+    /// Whether the host is down, but for so short a time that it may only be reconnecting.
+    pub fn may_reconnect(&self, now: Instant) -> bool {
+        self.is_down() && self.was_up && self.silence(now) <= RECONNECTION_MAX
+    }
+
+    /// Whether messages to a host that is not up may have been lost, and not only delayed.
+    pub fn may_miss_messages(&self, now: Instant) -> bool {
+        self.is_down() || self.silence(now) > DELAY_MAX
     }
 
     /// Whether the verdict is [`Verdict::Down`], which does not depend on the time.
@@ -152,6 +168,22 @@ mod tests {
         assert_eq!((at(&host, now, (8, 1), [0]), host.stretch()), ([Down], 1));
         assert!(host.opened(now + MS * 5_000));
         assert_eq!(at(&host, now, (1, 1), [5_000]), [Up]);
+    }
+
+    #[test]
+    fn only_a_host_that_was_just_heard_may_be_reconnecting() {
+        let (mut host, now) = connected();
+        assert!(!host.may_reconnect(now) && !Liveness::new(now).may_reconnect(now));
+        host.closed();
+        assert!(host.may_reconnect(now + MS * 600) && !host.may_reconnect(now + MS * 601));
+    }
+
+    #[test]
+    fn a_long_election_timeout_delays_suspicion_but_not_the_loss_of_messages() {
+        let (host, now) = connected();
+        let at = |ms| host.verdict(now + MS * ms, MS * 1_000, || Load { stretch: 1, machines: 1 });
+        assert_eq!([at(999), at(4_000), at(4_001)], [Up, Late, Suspect]);
+        assert!(host.may_miss_messages(now + MS * 1_001));
     }
 
     #[test]

@@ -46,9 +46,10 @@ pub async fn watch(host: Arc<HostState>, groups: Groups) {
         }
         for (id, loss) in &mut losses {
             // A host that has left the cluster is no longer missed.
-            let verdict = if peers.contains_key(id) { host.verdict(*id) } else { Verdict::Up };
-            loss.missed_messages |= verdict >= Verdict::Suspect;
-            let was_over = std::mem::replace(&mut loss.is_over, verdict == Verdict::Up);
+            let lost = peers.get(id).filter(|_| host.verdict(*id) != Verdict::Up);
+            loss.missed_messages |=
+                lost.is_some_and(|(peer, _)| peer.liveness.lock().may_miss_messages(Instant::now()));
+            let was_over = std::mem::replace(&mut loss.is_over, lost.is_none());
             if let Some((peer, _)) = peers.get(id) {
                 peer.is_away.store(!loss.is_over && loss.missed_messages, Relaxed);
             }
