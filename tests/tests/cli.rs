@@ -441,5 +441,10 @@ async fn another_port_of_a_host_is_named_as_what_it_is() -> Result<()> {
             ensure!(!said.contains("not known"), "{line}: {ran:?}");
         }
     }
+    // The next address is tried after a wrong port, and after one that only accepts connections, as a frozen host does.
+    let frozen = std::net::TcpListener::bind("127.0.0.1:0")?;
+    let hosts = format!("{},{},{},{}", addresses.peer, addresses.http, frozen.local_addr()?, addresses.client);
+    let ran = telegraft(&["--host", &hosts, "machine", "list"]).await?;
+    ensure!(ran.code == 0, "{ran:?}");
     cluster.passed()
 }

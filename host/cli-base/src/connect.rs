@@ -1,4 +1,4 @@
-//! Connects to the first host that accepts a connection.
+//! Connects to the first host that answers.
 
 use std::{error::Error, io, time::Duration};
 
@@ -16,9 +16,10 @@ use tonic::{
     Request, Status,
     transport::{Channel, Endpoint},
 };
+use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
 
 use crate::{
-    failure::{Failure, Kind, PORT_MAY_BE_FULL},
+    failure::{Failure, Kind, PORT_MAY_BE_FULL, wrong_port},
     secure, token,
 };
 
@@ -125,21 +126,33 @@ impl Connection {
         Ok(Self { channel, timeout, machine: String::new() })
     }
 
-    /// Connects to the first of the addresses that accepts the connection.
+    /// Whether a host's client port answers. The kernel of a frozen host still accepts connections.
+    async fn answers(&self) -> bool {
+        let mut health = HealthClient::new(self.channel.clone());
+        let limit = self.timeout.usual().min(CONNECT_TIMEOUT_MAX);
+        let answer = tokio::time::timeout(limit, health.check(HealthCheckRequest::default())).await;
+        answer.is_ok_and(|answer| answer.err().is_none_or(|status| wrong_port(&status).is_none()))
+    }
+
+    /// Connects to the first of the addresses that answers, or else to the first that accepts the connection.
     ///
     /// # Errors
     ///
-    /// Fails if none does. The message lists each address with the reason.
+    /// Fails if none accepts it. The message lists each address with the reason.
     pub async fn to_any(addresses: &[String], timeout: Timeout) -> Result<Self, Failure> {
-        let (mut tried, mut is_advised) = (Vec::new(), false);
+        let (mut tried, mut is_advised, mut silent) = (Vec::new(), false, None);
         for address in addresses {
             match Self::open(address, timeout).await {
-                Ok(connection) => return Ok(connection),
+                Ok(connection) if addresses.len() == 1 || connection.answers().await => return Ok(connection),
+                Ok(connection) => silent = silent.or(Some(connection)),
                 Err((why, has_advice)) => {
                     tried.push(format!("{address}: {why}"));
                     is_advised |= has_advice;
                 }
             }
+        }
+        if let Some(connection) = silent {
+            return Ok(connection);
         }
         let mut message = format!("cannot reach any host: {}", tried.join("; "));
         if !is_advised {
@@ -211,11 +224,11 @@ impl Connection {
     }
 }
 
-/// The addresses to try: those of the flags, otherwise those of the variable, which has commas between them. An empty variable
-/// counts as unset. An empty flag does not: a script whose own variable is missing must not reach the default host.
+/// The addresses to try: those of the flags, otherwise those of the variable. Both may have commas between them. An empty
+/// variable counts as unset. An empty flag does not: a script whose own variable is missing must not reach the default host.
 pub fn hosts_to_try(flags: Vec<String>, variable: &str) -> Vec<String> {
     if !flags.is_empty() {
-        return flags;
+        return flags.iter().flat_map(|flag| flag.split(',')).map(|address| address.trim().to_owned()).collect();
     }
     let listed = variable.split(',').map(str::trim).filter(|address| !address.is_empty());
     let listed: Vec<String> = listed.map(str::to_owned).collect();
@@ -265,6 +278,7 @@ mod tests {
     #[test]
     fn flags_come_before_the_variable_and_that_before_the_default() {
         assert_eq!(hosts_to_try(vec!["a:1".to_owned()], "b:2"), ["a:1"]);
+        assert_eq!(hosts_to_try(vec!["a:1, c:3".to_owned()], "b:2"), ["a:1", "c:3"]);
         assert_eq!(hosts_to_try(vec![String::new()], "b:2"), [""]);
         assert_eq!(hosts_to_try(Vec::new(), "b:2, c:3,\r"), ["b:2", "c:3"]);
         assert_eq!(hosts_to_try(Vec::new(), ""), ["127.0.0.1:7400"]);

@@ -317,9 +317,9 @@ fn advice(code: Code, reason: &str, applied: &str, limit: &str, cause: &str) -> 
             Some("put a valid token into the variable TELEGRAFT_TOKEN, or name its file with --token-file")
         }
         ("DENIED", _) => Some("`telegraft whoami` shows your roles; an admin can give you others"),
-        ("POSITION_TOO_OLD" | "POSITION_AHEAD" | "OTHER_ORIGIN", _) => {
-            Some("`telegraft machine events` shows which events are kept; leave out --after to begin with the new ones")
-        }
+        ("POSITION_TOO_OLD" | "POSITION_AHEAD" | "OTHER_ORIGIN", _) => Some(
+            "`telegraft machine events` shows which events are kept; a `watch` without --after begins with the new ones",
+        ),
         ("OVERLOADED", _) => Some("try again in a moment, or with fewer clients at once"),
         ("HALTED", _) => Some("name another host with --host ADDR; `telegraft status` shows which hosts are ok"),
         ("REJECTED", _) if !limit.is_empty() => Some("`telegraft machine limits` shows and sets the machine's limits"),

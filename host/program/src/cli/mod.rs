@@ -69,8 +69,8 @@ pub struct Cli {
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Global options")]
 struct Global {
-    /// A host's client address; may be given several times: if one cannot be reached, the next is
-    /// tried [default: 127.0.0.1:7400] [env: TELEGRAFT_HOST, with commas between addresses]
+    /// A host's client address; may be given several times, or with commas: if one does not answer, the next is
+    /// tried [default: 127.0.0.1:7400] [env: TELEGRAFT_HOST]
     #[arg(long = "host", global = true, value_name = "ADDR")]
     hosts_to_try: Vec<String>,
     /// Name of the machine that the command is about [default: main]

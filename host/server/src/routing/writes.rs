@@ -373,8 +373,8 @@ impl Writes {
             Forwarded::Lost => Attempt::Unknown(
                 self.led(Refusal::new(
                     Cause::LeaderChanged,
-                    "the leader became unreachable while the write was under way, so it may have been applied; send \
-                     it again with the same client id and request id to be sure",
+                    "the leader became unreachable while the write was under way, so it may have been applied; only \
+                     if it had a client id and a request id is it safe to send it again, with the same ones",
                 ))
                 .with_applied(Applied::Unknown),
             ),

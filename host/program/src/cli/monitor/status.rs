@@ -167,8 +167,8 @@ struct Verdict {
     troubles: Vec<String>,
     /// How many of them are about missing members, and may pass by themselves.
     passing: usize,
-    /// The ids of the drained hosts, by their addresses.
-    drained: BTreeMap<String, u64>,
+    /// The id of each host, and whether it is drained, by its address.
+    listed: BTreeMap<String, (u64, bool)>,
     /// Descriptions of what an operator should know, although it is not a problem by itself.
     notes: Vec<String>,
     /// The kind of failure; `None` if there is no problem.
@@ -208,14 +208,14 @@ impl Verdict {
         }
         let answers = answers(seen);
         let hosts = members::best_informed(&answers).into_iter().flat_map(|status| &status.hosts);
-        let drained = hosts.filter(|host| members::is_drained(host));
-        self.drained = drained.map(|host| (host.client_address.clone(), host.host_id)).collect();
+        self.listed =
+            hosts.map(|host| (host.client_address.clone(), (host.host_id, members::is_drained(host)))).collect();
         for one in seen {
             match &one.answer {
-                Err(_) if self.drained.contains_key(&one.address) => {
-                    self.notes.push(format!("host {} is drained, and does not answer", self.drained[&one.address]));
-                }
-                Err(why) => self.troubles.push(format!("{} cannot be reached: {why}", one.address)),
+                Err(why) => match self.listed.get(&one.address) {
+                    Some((id, true)) => self.notes.push(format!("host {id} is drained, and does not answer")),
+                    _ => self.troubles.push(format!("{} cannot be reached: {why}", one.address)),
+                },
                 Ok(status) if !status.waiting.is_empty() => {
                     self.troubles.push(format!("{}: {}", one.address, status.waiting));
                 }
@@ -256,6 +256,9 @@ impl Verdict {
         self.compare_digests(&machines);
         self.compare_effects(&machines);
         self.add_passing(members::missing_votes(&answers(seen), &machines));
+        if machines.iter().all(|(_, machine)| machine.voters.len() == 2) {
+            self.notes.push(format!("{name} has only two voters: it stops if one of them does"));
+        }
         let engines: BTreeSet<&str> = machines.iter().map(|(_, machine)| machine.engine.as_str()).collect();
         if engines.len() > 1 {
             let names: Vec<&str> = engines.into_iter().collect();
@@ -282,9 +285,9 @@ impl Verdict {
             Some(id) => self
                 .notes
                 .push(format!("host {id} leads: other hosts are connected to it, but it does not answer this command")),
-            None => {
-                self.troubles.push("there is no leader: writes wait until a majority of the hosts is up".to_owned())
-            }
+            None => self.troubles.push(
+                "there is no leader: writes wait for an election, which needs a majority of the hosts".to_owned(),
+            ),
         }
     }
 
@@ -445,10 +448,10 @@ fn row(one: &Seen, verdict: &Verdict, output: Output) -> Vec<Cell> {
     let empty = || Cell::new("");
     let status = match &one.answer {
         Err(_) => {
-            let drained = verdict.drained.get(&one.address);
-            let mut row = vec![drained.map_or_else(|| Cell::new("?"), |id| number(*id)), Cell::new(&one.address)];
+            let listed = verdict.listed.get(&one.address);
+            let mut row = vec![listed.map_or_else(|| Cell::new("?"), |(id, _)| number(*id)), Cell::new(&one.address)];
             row.extend((0..7).map(|_| empty()));
-            row.push(if drained.is_some() { Cell::new("drained") } else { output.bad("unreachable") });
+            row.push(if matches!(listed, Some((_, true))) { Cell::new("drained") } else { output.bad("unreachable") });
             return row;
         }
         Ok(status) => status,
