@@ -8,8 +8,8 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
+use telegraft_backup::Location;
 use telegraft_config::settings::{LogKind, Settings};
-use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_log::KEEP_DATA;
 use telegraft_ports::{LogWriter, chain};
 use telegraft_proto::internal::{FoundCluster, HostRecord, SnapshotInfo, directory_command::Body};
@@ -21,7 +21,7 @@ use tokio::{
 use crate::{
     access::credentials::Authenticator,
     api::{ForOthers, Services, front::guard::Guard, waiting::Waiting, web::Web},
-    backup::{restores, schedule},
+    backup::{archive::rest::Archiver, restores, schedule},
     events::webhooks,
     host::{
         condition, disk,
@@ -172,7 +172,7 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     if let Some(original) = duplicates::find_original(&host, &identity).await? {
         tokio::select! {
             () = stop.wait() => {}
-            () = duplicates::stay_out(&host, &original, &newcomer.why) => {}
+            () = duplicates::stay_out(&host, &original, &newcomer) => {}
         }
         return Ok(());
     }
@@ -184,8 +184,8 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     let peers = Incoming::new(sockets.peer, host.services.host.ports.peer.clone(), listen::FIRST_BYTE);
     let peer_server = tokio::spawn(listen::serve_peers(peers, host.services.for_peers()));
     tokio::select! {
-        () = host.until_main(&newcomer.why) => {}
-        () = systemd::report_waiting(&newcomer.why, systemd::SERVING_WAIT_MAX) => {}
+        () = host.until_main(&newcomer) => {}
+        () = newcomer.report_waiting(systemd::SERVING_WAIT_MAX) => {}
         fault = fault_inbox.recv() => {
             return fault.map_or(Ok(()), |fault| Err(fault.into()));
         }
@@ -230,23 +230,24 @@ impl Host {
         let roster = Roster::start(host.clone(), groups.clone(), faults.clone(), lost);
         let forward = Forward::new(host.clone(), faults.clone());
         let shared = Shared { host: host.clone(), groups, log, pools, forward, faults: faults.clone(), crashes };
+        let backups = Location::of_backups(&settings.backups.folder)?;
         let machines = Machines::start(shared, logs, compiler.clone())?;
-        let directory = machines.replica(DIRECTORY_GROUP).context("the directory does not run")?;
+        let directory = machines.directory();
+        let archiver = Archiver::new(machines.clone(), backups.clone());
         spawn_task("restores", faults.clone(), restores::remove_unused(host.clone(), directory.clone()));
-        spawn_task("directory's data", faults.clone(), directory_data::catch_up(machines.clone(), directory.clone()));
+        spawn_task("directory's data", faults.clone(), directory_data::catch_up(machines.clone()));
         let directory = directory.writes.clone();
-        let hosts = Hosts::new(host.clone(), directory.clone());
-        spawn_task("machines", faults.clone(), follow::follow_directory(machines.clone()));
+        let hosts = Hosts::new(machines.clone());
+        spawn_task("machines", faults.clone(), follow::follow_directory(machines.clone(), archiver.clone()));
         spawn_task("confirmations", faults.clone(), machines.clone().confirm_directory());
         spawn_task("intents", faults.clone(), sealing::undo_abandoned(host.clone(), directory.clone()));
-        spawn_task("copies", faults.clone(), copies::report_voters(machines.clone(), directory.clone()));
+        spawn_task("copies", faults.clone(), copies::report_voters(machines.clone()));
         spawn_task("leaders", faults.clone(), balance::spread(machines.clone()));
         spawn_task("snapshots", faults.clone(), take::keep_logs_short(machines.clone()));
         spawn_task("damaged table", faults.clone(), machines.clone().check_logs_after_damage());
-        spawn_task("backups", faults.clone(), schedule::write_at_intervals(machines.clone()));
+        spawn_task("backups", faults.clone(), schedule::write_at_intervals(machines.clone(), backups));
         spawn_task("directory's log", faults.clone(), directory_log::keep_short(machines.clone()));
-        let unneeded = unneeded::remove_from_directory(machines.clone(), directory.clone());
-        spawn_task("unneeded modules", faults.clone(), unneeded);
+        spawn_task("unneeded modules", faults.clone(), unneeded::remove_from_directory(machines.clone()));
         spawn_task("webhooks", faults.clone(), webhooks::deliver(machines.clone(), directory.clone()));
         let accepting = machines.clone();
         let accept = move |group, info: &SnapshotInfo, files: &[PathBuf]| accepting.accept(group, info, files);
@@ -264,7 +265,8 @@ impl Host {
         });
         let for_others = ForOthers::default();
         let guard = Guard::new(authenticator, &host);
-        let services = Services { host, guard, roster, machines, hosts, directory, compiler, for_others, fetches };
+        let services =
+            Services { host, guard, roster, machines, hosts, directory, archiver, compiler, for_others, fetches };
         Ok(Self { services, log_thread, faults })
     }
 
@@ -286,15 +288,15 @@ impl Host {
 
     /// Waits until the machine `main` runs on this host, which takes time only on a new host. If it cannot be started, the host's
     /// other machines do not wait for it.
-    async fn until_main(&self, why: &watch::Sender<String>) {
+    async fn until_main(&self, newcomer: &Newcomer) {
         while self.services.machines.main().is_none() {
             if let Some(failed) = self.services.machines.main_failed() {
                 if self.services.machines.has_others_than_main() {
                     return;
                 }
-                why.send_replace(format!("this host cannot start yet, and tries again: {failed}"));
+                newcomer.waits_because(format!("this host cannot start yet, and tries again: {failed}"));
             } else if let Some(rebuilds) = self.services.machines.rebuilds_directory() {
-                why.send_replace(rebuilds);
+                newcomer.waits_because(rebuilds);
             }
             tokio::time::sleep(INTERVAL).await;
         }
@@ -361,7 +363,7 @@ impl Host {
         };
         let _ = tokio::time::timeout(STOP_GRACE, ended).await;
         if fault.is_none() {
-            machines.archive_before_stop().await;
+            self.services.archiver.before_stop().await;
         }
         peer_server.abort();
         self.stop(fault.is_some() || !faults.is_empty()).await?;

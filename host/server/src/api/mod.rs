@@ -61,6 +61,7 @@ use self::{
     standard::{descriptors, health, reflection::Reflection},
 };
 use crate::{
+    backup::archive::rest::Archiver,
     host::state::HostState,
     machines::Machines,
     membership::hosts::Hosts,
@@ -84,6 +85,8 @@ pub struct Services {
     pub hosts: Hosts,
     /// Submits writes to the directory.
     pub directory: Writes,
+    /// Archives the rest of the machines' logs.
+    pub archiver: Archiver,
     /// Checks and compiles modules.
     pub compiler: Compiler,
     /// Answers the calls that other hosts forward.
@@ -106,7 +109,11 @@ impl Services {
         let alarms = alarms::AlarmsService { machines: machines.clone(), directory: self.directory.clone() };
         let cluster = ClusterService { host: self.host.clone(), machines: machines.clone(), hosts: self.hosts.clone() };
         let monitor = MonitorService { machines: machines.clone(), cluster: cluster.clone() };
-        let machines_service = MachinesService { machines: machines.clone(), directory: self.directory.clone() };
+        let machines_service = MachinesService {
+            machines: machines.clone(),
+            directory: self.directory.clone(),
+            archiver: self.archiver.clone(),
+        };
         let access = AccessService { host: self.host.clone(), directory: self.directory.clone() };
         let events = EventsService { machines: machines.clone(), directory: self.directory.clone() };
         let calls = ClientService { machines: machines.clone(), stopped: stopped.clone() };

@@ -5,6 +5,7 @@
 //! | `schedule` | backups at intervals |
 //! | `archive` | the archives of logs |
 //! | `place` | the files of one machine in `backups.folder` |
+//! | `source` | the replica from which a backup comes, on this host or on another one |
 //! | `status` | what is known of the newest backups and archives |
 //! | `restores` | the backups from which machines are being created |
 
@@ -12,4 +13,5 @@ pub mod archive;
 mod place;
 pub mod restores;
 pub mod schedule;
+mod source;
 pub mod status;

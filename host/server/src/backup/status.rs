@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// Duration of one round over all machines at which a warning is raised. A call that hangs reports no failure.
 const ROUND_TIME_MAX: Duration = Duration::from_secs(300);
@@ -48,13 +48,9 @@ impl Backups {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Known>> {
-        self.machines.lock()
-    }
-
     /// Records when the newest backup of a machine had its newest state, and why the one that is due could not be written.
     pub fn set(&self, group: u64, machine: &str, current_at: Option<SystemTime>, failed: Option<String>) {
-        let mut all = self.lock();
+        let mut all = self.machines.lock();
         // After a failure it may be unknown. The backup is still there.
         let before = all.get(&group).and_then(|known| known.current_at).filter(|_| failed.is_some());
         all.insert(group, Known { machine: machine.to_owned(), current_at: current_at.or(before), failed });
@@ -75,13 +71,13 @@ impl Backups {
 
     /// Forgets the machines that no longer exist.
     pub fn keep_only(&self, exists: impl Fn(u64) -> bool) {
-        self.lock().retain(|group, _| exists(*group));
+        self.machines.lock().retain(|group, _| exists(*group));
     }
 
     /// How outdated the most outdated backup is. A machine without one counts since the host's start. `None` if the host writes
     /// no backups.
     pub fn age(&self) -> Option<Duration> {
-        let oldest = self.lock().values().map(|known| known.current_at.unwrap_or(self.began)).min()?;
+        let oldest = self.machines.lock().values().map(|known| known.current_at.unwrap_or(self.began)).min()?;
         // The clock may have been set back.
         Some(oldest.elapsed().unwrap_or_default())
     }
@@ -99,7 +95,7 @@ impl Backups {
 
     /// The number of machines whose backup is due and could not be written.
     pub fn failed(&self) -> usize {
-        self.lock().values().filter(|known| known.failed.is_some()).count()
+        self.machines.lock().values().filter(|known| known.failed.is_some()).count()
     }
 
     /// Logs the failures if they have changed.
@@ -113,7 +109,7 @@ impl Backups {
 
     /// Describes the backups that could not be written. `None` if there are none.
     pub fn describe(&self) -> Option<String> {
-        let all = self.lock();
+        let all = self.machines.lock();
         let mut failed = all.values().filter_map(|known| Some((&known.machine, known.failed.as_ref()?)));
         let (machine, why) = failed.next()?;
         let others = match failed.count() {

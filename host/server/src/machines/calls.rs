@@ -18,7 +18,6 @@ use super::named::Named;
 use crate::{
     admission::memory::Weight,
     refusal::{CAUSE_KEY, Cause, INDEX_KEY, ORIGIN_KEY, Refusal},
-    routing::reads::until_linearizable,
     telemetry::calls::{Kind, Recording},
 };
 
@@ -123,7 +122,7 @@ impl Named {
     /// Returns a refusal that clients retry if that cannot be confirmed soon, or if the machine has lost its name.
     pub async fn catch_up(&self, timeout: Option<Duration>) -> Result<(), Refusal> {
         let deadline = self.writes.deadline(timeout).min(Instant::now() + CATCH_UP_TIMEOUT);
-        Box::pin(until_linearizable(&self.host, &self.group, &self.node, deadline)).await.map_err(|refusal| {
+        Box::pin(self.until_current(deadline)).await.map_err(|refusal| {
             let message = "this host has no method or module that fits the call, but may be behind: ask another host";
             Refusal::new(Cause::NotCaughtUp, message).with_leader(&refusal.leader)
         })?;
@@ -137,7 +136,7 @@ impl Named {
         let is_confirmed = tokio::time::timeout_at(deadline.into(), host.confirmations.confirm()).await;
         let is_current = is_confirmed.is_ok_and(|confirmed| confirmed.is_some())
             && host.directory.current().machine(name).is_some_and(|record| record.group == self.group.id)
-            && until_linearizable(host, &self.group, &self.node, deadline).await.is_ok();
+            && self.until_current(deadline).await.is_ok();
         if !is_current {
             let message =
                 "the call's origin is not that of this host's machine, which may be outdated: ask another host";

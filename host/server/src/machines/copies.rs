@@ -12,7 +12,6 @@ use telegraft_ports::chain;
 use telegraft_proto::internal::{MachineRecord, ReportVoters, directory_command::Body};
 
 use super::Machines;
-use crate::routing::writes::Writes;
 
 /// Interval at which the voters are looked at while a machine waits for them with its writes, and while it only lacks some.
 const WAITING_INTERVAL: Duration = Duration::from_millis(25);
@@ -21,7 +20,8 @@ const LACKING_INTERVAL: Duration = Duration::from_secs(1);
 const STALL_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Runs as long as the host, and sleeps while no restored machine lacks voters.
-pub async fn report_voters(machines: Arc<Machines>, directory: Writes) {
+pub async fn report_voters(machines: Arc<Machines>) {
+    let directory = &machines.directory.writes;
     let (mut states, mut known) = (machines.shared.host.directory.subscribe(), Arc::<State>::default());
     // By group: when it last made progress toward its voters.
     let mut lacking = BTreeMap::new();

@@ -6,7 +6,7 @@
 
 use std::{
     fs::{self, File},
-    path::{Path, PathBuf},
+    path::Path,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
@@ -19,10 +19,13 @@ use telegraft_proto::internal::{DirectoryState, RaftSnapshot, SnapshotRequest};
 use telegraft_raft::{Index, NodeId, Snapshot, SnapshotMeta, Storage};
 use tokio::{task::spawn_blocking, time::timeout};
 
-use super::{Machines, withheld::Until};
+use super::{
+    Machines,
+    withheld::{Until, Withheld},
+};
 use crate::{
     host::state::HostState,
-    replica::{Replica, start::DIRECTORY_FOLDER, state::GroupState},
+    replica::{start::DIRECTORY_FOLDER, state::GroupState},
     transport::peers::client::Call,
 };
 
@@ -39,19 +42,19 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const STATE_BYTES_MAX: usize = 1 << 30;
 
 impl Machines {
-    fn directory_folder(&self) -> PathBuf {
-        self.shared.host.settings.data_dir.join(DIRECTORY_FOLDER)
-    }
-
     /// Opens the directory that belongs to this log. A damaged file is set aside if it can be rebuilt.
-    pub(super) fn open_directory(&self, log: &dyn Storage) -> anyhow::Result<Directory> {
-        let (host, folder) = (&self.shared.host, self.directory_folder());
+    pub(super) fn open_directory(
+        host: &Arc<HostState>,
+        withheld: &Arc<Withheld>,
+        log: &dyn Storage,
+    ) -> anyhow::Result<Directory> {
+        let folder = host.settings.data_dir.join(DIRECTORY_FOLDER);
         fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
         let open = || {
-            let (host, withheld) = (host.clone(), self.withheld.clone());
+            let (host, withheld) = (host.clone(), withheld.clone());
             Directory::open(&folder, move |state| withheld.take_in(&host, state))
         };
-        self.withheld.begin(Until::Confirmed);
+        withheld.begin(Until::Confirmed);
         let (is_compacted, is_rebuilding) = (log.first_index() > 1, folder.join(REBUILDING).exists());
         let is_behind = |directory: &Directory| directory.applied_index() + 1 < log.first_index();
         let path = Directory::file(&folder);
@@ -97,21 +100,21 @@ impl Machines {
             return Ok(directory);
         }
         if applied < commit {
-            self.withheld.begin(Until::Applied(commit));
+            withheld.begin(Until::Applied(commit));
         } else {
             directory.remove_unused_modules();
-            self.withheld.release(host);
+            withheld.release(host);
         }
         Ok(directory)
     }
 
     /// Why this host has no directory yet; `None` unless it is being rebuilt.
     pub fn rebuilds_directory(&self) -> Option<String> {
-        let group = self.directory_group.get().filter(|_| self.withheld.until() == Some(Until::Confirmed))?;
-        let why = if group.status.has_forked() {
+        let status = (self.withheld.until() == Some(Until::Confirmed)).then_some(&self.directory.group.status)?;
+        let why = if status.has_forked() {
             "this host cannot rebuild its copy of the cluster's directory, because that replica is quarantined. Keep its data \
              folder, and replace the host; docs/operating/repair/lost-host.md has the steps"
-        } else if group.status.waits_for() == Some(WaitsFor::Data) {
+        } else if status.waits_for() == Some(WaitsFor::Data) {
             "this host rebuilds its copy of the cluster's directory, for which it needs a host with an intact one, and a \
              majority of the hosts: start those that are down. If no host has an intact directory, keep all data folders, and \
              start a new cluster in other folders from your backups, with `telegraft cluster init --from FILE`"
@@ -137,9 +140,9 @@ fn mark(folder: &Path) -> std::io::Result<()> {
 }
 
 /// Brings a directory that is withheld up to date, and then publishes it.
-pub async fn catch_up(machines: Arc<Machines>, directory: Arc<Replica>) {
+pub async fn catch_up(machines: Arc<Machines>) {
     let Some(until) = machines.withheld.until() else { return };
-    let (host, group) = (&machines.shared.host, &directory.group);
+    let (host, group) = (&machines.shared.host, &machines.directory.group);
     loop {
         let is_done = match until {
             Until::Applied(index) => group.applied_index() >= index || group.status.halted().is_some(),
@@ -147,7 +150,7 @@ pub async fn catch_up(machines: Arc<Machines>, directory: Arc<Replica>) {
                 seek_state(host, group).await;
                 false
             }
-            Until::Confirmed => directory.until_current(host, Instant::now() + PATIENCE).await.is_ok(),
+            Until::Confirmed => machines.current_directory(Instant::now() + PATIENCE).await.is_ok(),
         };
         if is_done {
             break;
@@ -159,10 +162,11 @@ pub async fn catch_up(machines: Arc<Machines>, directory: Arc<Replica>) {
         // If this fails, the next start tries again.
         let _ = machines.clear_dropped(&machines.withheld.newest());
         machines.withheld.release(host);
-        if fs::remove_file(machines.directory_folder().join(REBUILDING)).is_ok() {
+        let folder = host.settings.data_dir.join(DIRECTORY_FOLDER);
+        if fs::remove_file(folder.join(REBUILDING)).is_ok() {
             tracing::info!("the cluster's directory is rebuilt");
             // Otherwise a power loss would make the next start wait for a majority.
-            let _ = File::open(machines.directory_folder()).and_then(|folder| folder.sync_all());
+            let _ = File::open(folder).and_then(|folder| folder.sync_all());
         }
     });
     let _ = ended.await;

@@ -31,8 +31,7 @@ pub async fn keep_short(machines: Arc<Machines>) {
 }
 
 async fn compact(machines: &Machines) {
-    let Some(directory) = machines.replica(DIRECTORY_GROUP) else { return };
-    let (state, group) = (machines.shared.host.directory.current(), &directory.group);
+    let (state, group) = (machines.shared.host.directory.current(), &machines.directory.group);
     let (snapshots, positions) = (&group.snapshots, &group.positions);
     let before = snapshots.index();
     let applied_bytes = positions.applied_bytes.load(Relaxed);
@@ -44,7 +43,7 @@ async fn compact(machines: &Machines) {
     if !is_due || state.index <= before {
         return;
     }
-    let Some(meta) = directory.node.snapshot_meta(state.index).await else { return };
+    let Some(meta) = machines.directory.node.snapshot_meta(state.index).await else { return };
     let data = DirectoryState::from(&*state).encode_to_vec().into();
     snapshots.publish(Snapshot { meta, data }, applied_bytes);
     if before > 0 {

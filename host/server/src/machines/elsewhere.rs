@@ -6,12 +6,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use telegraft_directory::{DIRECTORY_GROUP, GroupMembers, State, has_replica, is_everywhere};
+use telegraft_directory::{GroupMembers, State, has_replica, is_everywhere};
 use telegraft_proto::internal::MachineRecord;
 use tokio::task::spawn_blocking;
 
 use super::Machines;
 use crate::{
+    backup::archive::rest::Archiver,
     host::state::PeerState,
     membership::group_members::members_elsewhere,
     refusal::{Cause, Refusal},
@@ -30,21 +31,21 @@ impl Machines {
     /// been created through another host just now.
     pub async fn directory_with(&self, name: &str) -> Arc<State> {
         let state = self.shared.host.directory.current();
-        let Some(directory) = state.machine(name).is_none().then(|| self.replica(DIRECTORY_GROUP)).flatten() else {
+        if state.machine(name).is_some() {
             return state;
-        };
-        let _ = Box::pin(directory.until_current(&self.shared.host, Instant::now() + DIRECTORY_TIMEOUT)).await;
+        }
+        let _ = Box::pin(self.current_directory(Instant::now() + DIRECTORY_TIMEOUT)).await;
         self.shared.host.directory.current()
     }
 
     /// The refusal of a call to a machine that this host does not know. It is final only if this host is not behind.
     pub(super) async fn refuse_unknown(&self, name: &str) -> Refusal {
-        let (host, unknown) = (&self.shared.host, self.shared.host.unknown_machine(name));
-        let Some(directory) = self.replica(DIRECTORY_GROUP).filter(|_| unknown.cause == Cause::NoSuchTarget) else {
+        let unknown = self.shared.host.unknown_machine(name);
+        if unknown.cause != Cause::NoSuchTarget {
             return unknown;
-        };
-        let is_current = directory.until_current(host, Instant::now() + UNKNOWN_TIMEOUT).await.is_ok();
-        if is_current && host.directory.current().machine(name).is_none() {
+        }
+        let current = self.current_directory(Instant::now() + UNKNOWN_TIMEOUT).await;
+        if current.is_ok_and(|state| state.machine(name).is_none()) {
             return unknown;
         }
         Refusal::new(
@@ -131,26 +132,14 @@ impl Machines {
         directory.machines.values().map(of).collect()
     }
 
-    /// The members of all groups of the cluster, with all changes that were committed before this call.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a group has no majority.
-    pub async fn members_now(&self, deadline: Instant) -> Result<Vec<GroupMembers>, Refusal> {
-        self.members_now_of(None, deadline).await
-    }
-
-    /// Like [`Self::members_now`]. With a `voter`, only of the groups in which that host should vote.
+    /// The members of all groups of the cluster, with all changes that were committed before this call. With a `voter`, only of
+    /// the groups in which that host should vote.
     ///
     /// # Errors
     ///
     /// Fails if the directory or one of these groups has no majority.
-    pub async fn members_now_of(&self, voter: Option<u64>, deadline: Instant) -> Result<Vec<GroupMembers>, Refusal> {
-        let host = &self.shared.host;
-        let directory =
-            self.replica(DIRECTORY_GROUP).ok_or_else(|| Refusal::new(Cause::Stopping, "this host is stopping"))?;
-        directory.until_current(host, deadline).await?;
-        let state = host.directory.current();
+    pub async fn members_now(&self, voter: Option<u64>, deadline: Instant) -> Result<Vec<GroupMembers>, Refusal> {
+        let (host, state) = (&self.shared.host, self.current_directory(deadline).await?);
         let (mut replicas, mut elsewhere) = (Vec::new(), Vec::new());
         for record in state.machines.values().filter(|record| voter.is_none_or(|id| record.voters.contains(&id))) {
             // A replica that is catching up, or that was replaced, would not learn the members in time.
@@ -186,13 +175,13 @@ impl Machines {
     /// # Errors
     ///
     /// Fails if the replica's promises cannot be written, or its data cannot be removed.
-    pub(super) async fn leave(self: Arc<Self>, group: u64) -> anyhow::Result<bool> {
+    pub(super) async fn leave(self: Arc<Self>, group: u64, archiver: &Archiver) -> anyhow::Result<bool> {
         // The log of a replica that has forked may have writes that the others lack.
         let has_forked = self.replica(group).is_some_and(|replica| replica.group.status.has_forked());
         if has_forked || self.is_needed(group).await {
             return Ok(false);
         }
-        self.archive_before_removal(self.shared.host.directory.current().machines.get(&group).cloned()).await;
+        archiver.before_removal(self.shared.host.directory.current().machines.get(&group).cloned()).await;
         let machines = self.clone();
         spawn_blocking(move || machines.stop_one(group)).await?;
         // The machine may have returned just before the replica stopped. Then it is started again.

@@ -14,6 +14,7 @@ use telegraft_proto::internal::MachineRecord;
 use tokio::{task::spawn_blocking, time::Instant};
 
 use super::Machines;
+use crate::backup::archive::rest::Archiver;
 
 /// Maximum number of machines that start or stop at once. Each start waits for the disk several times.
 const JOBS_MAX: usize = 8;
@@ -34,12 +35,26 @@ enum Job {
 }
 
 /// Starts and stops the machines of this host as the directory changes, forever.
-pub async fn follow_directory(machines: Arc<Machines>) {
-    Follower::new(machines).run().await;
+pub async fn follow_directory(machines: Arc<Machines>, archiver: Archiver) {
+    let follower = Follower {
+        machines,
+        archiver,
+        known: Arc::default(),
+        waiting: BTreeMap::new(),
+        failed: BTreeSet::new(),
+        retry_at: Instant::now(),
+        running: FuturesUnordered::new(),
+        busy: BTreeSet::new(),
+        elsewhere: BTreeSet::new(),
+        dropped: BTreeMap::new(),
+        leftovers: true,
+    };
+    follower.run().await;
 }
 
 struct Follower {
     machines: Arc<Machines>,
+    archiver: Archiver,
     /// The directory's state when `waiting` was last updated.
     known: Arc<State>,
     /// Groups with something to do. A group has one job at a time.
@@ -59,28 +74,13 @@ struct Follower {
 }
 
 impl Follower {
-    fn new(machines: Arc<Machines>) -> Self {
-        Self {
-            machines,
-            known: Arc::default(),
-            waiting: BTreeMap::new(),
-            failed: BTreeSet::new(),
-            retry_at: Instant::now(),
-            running: FuturesUnordered::new(),
-            busy: BTreeSet::new(),
-            elsewhere: BTreeSet::new(),
-            dropped: BTreeMap::new(),
-            leftovers: true,
-        }
-    }
-
     async fn run(mut self) {
         let host = self.machines.shared.host.clone();
         let mut directory = host.directory.subscribe();
         self.note(host.directory.current());
         // Hosts that come back together must not revive a machine that was replaced without them.
-        if let Some(replica) = self.machines.replica(DIRECTORY_GROUP).filter(|_| !self.waiting.is_empty()) {
-            let _ = replica.until_current(&host, std::time::Instant::now() + DIRECTORY_PATIENCE).await;
+        if !self.waiting.is_empty() {
+            let _ = self.machines.current_directory(std::time::Instant::now() + DIRECTORY_PATIENCE).await;
         }
         loop {
             let now = directory.borrow_and_update().clone();
@@ -90,8 +90,8 @@ impl Follower {
             self.machines.trial_room.set_all_run(all_run);
             // A host whose directory is still empty does not know its machines yet.
             if all_run && !self.known.machines.is_empty() && std::mem::take(&mut self.leftovers) {
-                let machines = self.machines.clone();
-                spawn_blocking(move || machines.clear_compiled());
+                let room = self.machines.trial_room.clone();
+                spawn_blocking(move || room.clear_compiled());
             }
             tokio::select! {
                 changed = directory.changed() => if changed.is_err() { return },
@@ -162,38 +162,42 @@ impl Follower {
                 continue;
             }
             let Some(job) = self.waiting.remove(&group) else { continue };
-            let (machines, record) = (self.machines.clone(), self.known.machines.get(&group).cloned());
-            let record = record.or_else(|| self.dropped.remove(&group));
+            let (machines, archiver) = (self.machines.clone(), self.archiver.clone());
+            let record = self.known.machines.get(&group).cloned().or_else(|| self.dropped.remove(&group));
             self.busy.insert(group);
-            self.running.push(Box::pin(async move { (group, run(machines, job, group, record).await) }));
+            self.running.push(Box::pin(async move { (group, run(machines, archiver, job, group, record).await) }));
         }
     }
 
     fn end(&mut self, group: u64, done: bool) {
         self.busy.remove(&group);
-        if !done && self.known.machines.contains_key(&group) {
-            self.failed.insert(group);
-            self.retry_at = Instant::now() + RETRY_PAUSE;
-        } else if done && self.known.machines.contains_key(&group) {
+        if !self.known.machines.contains_key(&group) {
+            return;
+        }
+        if done {
             // The directory may have changed meanwhile, and what was started for the other members is to leave.
             self.consider(group);
+        } else {
+            self.failed.insert(group);
+            self.retry_at = Instant::now() + RETRY_PAUSE;
         }
     }
 }
 
 /// Does a job. Returns whether it is done.
-async fn run(machines: Arc<Machines>, job: Job, group: u64, record: Option<Arc<MachineRecord>>) -> bool {
-    let starter = machines.clone();
+async fn run(
+    machines: Arc<Machines>,
+    archiver: Archiver,
+    job: Job,
+    group: u64,
+    record: Option<Arc<MachineRecord>>,
+) -> bool {
     match (job, record) {
-        (Job::Duty(Duty::Start), Some(record)) => {
-            let started = spawn_blocking(move || starter.start_one(&record)).await;
-            let started = started.map_err(anyhow::Error::from).and_then(|started| started);
-            started.inspect_err(|error| machines.set_failed(group, chain(&**error))).is_ok()
-        }
+        (Job::Duty(Duty::Start), Some(record)) => machines.start_after(record, |_, _| Ok(())).await,
         (Job::Rebuild, Some(record)) => machines.rebuild(record).await,
         (Job::Resume, Some(record)) => machines.start_again(record).await,
         (Job::Duty(Duty::Start) | Job::Rebuild | Job::Resume, None) => true,
-        (Job::Duty(Duty::Leave), _) => machines.leave(group).await.unwrap_or_else(|error| {
+        (Job::Duty(Duty::Leave), _) => machines.leave(group, &archiver).await.unwrap_or_else(|error| {
             tracing::warn!(
                 group,
                 error = chain(&*error),
@@ -202,8 +206,8 @@ async fn run(machines: Arc<Machines>, job: Job, group: u64, record: Option<Arc<M
             false
         }),
         (Job::Duty(Duty::Drop), record) => {
-            machines.archive_before_removal(record).await;
-            spawn_blocking(move || starter.drop_one(group)).await.is_ok()
+            archiver.before_removal(record).await;
+            spawn_blocking(move || machines.drop_one(group)).await.is_ok()
         }
     }
 }

@@ -1,8 +1,6 @@
 //! A host whose replica of the directory is quarantined. Its tokens and names no longer change, so it would accept revoked
 //! tokens, and send writes to machines that have been renamed. Owns that it is not ready, and the refusal of its clients.
 
-use std::sync::Arc;
-
 use telegraft_directory::MAIN_NAME;
 
 use super::Machines;
@@ -24,14 +22,10 @@ fn refusal() -> Refusal {
 }
 
 impl Machines {
-    /// The directory's group, if its replica is quarantined.
-    fn quarantined_directory(&self) -> Option<&Arc<GroupState>> {
-        self.directory_group.get().filter(|group| group.status.has_forked())
-    }
-
     /// Why this host serves no clients, and what to do; `None` unless its directory is quarantined.
     pub fn directory_quarantine(&self) -> Option<String> {
-        let why = self.quarantined_directory()?.status.halted().unwrap_or_default();
+        let status = &self.directory.group.status;
+        let why = status.has_forked().then(|| status.halted().unwrap_or_default())?;
         Some(format!(
             "the cluster's directory is quarantined here, so this host serves no clients. {ADVICE}. The cause: {why}"
         ))
@@ -39,7 +33,7 @@ impl Machines {
 
     /// Why the directory has halted on this host. It is reported with `main`, which all hosts have.
     pub fn directory_trouble(&self, with: &GroupState) -> Option<String> {
-        let why = self.directory_group.get()?.status.halted()?;
+        let why = self.directory.group.status.halted()?;
         (self.shared.host.machine_name(with.id) == MAIN_NAME).then(|| {
             self.directory_quarantine().unwrap_or_else(|| format!("the cluster's directory has halted here: {why}"))
         })
@@ -51,14 +45,13 @@ impl Machines {
     ///
     /// Returns the refusal to send to the client.
     pub fn check_directory(&self) -> Result<(), Refusal> {
-        self.quarantined_directory().map_or(Ok(()), |_| Err(refusal()))
+        if self.directory.group.status.has_forked() { Err(refusal()) } else { Ok(()) }
     }
 
     /// Waits until the directory is quarantined, and returns the refusal that ends a subscription.
     pub fn until_quarantined(&self) -> impl Future<Output = Refusal> + use<> {
-        let group = self.directory_group.get().cloned();
+        let group = self.directory.group.clone();
         async move {
-            let Some(group) = group else { return std::future::pending().await };
             group.status.until_forked().await;
             refusal()
         }

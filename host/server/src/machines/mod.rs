@@ -12,7 +12,8 @@
 //! | `copies` | the voters that restored machines have so far |
 //! | `rebuild`, `resume`, `orders`, `engines` | replicas that start again: after damage, by an operator's order, with another engine |
 //! | `directory_data`, `directory_log` | the directory's file and log |
-//! | `confirm`, `withheld`, `frozen` | a directory that is current, too old, or quarantined |
+//! | `confirm` | the directory's current state, and its answers to commands |
+//! | `withheld`, `frozen` | a directory that is too old, or quarantined |
 //! | `applied_log`, `overview` | a log as it was applied; all machines at a glance |
 
 mod applied_log;
@@ -43,13 +44,12 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
     path::{Path, PathBuf},
-    sync::{Arc, OnceLock, atomic::AtomicBool},
+    sync::{Arc, atomic::AtomicBool},
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, ensure};
 use parking_lot::{Mutex, RwLock};
-use telegraft_backup::Location;
 use telegraft_directory::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, ModuleFiles, State, Stored, has_replica};
 use telegraft_log::{MemoryStore, Store};
 use telegraft_machine::{ActiveModule, MachineReader, SnapshotFolder};
@@ -57,6 +57,7 @@ use telegraft_ports::{LogReader, MachineFault, chain};
 use telegraft_proto::internal::{MachineRecord, SnapshotInfo};
 use telegraft_raft::Storage;
 use telegraft_wasm::Compiler;
+use tokio::{sync::OwnedMutexGuard, task::spawn_blocking};
 
 use self::withheld::Withheld;
 use crate::{
@@ -66,7 +67,6 @@ use crate::{
         alarms::{firing::Firing, next::NextAlarm},
     },
     host::{clock, state::HostState},
-    leadership::transfer::Transfers,
     membership::given_up::{self, GivenUp},
     modules::{
         readiness::Readiness,
@@ -125,45 +125,42 @@ pub struct Machine {
     pub snapshots: SnapshotFolder,
     /// Sends inputs to the group's node.
     pub node: NodeHandle,
+    /// The replica of the machine's group.
+    pub replica: Arc<Replica>,
     /// Runs trials of modules.
-    pub trials: Trials,
-    /// Transfers the leadership of the machine's group.
-    pub transfers: Transfers,
+    pub trials: Arc<Trials>,
     /// Checks whether all hosts have compiled a module.
     pub readiness: Readiness,
+}
+
+impl Machine {
+    /// See [`Replica::until_current`].
+    pub async fn until_current(&self, deadline: Instant) -> Result<(), Refusal> {
+        self.replica.until_current(&self.host, deadline).await
+    }
 }
 
 /// All machines that run on this host, and what they share.
 pub struct Machines {
     shared: Shared,
     logs: Logs,
-    /// The location that `backups.folder` names.
-    pub backups: Option<Location>,
     compiler: Compiler,
     modules: Arc<DirectoryModules>,
     read_threads: ReadThreads,
     /// The room for trials, in which backups are prepared too.
-    pub trial_room: TrialRoom,
-    /// Locked while a snapshot is taken: one at a time.
-    pub snapshot_turn: Arc<tokio::sync::Mutex<()>>,
+    pub trial_room: Arc<TrialRoom>,
+    snapshot_turn: Arc<tokio::sync::Mutex<()>>,
     /// Held by the SQL statement of a person, so that several of them never take all threads for reads.
     sql_turn: tokio::sync::Mutex<()>,
     checkpoint_turn: checkpoints::Turn,
-    running: RwLock<BTreeMap<u64, Running>>,
+    /// The directory's replica, which runs as long as the host.
+    directory: Arc<Replica>,
+    running: RwLock<BTreeMap<u64, Arc<Machine>>>,
     /// Whether some machines have no replica on this host.
     some_are_elsewhere: AtomicBool,
     /// Why machines could not be started on this host, by group.
     failed: Mutex<BTreeMap<u64, String>>,
     withheld: Arc<Withheld>,
-    /// The group of the directory, which each call looks at.
-    directory_group: OnceLock<Arc<GroupState>>,
-}
-
-#[derive(Clone)]
-struct Running {
-    replica: Arc<Replica>,
-    /// `None` for the directory.
-    machine: Option<Arc<Machine>>,
 }
 
 impl Machines {
@@ -174,12 +171,13 @@ impl Machines {
     /// Fails if data is damaged, or if the system lacks a resource.
     pub fn start(shared: Shared, logs: Logs, compiler: Compiler) -> anyhow::Result<Arc<Self>> {
         let read_threads = ReadThreads::start(&shared.host, &shared.faults)?;
-        let trial_room = TrialRoom::new(&shared.host)?;
+        let trial_room = Arc::new(TrialRoom::new(&shared.host, compiler.clone())?);
         compiler.clear_leftovers();
         let files = start::module_files(&shared.host.settings.data_dir);
         let modules = DirectoryModules { files, directory: shared.host.directory.subscribe() };
+        let withheld = Arc::default();
+        let directory = Arc::new(start_directory(&shared, &logs, &withheld)?);
         let machines = Self {
-            backups: Location::of_backups(&shared.host.settings.backups.folder)?,
             shared,
             logs,
             compiler,
@@ -189,13 +187,12 @@ impl Machines {
             snapshot_turn: Arc::default(),
             sql_turn: tokio::sync::Mutex::default(),
             checkpoint_turn: checkpoints::Turn::default(),
+            directory,
             running: RwLock::default(),
             some_are_elsewhere: AtomicBool::new(false),
             failed: Mutex::default(),
-            withheld: Arc::default(),
-            directory_group: OnceLock::new(),
+            withheld,
         };
-        machines.start_directory()?;
         let state = machines.shared.host.directory.current();
         machines.clear_dropped(&state)?;
         // The host is ready with this one; `follow_directory` starts the others. If modules must be fetched first, it starts this
@@ -211,24 +208,16 @@ impl Machines {
         Ok(Arc::new(machines))
     }
 
-    fn start_directory(&self) -> anyhow::Result<()> {
-        let founder = [self.shared.host.member.founder];
-        let replica = match &self.logs {
-            Logs::Durable(logs) => {
-                let log = logs.group(DIRECTORY_GROUP)?;
-                let directory = Box::new(self.open_directory(&log)?);
-                directory.take_modules_from(&log)?;
-                Replica::start(&self.shared, DIRECTORY_GROUP, (&founder, None, None), log, directory, None)?
-            }
-            Logs::Memory(logs) => {
-                let log = logs.group(DIRECTORY_GROUP);
-                let directory = Box::new(self.open_directory(&log)?);
-                Replica::start(&self.shared, DIRECTORY_GROUP, (&founder, None, None), log, directory, None)?
-            }
-        };
-        self.directory_group.get_or_init(|| replica.group.clone());
-        self.add(Running { replica: Arc::new(replica), machine: None });
-        Ok(())
+    /// Runs `prepare`, and then starts a machine, both on a thread that may block. Returns whether the machine runs.
+    async fn start_after(
+        self: &Arc<Self>,
+        record: Arc<MachineRecord>,
+        prepare: impl FnOnce(&Self, &MachineRecord) -> anyhow::Result<()> + Send + 'static,
+    ) -> bool {
+        let (machines, group) = (self.clone(), record.group);
+        let started = spawn_blocking(move || prepare(&machines, &record).and_then(|()| machines.start_one(&record)));
+        let started = started.await.unwrap_or_else(|panic| Err(panic.into()));
+        started.inspect_err(|error| self.set_failed(group, chain(&**error))).is_ok()
     }
 
     /// Starts a machine that does not run. If this host had begun to give up its replica, finishes that first.
@@ -264,7 +253,7 @@ impl Machines {
         log: S,
     ) -> anyhow::Result<()> {
         let (host, faults) = (&self.shared.host, &self.shared.faults);
-        let folder = self.folder().join(record.group.to_string());
+        let folder = self.machine_folder(record.group);
         if given_up.is_some() && log.last_index() == 0 {
             // A snapshot may have arrived while the earlier replica stopped.
             remove_folder(&folder)?;
@@ -282,6 +271,7 @@ impl Machines {
         let next_alarm = NextAlarm::of(reader.clone());
         let (next_us, next_alarm) = (next_alarm.subscribe(), Some(next_alarm));
         let replica = Replica::start(&self.shared, record.group, begins, log.clone(), Box::new(machine), next_alarm)?;
+        let replica = Arc::new(replica);
         let (group, node, writes) = (replica.group.clone(), replica.node.clone(), replica.writes.clone());
         let queries = Arc::new(reader.clone());
         let reads = Reads::new(host.clone(), group.clone(), node.clone(), queries, self.read_threads.clone());
@@ -295,15 +285,8 @@ impl Machines {
             snapshots: SnapshotFolder::of(&folder),
             node,
             log: log.clone(),
-            trials: Trials::new(
-                &self.trial_room,
-                host.clone(),
-                self.compiler.clone(),
-                reader.clone(),
-                log,
-                (record.group, folder),
-            ),
-            transfers: replica.transfers.clone(),
+            replica: replica.clone(),
+            trials: Trials::new(self.trial_room.clone(), host.clone(), reader.clone(), log, (record.group, folder)),
             readiness: Readiness::new(host.clone(), group.clone(), self.compiler.clone()),
             writes: writes.clone(),
             reader: reader.clone(),
@@ -314,14 +297,9 @@ impl Machines {
         replica.add_task(spawn_task("clock", faults.clone(), clock::watch(reader, group.applied.subscribe())));
         let checkpoints = checkpoints::propose_checkpoints(host.clone(), group, writes, self.checkpoint_turn.clone());
         replica.add_task(spawn_task("checkpoint", faults.clone(), checkpoints));
-        self.add(Running { replica: Arc::new(replica), machine: Some(Arc::new(machine)) });
+        self.failed.lock().remove(&record.group);
+        self.running.write().insert(record.group, Arc::new(machine));
         Ok(())
-    }
-
-    fn add(&self, running: Running) {
-        let group = running.replica.group.id;
-        self.failed.lock().remove(&group);
-        self.running.write().insert(group, running);
     }
 
     /// Stops a machine that was dropped, and removes its data.
@@ -335,11 +313,11 @@ impl Machines {
         self.shared.groups.forget(group);
         let running = self.running.write().remove(&group);
         self.failed.lock().remove(&group);
-        if let Some(Running { replica, machine }) = running {
-            machine.inspect(|machine| machine.events.close("the machine has stopped on this host"));
+        if let Some(machine) = running {
+            machine.events.close("the machine has stopped on this host");
             self.shared.groups.remove(group);
             self.trial_room.forget(group);
-            replica.stop();
+            machine.replica.stop();
         }
     }
 
@@ -359,14 +337,14 @@ impl Machines {
 
     fn remove_given_up(&self, group: u64, given_up: GivenUp) -> anyhow::Result<()> {
         ensure!(self.shared.log.remove(group), "the host is stopping");
-        remove_folder(&self.folder().join(group.to_string()))?;
+        remove_folder(&self.machine_folder(group))?;
         GivenUp { is_removed: true, ..given_up }.write(&self.shared.host.settings.data_dir, group)
     }
 
     /// What this host has of a machine, which may be on other hosts now.
     pub fn stored(&self, group: u64) -> Stored {
         match GivenUp::read(&self.shared.host.settings.data_dir, group) {
-            _ if self.folder().join(group.to_string()).exists() => Stored::Data,
+            _ if self.machine_folder(group).exists() => Stored::Data,
             Ok(None) => Stored::Nothing,
             Ok(Some(_)) | Err(_) => Stored::Promises,
         }
@@ -381,10 +359,14 @@ impl Machines {
         self.shared.host.settings.data_dir.join(MACHINES_FOLDER)
     }
 
+    fn machine_folder(&self, group: u64) -> PathBuf {
+        self.folder().join(group.to_string())
+    }
+
     /// Removes the data of a dropped machine that has been stopped.
     pub fn remove_data(&self, group: u64) {
         self.shared.log.remove(group);
-        if let Err(error) = remove_folder(&self.folder().join(group.to_string())) {
+        if let Err(error) = remove_folder(&self.machine_folder(group)) {
             // The next start of the host tries again.
             tracing::warn!(error = %chain(&*error), "the data of a dropped machine cannot be removed");
         }
@@ -409,16 +391,14 @@ impl Machines {
         Ok(())
     }
 
-    /// Removes the compiled modules that no machine has any more.
-    fn clear_compiled(&self) {
-        let modules: Vec<_> = self.all().iter().map(|machine| machine.reader.module_digests()).collect();
-        self.compiler.keep_only(&modules.iter().flat_map(|of_one| of_one.iter().copied()).collect::<Vec<_>>());
+    /// Waits for the turn to take a snapshot. Until the result is dropped, no other task takes or removes one, or compacts a log.
+    pub async fn snapshot_turn(&self) -> OwnedMutexGuard<()> {
+        self.snapshot_turn.clone().lock_owned().await
     }
 
     /// All machines that run on this host, without the directory.
     pub fn all(&self) -> Vec<Arc<Machine>> {
-        let running = self.running.read();
-        running.values().filter_map(|running| running.machine.clone()).collect()
+        self.running.read().values().cloned().collect()
     }
 
     /// The interval of a task that looks at all machines: `usual`, or longer if there are thousands, so that idle ones cost little.
@@ -438,27 +418,39 @@ impl Machines {
     /// All groups that run on this host, with the directory's.
     pub fn replicas(&self) -> Vec<Arc<Replica>> {
         let running = self.running.read();
-        running.values().map(|running| running.replica.clone()).collect()
+        [&self.directory].into_iter().chain(running.values().map(|machine| &machine.replica)).cloned().collect()
     }
 
     /// The replica of one group, if it runs on this host.
     pub fn replica(&self, group: u64) -> Option<Arc<Replica>> {
-        let running = self.running.read();
-        running.get(&group).map(|running| running.replica.clone())
+        match group {
+            DIRECTORY_GROUP => Some(self.directory.clone()),
+            _ => self.running.read().get(&group).map(|machine| machine.replica.clone()),
+        }
+    }
+
+    /// The directory's replica.
+    pub fn directory(&self) -> &Arc<Replica> {
+        &self.directory
     }
 
     /// The machine `main`, which every cluster has. `None` until this host has learned of it.
     pub fn main(&self) -> Option<Arc<Machine>> {
-        self.of_group(self.main_group()?)
+        self.running_as(MAIN_NAME)
     }
 
     fn main_group(&self) -> Option<u64> {
         self.shared.host.directory.current().machine(MAIN_NAME).map(|main| main.group)
     }
 
+    /// The machine with this name, if it runs on this host now.
+    pub fn running_as(&self, name: &str) -> Option<Arc<Machine>> {
+        self.of_group(self.shared.host.directory.current().machine(name)?.group)
+    }
+
     /// The machine of a group, if it runs on this host.
     pub fn of_group(&self, group: u64) -> Option<Arc<Machine>> {
-        self.running.read().get(&group)?.machine.clone()
+        self.running.read().get(&group).cloned()
     }
 
     /// Moves the complete files of another host's snapshot to a machine, and checks them.
@@ -476,28 +468,29 @@ impl Machines {
         if !has_replica(record, self.shared.host.id()) && self.replica(record.group).is_none() {
             return Err(self.refuse_elsewhere(record));
         }
-        let Some(running) = self.until_running(record.group).await else {
-            let failed = self.failed.lock();
-            let message = match failed.get(&record.group) {
+        self.until_running(record.group).await.ok_or_else(|| {
+            let message = match self.failed(record.group) {
                 Some(why) => format!("this host cannot start a machine; ask another host ({why})"),
                 None => format!("the machine {} is starting on this host: try again, or ask another host", record.name),
             };
-            return Err(Refusal::new(Cause::Stopping, message));
-        };
-        running.machine.ok_or_else(|| self.shared.host.unknown_machine(&record.name))
+            Refusal::new(Cause::Stopping, message)
+        })
     }
 
     /// The replica of a group. After a start of the host, waits until it runs.
     pub async fn replica_soon(&self, group: u64) -> Option<Arc<Replica>> {
-        self.until_running(group).await.map(|running| running.replica)
+        match group {
+            DIRECTORY_GROUP => Some(self.directory.clone()),
+            _ => self.until_running(group).await.map(|machine| machine.replica.clone()),
+        }
     }
 
-    /// A group, as soon as it runs on this host. `None` if it cannot be started, or not soon.
-    async fn until_running(&self, group: u64) -> Option<Running> {
+    /// The machine of a group, as soon as it runs on this host. `None` if it cannot be started, or not soon.
+    async fn until_running(&self, group: u64) -> Option<Arc<Machine>> {
         let begun = Instant::now();
         loop {
-            if let Some(running) = self.running.read().get(&group) {
-                return Some(running.clone());
+            if let Some(machine) = self.of_group(group) {
+                return Some(machine);
             }
             if !self.will_run(group) || begun.elapsed() > START_PATIENCE {
                 return None;
@@ -559,6 +552,23 @@ impl Machines {
     /// The files of the directory's modules.
     pub fn module_files(&self) -> &ModuleFiles {
         &self.modules.files
+    }
+}
+
+fn start_directory(shared: &Shared, logs: &Logs, withheld: &Arc<Withheld>) -> anyhow::Result<Replica> {
+    let founder = [shared.host.member.founder];
+    match logs {
+        Logs::Durable(logs) => {
+            let log = logs.group(DIRECTORY_GROUP)?;
+            let directory = Box::new(Machines::open_directory(&shared.host, withheld, &log)?);
+            directory.take_modules_from(&log)?;
+            Replica::start(shared, DIRECTORY_GROUP, (&founder, None, None), log, directory, None)
+        }
+        Logs::Memory(logs) => {
+            let log = logs.group(DIRECTORY_GROUP);
+            let directory = Box::new(Machines::open_directory(&shared.host, withheld, &log)?);
+            Replica::start(shared, DIRECTORY_GROUP, (&founder, None, None), log, directory, None)
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use telegraft_directory::{DIRECTORY_GROUP, State};
+use telegraft_directory::State;
 use telegraft_proto::internal::{Command, Fence, MachineRecord};
 use telegraft_raft::Index;
 
@@ -120,9 +120,7 @@ impl Machines {
         if !(group.status.has_forked() && is_only_voter) {
             machine.check_not_halted()?;
             group.status.check_sound()?;
-            if let Some(replica) = self.replica(group.id) {
-                replica.until_current(&machine.host, machine.writes.deadline(timeout)).await?;
-            }
+            machine.until_current(machine.writes.deadline(timeout)).await?;
         }
         Ok(machine)
     }
@@ -153,13 +151,12 @@ impl Machines {
     /// host whose directory was behind.
     async fn end_lost_intent(&self, fence: Fence) {
         let (host, deadline) = (&self.shared.host, Instant::now() + CHANGE_PATIENCE);
-        let Some(directory) = self.replica(DIRECTORY_GROUP) else { return };
         let is_lost = || {
             let state = host.directory.current();
             state.machines.get(&fence.group).is_some_and(|record| !record.sealing && record.epoch < fence.epoch)
         };
-        if is_lost() && directory.until_current(host, deadline).await.is_ok() && is_lost() {
-            sealing::undo(&directory.writes, vec![fence]).await;
+        if is_lost() && self.current_directory(deadline).await.is_ok() && is_lost() {
+            sealing::undo(&self.directory.writes, vec![fence]).await;
         }
     }
 

@@ -6,8 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use prost::Message as _;
-use telegraft_directory::{DIRECTORY_GROUP, Permission, command_by, has_replica};
+use telegraft_directory::{Permission, has_replica};
 use telegraft_proto::internal::{
     CreateMachine, DropMachine, MachineRecord, RenameMachine, begin_sealing::Change as Unnaming,
     directory_command::Body as Change,
@@ -17,12 +16,11 @@ use tonic::Code;
 use super::{Machines, named::until_record, replacing, sealing, template::Template};
 use crate::{
     access::who::Who,
-    backup::restores::Restored,
+    backup::{archive::rest::Archiver, restores::Restored},
     host::state::HostState,
     modules::changes::store_in_directory,
     refusal::{Applied, Cause, Refusal},
     replica::Replica,
-    routing::writes::Writes,
     transport::peers::liveness::Verdict,
 };
 
@@ -39,8 +37,8 @@ const COPIES_PATIENCE: Duration = Duration::from_secs(5);
 pub struct Operation {
     /// The machines that run on this host.
     pub machines: Arc<Machines>,
-    /// Submits writes to the directory.
-    pub directory: Writes,
+    /// Knows whether the writes of a dropped machine are archived.
+    pub archiver: Archiver,
     /// The caller.
     pub who: Who,
     /// The caller's time limit, which each step gets anew.
@@ -79,7 +77,7 @@ impl Operation {
         let patience = timeout.map_or(ELECTION_PATIENCE, |timeout| ELECTION_PATIENCE.min(timeout / 2));
         self.until_it_runs(&created, Some(patience), |replica| replica.group.leader() != 0).await;
         if let Some(template) = template.or_else(|| Template::of_cluster(host))
-            && let Err(refusal) = template.apply((&self.machines, &self.directory), &created.name, timeout).await
+            && let Err(refusal) = template.apply(&self.machines, &created.name, timeout).await
         {
             // Another client may already have written to it, so it is not dropped here.
             let setup = if from.is_empty() { "with the default limits".to_owned() } else { format!("like {from}") };
@@ -102,7 +100,7 @@ impl Operation {
         let unreadable = |e: std::io::Error| Refusal::defect("a module of the backup cannot be read").caused_by(e);
         for (digest, file) in &restored.modules {
             let bytes = tokio::fs::read(file).await.map_err(unreadable)?;
-            store_in_directory(host, &self.directory, digest, bytes.into(), timeout).await?;
+            store_in_directory(host, &self.machines.directory.writes, digest, bytes.into(), timeout).await?;
             let _ = host.directory.subscribe().wait_for(|state| state.offers_module(digest)).await;
             tokio::fs::remove_file(file).await.map_err(unreadable)?;
         }
@@ -132,11 +130,11 @@ impl Operation {
     /// Drops or renames a machine, after those that lose their names are sealed. Returns the record of a renamed one, and
     /// warnings for people.
     pub async fn unname(self, change: Unnaming, force: bool) -> Result<(MachineRecord, Option<String>), Refusal> {
-        let (machines, timeout) = (self.machines.clone(), self.timeout);
+        let (archiver, timeout) = (self.archiver.clone(), self.timeout);
         let dropped = match &change {
             Unnaming::Drop(dropped) => Some(dropped.name.clone()),
             Unnaming::Rename(rename) if rename.replace => {
-                replacing::check(&machines, &rename.name).await?;
+                replacing::check(&self.machines, &rename.name).await?;
                 (rename.to != rename.name).then(|| rename.to.clone())
             }
             Unnaming::Rename(_) => None,
@@ -153,24 +151,24 @@ impl Operation {
             };
             let changed = self.change(command(change, sealed.fences.clone())).await;
             if let Some(sealed) = sealed.fences.filter(|_| changed.as_ref().is_err_and(|e| e.applied == Applied::No)) {
-                tokio::spawn(async move { sealing::undo(&self.directory, sealed.fences).await });
+                tokio::spawn(async move { sealing::undo(&self.machines.directory.writes, sealed.fences).await });
             }
             Ok((changed?, sealed.warning))
         };
         let unnamed =
             async { tokio::spawn(work).await.map_err(|e| Refusal::defect("the change panicked").caused_by(e))? };
-        let ((record, forced), unarchived) = machines.check_archive_after(unnamed, dropped.as_deref(), timeout).await?;
+        let ((record, forced), unarchived) = archiver.check_after(unnamed, dropped.as_deref(), timeout).await?;
         Ok((record, forced.into_iter().chain(unarchived).reduce(|one, other| format!("{one}; {other}"))))
     }
 
     fn deadline(&self) -> Instant {
-        self.directory.deadline(self.timeout)
+        self.machines.directory.writes.deadline(self.timeout)
     }
 
     /// Has the directory change a machine. Returns the machine's record; it is empty if the reply has none.
     async fn change(&self, body: Change) -> Result<MachineRecord, Refusal> {
-        match self.directory.submit(command_by(self.who.actor(), body.clone()), self.deadline()).await {
-            Ok((_, reply)) => MachineRecord::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e)),
+        match self.machines.ask_directory(self.who.actor(), body.clone(), self.deadline()).await {
+            Ok(record) => Ok(record),
             Err(refusal) => Err(self.explain(refusal, &body).await),
         }
     }
@@ -202,11 +200,10 @@ impl Operation {
 
     /// Says who has last changed a machine, if the caller may read the audit log.
     async fn changer(&self, name: &str) -> Option<String> {
-        let host = &self.machines.shared.host;
-        let directory =
-            self.machines.replica(DIRECTORY_GROUP).filter(|_| self.who.may_everywhere(host, Permission::Audit))?;
-        directory.until_current(host, self.deadline()).await.ok()?;
-        host.directory.current().who_changed(name)
+        if !self.who.may_everywhere(&self.machines.shared.host, Permission::Audit) {
+            return None;
+        }
+        self.machines.current_directory(self.deadline()).await.ok()?.who_changed(name)
     }
 
     /// The hosts that a new machine should avoid.
@@ -228,7 +225,7 @@ impl Operation {
         timeout: Option<Duration>,
         ready: impl Fn(&Replica) -> bool,
     ) {
-        let deadline = self.directory.deadline(timeout);
+        let deadline = self.machines.directory.writes.deadline(timeout);
         let here = has_replica(created, self.machines.shared.host.id());
         while here
             && !self.machines.replica(created.group).is_some_and(|replica| ready(&replica))

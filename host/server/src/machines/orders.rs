@@ -5,10 +5,8 @@ use std::sync::Arc;
 
 use anyhow::bail;
 use telegraft_machine::{CHECKPOINT_BYTES, MachineOptions, REMEMBERED, engine_name};
-use telegraft_ports::chain;
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::Index;
-use tokio::task::spawn_blocking;
 
 use super::Machines;
 use crate::{
@@ -50,15 +48,12 @@ impl Machines {
 
     /// Stops a machine, and starts it with the newest order. Returns whether it runs again.
     pub(super) async fn start_again(self: Arc<Self>, record: Arc<MachineRecord>) -> bool {
-        // No snapshot may be taken meanwhile, and the log not compacted.
-        let _turn = self.snapshot_turn.lock().await;
-        let (machines, group) = (self.clone(), record.group);
-        tracing::info!(group, "the machine starts again, because it was resumed");
-        let started = spawn_blocking(move || {
-            machines.stop_one(group);
-            machines.start_one(&record)
-        });
-        let started = started.await.map_err(anyhow::Error::from).and_then(|started| started);
-        started.inspect_err(|error| self.set_failed(group, chain(&**error))).is_ok()
+        let _turn = self.snapshot_turn().await;
+        tracing::info!(group = record.group, "the machine starts again, because it was resumed");
+        let stop = |machines: &Self, record: &MachineRecord| {
+            machines.stop_one(record.group);
+            Ok(())
+        };
+        self.start_after(record, stop).await
     }
 }

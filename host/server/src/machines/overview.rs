@@ -103,12 +103,6 @@ impl Machines {
         all
     }
 
-    /// The machine with this name, if it runs on this host now.
-    pub fn running_as(&self, name: &str) -> Option<Arc<Machine>> {
-        let group = self.shared.host.directory.current().machine(name)?.group;
-        self.of_group(group)
-    }
-
     /// The checks of a machine on this host; `None` if no machine has this name.
     pub fn checks(&self, name: &str) -> Option<Vec<Check>> {
         let checks = self.checks_of_machine(name);

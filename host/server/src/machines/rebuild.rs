@@ -2,7 +2,7 @@
 //! state. The log, which has what this host has promised, stays as it is.
 
 use std::{
-    path::{Path, PathBuf},
+    path::Path,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -10,7 +10,7 @@ use std::{
 use anyhow::Context as _;
 use telegraft_directory::has_replica;
 use telegraft_machine::{MachineOptions, MachineReader, SnapshotFolder, SqliteMachine, open_or_rebuild};
-use telegraft_ports::{WaitsFor, chain};
+use telegraft_ports::WaitsFor;
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::{Index, Storage};
 use tokio::task::spawn_blocking;
@@ -58,17 +58,12 @@ impl Machines {
             replica.group.status.halt_for_data(|| "the machine's data is being rebuilt on request".to_owned());
             replica.transfers.before_stop().await;
         }
-        // No snapshot may be taken or removed meanwhile, and the log not compacted.
-        let _turn = self.snapshot_turn.lock().await;
-        let machines = self.clone();
-        let rebuilt = spawn_blocking(move || {
+        let _turn = self.snapshot_turn().await;
+        let replace = move |machines: &Self, record: &MachineRecord| {
             machines.stop_one(group);
-            let replaced = machines.replace_data(&record, trusted);
-            replaced.inspect_err(|_| machines.shared.host.damage.again(group, trusted))?;
-            machines.start_one(&record)
-        });
-        let rebuilt = rebuilt.await.map_err(anyhow::Error::from).and_then(|rebuilt| rebuilt);
-        rebuilt.inspect_err(|error| self.set_failed(group, chain(&**error))).is_ok()
+            machines.replace_data(record, trusted).inspect_err(|_| machines.shared.host.damage.again(group, trusted))
+        };
+        self.start_after(record, replace).await
     }
 
     /// Replaces the data of a machine that does not run by that of a snapshot up to the index `trusted`. Without one, the machine
@@ -80,10 +75,6 @@ impl Machines {
         snapshots.set_data_aside(if record.voters.len() > 1 { trusted } else { Index::MAX })?;
         snapshots.rebuild(self.first_index(record.group)?)?;
         Ok(())
-    }
-
-    fn machine_folder(&self, group: u64) -> PathBuf {
-        self.folder().join(group.to_string())
     }
 
     /// Index of the oldest entry in the log of a group.
@@ -104,9 +95,7 @@ impl Machines {
 pub async fn rebuild_now(machines: &Arc<Machines>, name: &str, deadline: Instant) -> Result<Index, Refusal> {
     let host = &machines.shared.host;
     let directory = host.directory.current();
-    let Some(record) = directory.machine(name) else {
-        return Err(host.unknown_machine(name));
-    };
+    let record = directory.machine(name).ok_or_else(|| host.unknown_machine(name))?;
     let group = record.group;
     if !has_replica(record, host.id()) {
         return Err(machines.refuse_elsewhere(record));
@@ -118,7 +107,7 @@ pub async fn rebuild_now(machines: &Arc<Machines>, name: &str, deadline: Instant
     if let Some(machine) = machines.of_group(group)
         && matches!(machine.group.status.now(), ReplicaStatus::Halted(_))
         && record.voters.len() > 1
-        && !machine.transfers.runs_elsewhere().await
+        && !machine.replica.transfers.runs_elsewhere().await
     {
         let message = "no other host answers whose replica runs, so this one may have the only good data: start the hosts \
                        that are down, or see docs/operating/repair/halted-machine.md";

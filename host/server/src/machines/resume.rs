@@ -12,7 +12,7 @@ use std::{
 };
 
 use futures::future::join_all;
-use telegraft_directory::{DIRECTORY_GROUP, RESUMPTION_LEVEL, command_by};
+use telegraft_directory::{RESUMPTION_LEVEL, command_by};
 use telegraft_machine::engine_name;
 use telegraft_ports::WaitsFor;
 use telegraft_proto::internal::{
@@ -116,16 +116,13 @@ pub async fn resume(
 ) -> Result<ResumeMachine, Refusal> {
     let host = &machines.shared.host;
     let refuse = |message: String| Refusal::new(Cause::NotChanged, message);
-    let stopping = || Refusal::new(Cause::Stopping, "this host is stopping: ask another host");
-    let directory = machines.replica(DIRECTORY_GROUP).ok_or_else(stopping)?;
-    directory.until_current(host, deadline).await?;
-    let state = host.directory.current();
+    let state = machines.current_directory(deadline).await?;
     let record = state.machine(name).ok_or_else(|| host.unknown_machine(name))?;
     if state.level < RESUMPTION_LEVEL {
         return Err(refuse("a machine can be resumed when all hosts of the cluster run this version".to_owned()));
     }
     let order = order(record, way, &machines.standings(record).await).map_err(refuse)?;
-    directory.writes.submit(command_by(actor, Body::ResumeMachine(order.clone())), deadline).await?;
+    machines.directory.writes.submit(command_by(actor, Body::ResumeMachine(order.clone())), deadline).await?;
     let has_followed =
         |it: &ReplicaStanding| it.resumed > order.count || (way == Way::Again && it.halt() == Halt::None);
     while Instant::now() + SOON < deadline {

@@ -9,8 +9,7 @@ use std::{
 
 use futures::future::select_all;
 use imbl::ordmap::DiffItem;
-use prost::Message as _;
-use telegraft_directory::{DIRECTORY_GROUP, SEALING_LEVEL, State, command};
+use telegraft_directory::{SEALING_LEVEL, State, command};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{
     BeginSealing, Command, Fence, Fences, Seal, begin_sealing::Change, command::Body, directory_command,
@@ -54,18 +53,12 @@ impl Machines {
     /// Fails if the directory would refuse the change, or if a machine cannot be sealed. Then all names stay.
     pub async fn seal(&self, change: Change, force: bool, deadline: Instant) -> Result<Sealed, Refusal> {
         let (host, begun) = (&self.shared.host, Instant::now());
-        let directory = self.replica(DIRECTORY_GROUP);
-        let directory = directory.ok_or_else(|| Refusal::new(Cause::Stopping, "this host is stopping"))?;
-        let knows_fences = || host.directory.current().level >= SEALING_LEVEL;
-        if !knows_fences() {
-            directory.until_current(host, deadline).await?;
-            if !knows_fences() {
-                return Ok(Sealed::default());
-            }
+        let knows_fences = |state: Arc<State>| state.level >= SEALING_LEVEL;
+        if !knows_fences(host.directory.current()) && !knows_fences(self.current_directory(deadline).await?) {
+            return Ok(Sealed::default());
         }
         let intent = directory_command::Body::BeginSealing(BeginSealing { change: Some(change) });
-        let (_, reply) = directory.writes.submit(command(intent), deadline).await?;
-        let fences = Fences::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e))?;
+        let fences: Fences = self.ask_directory(None, intent, deadline).await?;
         // The other half of the time is for the directory.
         let end = Instant::now() + SEAL_TIME_MAX.min(deadline.saturating_duration_since(begun) / 2);
         let mut unsealed = Vec::new();
@@ -77,7 +70,7 @@ impl Machines {
             for fence in &fences.fences {
                 if !self.fence(*fence, end).await {
                     let refusal = not_sealed(&host.machine_name(fence.group));
-                    undo(&directory.writes, fences.fences.clone()).await;
+                    undo(&self.directory.writes, fences.fences.clone()).await;
                     return Err(refusal);
                 }
             }

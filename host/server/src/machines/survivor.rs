@@ -20,13 +20,12 @@ const MAJORITY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The replica of a machine on this host, be it a voter or not. A fence in its log does not matter: no majority can lift it.
 pub fn find(machines: &Machines, name: &str) -> Result<Arc<Machine>, Refusal> {
     let host = &machines.shared().host;
-    let group = host.directory.current().machine(name).ok_or_else(|| host.unknown_machine(name))?.group;
-    let is_placed = host.directory.current().machines.get(&group).is_some_and(|record| has_replica(record, host.id()));
-    match (machines.of_group(group), machines.failed(group)) {
+    let record = host.directory.current().machine(name).cloned().ok_or_else(|| host.unknown_machine(name))?;
+    match (machines.of_group(record.group), machines.failed(record.group)) {
         (Some(machine), _) => Ok(machine),
         // Its files may have the newest log.
         (None, Some(why)) => Err(Refusal::new(Cause::Halted, format!("its replica cannot be started: {why}"))),
-        (None, None) if is_placed => {
+        (None, None) if has_replica(&record, host.id()) => {
             Err(Refusal::new(Cause::Stopping, format!("{name} is starting on this host: try again")))
         }
         (None, None) => Err(Refusal::new(Cause::NoSuchTarget, format!("no replica of {name} runs on this host"))),
@@ -45,10 +44,7 @@ pub fn unusable(machine: &Machine) -> Option<String> {
 /// Describes the replica, after it has tried to reach a majority.
 pub async fn describe(machines: &Machines, name: &str) -> Result<SurvivingReplica, Refusal> {
     let machine = find(machines, name)?;
-    let has_majority = match machines.replica(machine.group.id) {
-        Some(replica) => replica.until_current(&machine.host, Instant::now() + MAJORITY_TIMEOUT).await.is_ok(),
-        None => false,
-    };
+    let has_majority = machine.until_current(Instant::now() + MAJORITY_TIMEOUT).await.is_ok();
     let (members, last_index) = (machine.group.members(), machine.log.last_index());
     let last_term = tokio::task::block_in_place(|| machine.log.term(last_index));
     Ok(SurvivingReplica {

@@ -16,10 +16,7 @@ use super::{Machine, Machines, limits::to_client};
 use crate::{
     host::state::HostState,
     refusal::Refusal,
-    routing::{
-        reads::{read_blocking, until_linearizable},
-        writes::Writes,
-    },
+    routing::reads::read_blocking,
     transport::peers::{identity::introduced, refusals},
 };
 
@@ -53,7 +50,7 @@ pub async fn setting(machine: &Machine, asked: internal::Limits, deadline: Insta
         return Ok(SetLimits { limits: Some(asked) });
     }
     // A replica that is behind must not overwrite limits that it has not seen yet.
-    until_linearizable(&machine.host, &machine.group, &machine.node, deadline).await?;
+    machine.until_current(deadline).await?;
     Ok(SetLimits { limits: Some(owed_limits(machine)?.map_or(asked, |owed| Limits::from(&asked).or(owed).into())) })
 }
 
@@ -84,17 +81,12 @@ impl Template {
         })
     }
 
-    /// Gives a new machine the limits and the module. `directory` submits writes to the directory.
+    /// Gives a new machine the limits and the module.
     ///
     /// # Errors
     ///
     /// Returns the refusal of the step that has failed.
-    pub async fn apply(
-        self,
-        (machines, directory): (&Machines, &Writes),
-        name: &str,
-        timeout: Option<Duration>,
-    ) -> Result<(), Refusal> {
+    pub async fn apply(self, machines: &Machines, name: &str, timeout: Option<Duration>) -> Result<(), Refusal> {
         if let Some(peer) = machines.elsewhere(name, false) {
             let applied = self.apply_elsewhere(&machines.shared().host, peer.channel.clone(), name, timeout).await;
             return applied.map_err(|status| refusals::for_client(&status));
@@ -115,7 +107,7 @@ impl Template {
             ..ModuleChunk::default()
         };
         let bytes = || read_blocking(|| reader.module_bytes(&record.digest)).map(Bytes::from);
-        calls.replicate_module(directory, (&head, self.limits), bytes, timeout).await?;
+        calls.replicate_module(&machines.directory.writes, (&head, self.limits), bytes, timeout).await?;
         calls.activate_module(record.digest, record.reuse, self.limits, timeout).await.map(drop)
     }
 

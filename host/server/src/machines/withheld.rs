@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use telegraft_directory::State;
 use telegraft_raft::Index;
 
@@ -23,13 +23,9 @@ pub enum Until {
 }
 
 impl Withheld {
-    fn lock(&self) -> MutexGuard<'_, Option<(Until, Arc<State>)>> {
-        self.0.lock()
-    }
-
     /// Publishes a new state, or keeps it.
     pub fn take_in(&self, host: &HostState, state: &State) {
-        match &mut *self.lock() {
+        match &mut *self.0.lock() {
             Some((_, newest)) => *newest = Arc::new(state.clone()),
             None => publish(host, Arc::new(state.clone())),
         }
@@ -37,7 +33,7 @@ impl Withheld {
 
     /// Publishes the newest state, and all later ones. The lock keeps them in order.
     pub fn release(&self, host: &HostState) {
-        let mut withheld = self.lock();
+        let mut withheld = self.0.lock();
         if let Some((_, newest)) = withheld.take() {
             publish(host, newest);
         }
@@ -46,17 +42,17 @@ impl Withheld {
     /// Withholds all states from now on.
     pub fn begin(&self, until: Until) {
         let newest = self.newest();
-        *self.lock() = Some((until, newest));
+        *self.0.lock() = Some((until, newest));
     }
 
     /// The state that is withheld; an empty one if there is none.
     pub fn newest(&self) -> Arc<State> {
-        self.lock().as_ref().map(|(_, newest)| newest.clone()).unwrap_or_default()
+        self.0.lock().as_ref().map(|(_, newest)| newest.clone()).unwrap_or_default()
     }
 
     /// How long the states are withheld; `None` if they are published.
     pub fn until(&self) -> Option<Until> {
-        self.lock().as_ref().map(|(until, _)| *until)
+        self.0.lock().as_ref().map(|(until, _)| *until)
     }
 }
 

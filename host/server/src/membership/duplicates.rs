@@ -9,18 +9,15 @@ use std::{fs, io, path::Path, sync::Arc, time::Duration};
 use anyhow::Context as _;
 use telegraft_ports::chain;
 use telegraft_proto::internal::MembersRequest;
-use tokio::{sync::watch, task::spawn_blocking};
+use tokio::task::spawn_blocking;
 
-use super::joining::keep;
+use super::{joining::keep, newcomer::Newcomer};
 use crate::{
     host::{
         identity::{Identity, replace_file},
         state::HostState,
     },
-    process::{
-        faults::{Fault, Faults},
-        systemd,
-    },
+    process::faults::{Fault, Faults},
     refusal::ORIGINAL_KEY,
     transport::peers::{
         client::{Call, Failure},
@@ -74,11 +71,11 @@ async fn runs_at(host: &HostState, address: &str) -> bool {
     matches!(answer, Err(Failure::Status(status)) if refusals::of_status(&status).metadata.contains_key(ORIGINAL_KEY))
 }
 
-/// Says `why` this duplicate does not serve, and lets the original know, again and again, that it still runs.
-pub async fn stay_out(host: &HostState, original: &str, why: &watch::Sender<String>) {
+/// Says why this duplicate does not serve, and lets the original know, again and again, that it still runs.
+pub async fn stay_out(host: &HostState, original: &str, newcomer: &Newcomer) {
     let advice = advice(host, original);
     tracing::error!("{advice}");
-    why.send_replace(advice);
+    newcomer.waits_because(advice);
     let remind = async {
         loop {
             runs_at(host, original).await;
@@ -86,7 +83,7 @@ pub async fn stay_out(host: &HostState, original: &str, why: &watch::Sender<Stri
         }
     };
     tokio::select! {
-        () = systemd::report_waiting(why, Duration::ZERO) => {}
+        () = newcomer.report_waiting(Duration::ZERO) => {}
         () = remind => {}
     }
 }

@@ -7,8 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::{Mutex, MutexGuard};
-use prost::Message as _;
+use parking_lot::Mutex;
 use telegraft_directory::{GroupMembers, State, VACANCY_LEVEL, command, command_by};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{
@@ -20,8 +19,8 @@ use telegraft_raft::NodeId;
 use super::join_request::Candidate;
 use crate::{
     host::state::HostState,
+    machines::Machines,
     refusal::{Cause, Refusal},
-    routing::writes::Writes,
     transport::peers::{certificate_names, identity::timing},
 };
 
@@ -70,7 +69,7 @@ impl Left {
 #[derive(Clone)]
 pub struct Hosts {
     host: Arc<HostState>,
-    directory: Writes,
+    machines: Arc<Machines>,
     /// Who requests the changes, for the audit log.
     actor: Option<Actor>,
     /// When all groups have last confirmed their members for a change of a host.
@@ -78,9 +77,9 @@ pub struct Hosts {
 }
 
 impl Hosts {
-    /// Creates the operations of `host`. `directory` submits writes to the directory.
-    pub fn new(host: Arc<HostState>, directory: Writes) -> Self {
-        Self { host, directory, actor: None, confirmed: Arc::default() }
+    /// Creates the operations of the host that has these machines.
+    pub fn new(machines: Arc<Machines>) -> Self {
+        Self { host: machines.shared().host.clone(), machines, actor: None, confirmed: Arc::default() }
     }
 
     /// The same operations, recorded in the audit log as those of `actor`.
@@ -161,7 +160,7 @@ impl Hosts {
             let own = HostRecord { certificate_name: certificate_names::to_record(&self.host, &state), ..own.clone() };
             let done = match (&creation, state.hosts.get(&own.id)) {
                 (Some(creation), None) if state.cluster_id.is_empty() => {
-                    self.directory.submit(command(creation.clone()), deadline).await.map(drop)
+                    self.machines.directory().writes.submit(command(creation.clone()), deadline).await.map(drop)
                 }
                 // Only this command raises the feature level, also after the last older host was removed.
                 (_, Some(known))
@@ -208,40 +207,34 @@ impl Hosts {
     }
 
     /// Writes a host's record to the directory. Returns the record as the directory has it now.
-    ///
-    /// # Errors
-    ///
-    /// Returns the directory's refusal.
     async fn announce(&self, host: HostRecord, deadline: Instant) -> Result<HostRecord, Refusal> {
-        let admit = Body::AdmitHost(AdmitHost { host: Some(host) });
-        let (_, reply) = self.directory.submit(command(admit), deadline).await?;
-        HostRecord::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e))
+        self.machines.ask_directory(None, Body::AdmitHost(AdmitHost { host: Some(host) }), deadline).await
     }
 
     /// Changes a host's part in the cluster. While something is left, the request must be repeated with `continues` set: a host is
-    /// not removed while it has votes. `known` are the groups' members as this host knows them; `current` fetches the current ones.
+    /// not removed while it has votes.
     ///
     /// # Errors
     ///
     /// Returns the refusal to send to the operator.
-    pub async fn change<F: Future<Output = Result<Vec<GroupMembers>, Refusal>>>(
+    pub async fn change(
         &self,
-        (id, change, continues): (NodeId, Change, bool),
-        known: &[GroupMembers],
-        current: impl Fn() -> F,
+        id: NodeId,
+        change: Change,
+        continues: bool,
         deadline: Instant,
     ) -> Result<Left, Refusal> {
         let (to, checked) = match change {
             Change::Resume if continues => {
-                let left = self.progress(known, current, |groups| self.left_to_resume(id, groups)).await?;
+                let left = self.progress(Some(id), deadline, |groups| self.left_to_resume(id, groups)).await?;
                 let state = self.host.directory.current();
                 let is_active = state.active().any(|host| host.id == id);
                 return if is_active { Ok(left) } else { Err(not_changed(state.changed_by_another(id))) };
             }
             Change::Resume => (Standing::Active, None),
-            Change::Replace => return self.replace((id, continues), known, current, deadline).await,
+            Change::Replace => return self.replace(id, continues, deadline).await,
             Change::Drain | Change::Remove => {
-                let (left, checked) = self.drain((id, continues), known, current, deadline).await?;
+                let (left, checked) = self.drain(id, continues, deadline).await?;
                 let is_draining = checked.host(id).is_some_and(|host| host.state() == Standing::Draining);
                 if is_draining && (left.votes > 0 || change == Change::Drain) {
                     return Ok(left);
@@ -254,61 +247,50 @@ impl Hosts {
     }
 
     /// Removes a host whose data is lost, unless it is removed already. Returns what is left until others have its place.
-    async fn replace<F: Future<Output = Result<Vec<GroupMembers>, Refusal>>>(
-        &self,
-        (id, continues): (NodeId, bool),
-        known: &[GroupMembers],
-        current: impl Fn() -> F,
-        deadline: Instant,
-    ) -> Result<Left, Refusal> {
+    async fn replace(&self, id: NodeId, continues: bool, deadline: Instant) -> Result<Left, Refusal> {
         if continues {
-            return self.progress(known, current, |groups| self.left_to_replace(id, groups)).await;
+            return self.progress(None, deadline, |groups| self.left_to_replace(id, groups)).await;
         }
         // If there is no majority, only this host's own knowledge can explain the refusal.
-        self.check_lost(id, known)?;
-        let groups = self.confirm(current()).await?;
+        self.check_lost(id, &self.machines.members())?;
+        let groups = self.confirm(None, deadline).await?;
         let checked = self.host.directory.current();
         self.check_lost(id, &groups)?;
         self.set((id, Standing::Removed, checked.level >= VACANCY_LEVEL), Some(&checked), deadline).await?;
         Ok(self.left_to_replace(id, &groups))
     }
 
-    /// What is `left` of a change that has begun. Only the groups' current members can show that nothing is.
-    async fn progress<F: Future<Output = Result<Vec<GroupMembers>, Refusal>>>(
+    /// What is `left` of a change that has begun. Only the groups' current members can show that nothing is. With a `voter`, only
+    /// the groups in which that host should vote are asked.
+    async fn progress(
         &self,
-        known: &[GroupMembers],
-        current: impl Fn() -> F,
+        voter: Option<NodeId>,
+        deadline: Instant,
         left: impl Fn(&[GroupMembers]) -> Left,
     ) -> Result<Left, Refusal> {
-        match self.lately(left(known)) {
+        match self.lately(left(&self.machines.members())) {
             Some(left) => Ok(left),
-            None => Ok(left(&self.confirm(current()).await?)),
+            None => Ok(left(&self.confirm(voter, deadline).await?)),
         }
     }
 
     /// Starts draining a host, unless it is draining already. Returns what is left, and the directory's state in which it was draining.
-    async fn drain<F: Future<Output = Result<Vec<GroupMembers>, Refusal>>>(
-        &self,
-        (id, continues): (NodeId, bool),
-        known: &[GroupMembers],
-        current: impl Fn() -> F,
-        deadline: Instant,
-    ) -> Result<(Left, Arc<State>), Refusal> {
+    async fn drain(&self, id: NodeId, continues: bool, deadline: Instant) -> Result<(Left, Arc<State>), Refusal> {
         let is_active = |state: &State| state.active().any(|host| host.id == id);
         let state = self.host.directory.current();
         if !continues {
             // If there is no majority, only this host's own knowledge can explain the refusal.
             state.check_drain(id, |id| !self.host.is_down(id)).map_err(|why| not_changed(why.to_string()))?;
-        } else if let Some(left) = self.lately(self.left(id, known)).filter(|_| !is_active(&state)) {
+        } else if let Some(left) = self.lately(self.left(id, &self.machines.members())).filter(|_| !is_active(&state)) {
             return Ok((left, state));
         }
-        let mut groups = self.confirm(current()).await?;
+        let mut groups = self.confirm(None, deadline).await?;
         let mut state = self.host.directory.current();
         if is_active(&state) && !continues {
             state.check_drain(id, |id| !self.host.is_down(id)).map_err(|why| not_changed(why.to_string()))?;
             self.set((id, Standing::Draining, false), Some(&state), deadline).await?;
             // From here on the host gets no new votes.
-            groups = current().await?;
+            groups = self.machines.members_now(None, deadline).await?;
             state = self.host.directory.current();
         }
         if is_active(&state) {
@@ -318,22 +300,15 @@ impl Hosts {
     }
 
     /// Waits for the current members of all groups, and records when they were confirmed.
-    async fn confirm(
-        &self,
-        current: impl Future<Output = Result<Vec<GroupMembers>, Refusal>>,
-    ) -> Result<Vec<GroupMembers>, Refusal> {
-        current.await.inspect(|_| *self.confirmed() = Some(Instant::now()))
+    async fn confirm(&self, voter: Option<NodeId>, deadline: Instant) -> Result<Vec<GroupMembers>, Refusal> {
+        self.machines.members_now(voter, deadline).await.inspect(|_| *self.confirmed.lock() = Some(Instant::now()))
     }
 
     /// What is left as far as this host knows, if something is, and all groups were asked a moment ago. Asking them again and again
     /// would keep them awake.
     fn lately(&self, known: Left) -> Option<Left> {
-        let is_recent = self.confirmed().is_some_and(|at| at.elapsed() < CONFIRMATION_LASTS);
+        let is_recent = self.confirmed.lock().is_some_and(|at| at.elapsed() < CONFIRMATION_LASTS);
         Some(known).filter(|left| is_recent && !left.is_nothing())
-    }
-
-    fn confirmed(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.confirmed.lock()
     }
 
     fn left(&self, id: NodeId, groups: &[GroupMembers]) -> Left {
@@ -375,13 +350,13 @@ impl Hosts {
     }
 
     /// Spreads the replicas of the machines evenly over the hosts. Returns the number of machines that do not have the members
-    /// yet that they should have. If there are any, no others are moved before the request is repeated. `groups` are the
-    /// current members.
+    /// yet that they should have. If there are any, no others are moved before the request is repeated.
     ///
     /// # Errors
     ///
     /// Returns the refusal to send to the operator.
-    pub async fn balance(&self, groups: &[GroupMembers], deadline: Instant) -> Result<u32, Refusal> {
+    pub async fn balance(&self, deadline: Instant) -> Result<u32, Refusal> {
+        let groups = self.machines.members_now(None, deadline).await?;
         let state = self.host.directory.current();
         if let Some(down) = state.active().find(|host| self.host.is_down(host.id)) {
             let message = format!(
@@ -399,9 +374,8 @@ impl Hosts {
         if moving > 0 {
             return Ok(u32::try_from(moving).unwrap_or(u32::MAX));
         }
-        let balance = command_by(self.actor.clone(), Body::BalanceReplicas(BalanceReplicas {}));
-        let (_, reply) = self.directory.submit(balance, deadline).await?;
-        let reply = BalancedReplicas::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e))?;
+        let balance = Body::BalanceReplicas(BalanceReplicas {});
+        let reply: BalancedReplicas = self.machines.ask_directory(self.actor.clone(), balance, deadline).await?;
         Ok(reply.moved)
     }
 
@@ -429,10 +403,9 @@ impl Hosts {
     ) -> Result<(), Refusal> {
         let active = checked.map(State::active_ids).unwrap_or_default();
         let set = Body::SetHostState(SetHostState { host_id: id, state: to.into(), active, replaces });
-        let (index, _) = self.directory.submit(command_by(self.actor.clone(), set), deadline).await?;
+        let (index, _) = self.machines.directory().writes.submit(command_by(self.actor.clone(), set), deadline).await?;
         // Only then does this host know where the replicas are to be.
-        let mut directory = self.host.directory.subscribe();
-        let _ = tokio::time::timeout_at(deadline.into(), directory.wait_for(|state| state.index >= index)).await;
+        self.host.directory.until(deadline, |state| state.index >= index).await;
         Ok(())
     }
 

@@ -10,7 +10,6 @@ use telegraft_config::settings::{HostAddress, LogKind, Settings};
 use telegraft_directory::FEATURE_LEVEL;
 use telegraft_proto::internal::{HostRecord, JoinReply, JoinRequest};
 use telegraft_raft::NodeId;
-use tokio::sync::watch;
 
 use super::{
     join_request::Candidate,
@@ -21,7 +20,7 @@ use crate::{
         folder_lock::FolderLock,
         identity::{Id, Identity, Membership},
     },
-    process::{signals::Stop, systemd},
+    process::signals::Stop,
     transport::{connections::Port, peers::identity::timing},
 };
 
@@ -104,13 +103,13 @@ pub async fn become_member(
         // Write the folder's id first: the cluster may admit this folder without this host learning of it.
         lock.create(&settings.data_dir)?;
         keep(settings, &folder)?;
-        newcomer.why.send_replace("this host is not a member yet: it is asking the others".to_owned());
+        newcomer.waits_because("this host is not a member yet: it is asking the others".to_owned());
     }
     let (member, answer) = loop {
         let CreateRequest { name, answer } = tokio::select! {
             () = stop.wait() => return Ok(None),
-            () = systemd::report_waiting(&newcomer.why, Duration::ZERO) => continue,
-            reply = join(&request, &candidates, &newcomer.why) => break (membership(settings, reply)?, None),
+            () = newcomer.report_waiting(Duration::ZERO) => continue,
+            reply = join(&request, &candidates, newcomer) => break (membership(settings, reply)?, None),
             Some(why) = requests.expected.recv(), if !lock.has_folder() => {
                 bail!("the data folder {} does not exist: {why}", settings.data_dir.display())
             }
@@ -206,7 +205,7 @@ async fn existing(request: &JoinRequest, join: &[String], candidates: &[Candidat
 }
 
 /// Asks one host after another, in rounds, until one admits this host.
-async fn join(request: &JoinRequest, candidates: &[Candidate], why: &watch::Sender<String>) -> JoinReply {
+async fn join(request: &JoinRequest, candidates: &[Candidate], newcomer: &Newcomer) -> JoinReply {
     if candidates.is_empty() {
         return std::future::pending().await;
     }
@@ -219,14 +218,9 @@ async fn join(request: &JoinRequest, candidates: &[Candidate], why: &watch::Send
             }
         }
         let now = format!("this host is not a member yet; {}", answers.join("; "));
-        why.send_if_modified(|known| {
-            let changed = *known != now;
-            if changed {
-                tracing::warn!("{now}");
-                *known = now;
-            }
-            changed
-        });
+        if newcomer.waits_because(now.clone()) {
+            tracing::warn!("{now}");
+        }
         tokio::time::sleep(PAUSE).await;
     }
 }

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
 /// Maximum number of urgent moves at a time, and of the others.
@@ -48,7 +48,7 @@ impl Moves {
 
     /// Whether moves that are not urgent have lately sent data. More of them would then only share the same rate.
     pub fn are_sending(&self, now: Instant) -> bool {
-        now.saturating_duration_since(*self.pace.lock()) < STALLED_AFTER
+        now.saturating_duration_since(*self.pace.used_until.lock()) < STALLED_AFTER
     }
 
     /// The rate of the moves that are not urgent. There is none during urgent ones: their receivers take only a few snapshots at a
@@ -96,7 +96,7 @@ impl Pace {
 
     /// The bytes that may be sent at this time.
     fn available(&self, now: Instant) -> u64 {
-        (now.saturating_duration_since(*self.lock()).min(SAVED_MAX).as_secs_f64() * self.rate) as u64
+        (now.saturating_duration_since(*self.used_until.lock()).min(SAVED_MAX).as_secs_f64() * self.rate) as u64
     }
 
     /// Waits until some bytes are available, and counts so many as sent. It looks as often as a group that sends entries, so that
@@ -110,13 +110,9 @@ impl Pace {
 
     /// Counts bytes that were sent, even if they were not available.
     fn spend(&self, bytes: u64, now: Instant) {
-        let mut until = self.lock();
+        let mut until = self.used_until.lock();
         let begin = now.checked_sub(SAVED_MAX).map_or(*until, |oldest| oldest.max(*until));
         *until = begin + Duration::from_secs_f64(bytes as f64 / self.rate);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Instant> {
-        self.used_until.lock()
     }
 }
 

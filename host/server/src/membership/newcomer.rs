@@ -12,6 +12,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::{
     host::identity::Membership,
+    process::systemd,
     refusal::{Cause, Refusal},
 };
 
@@ -46,7 +47,7 @@ pub struct Requests {
 /// A host that waits.
 pub struct Newcomer {
     /// Publishes why the host waits, and what to do.
-    pub why: watch::Sender<String>,
+    why: watch::Sender<String>,
     member: OnceLock<Membership>,
     create_requests: mpsc::Sender<CreateRequest>,
     tell_expected: mpsc::Sender<String>,
@@ -76,7 +77,7 @@ impl Newcomer {
     /// Reports that the host is a member and is starting. It takes no more requests.
     pub fn is_member(&self, member: &Membership, requests: Requests) {
         let _ = self.member.set(member.clone());
-        self.why.send_replace("this host is a member of its cluster and is starting: try again soon".to_owned());
+        self.waits_because("this host is a member of its cluster and is starting: try again soon".to_owned());
         drop(requests);
     }
 
@@ -105,6 +106,16 @@ impl Newcomer {
             // There is room for this one message.
             let _ = self.tell_expected.try_send(why);
         }
+    }
+
+    /// Publishes why this host waits, and what to do. Returns whether that is new.
+    pub fn waits_because(&self, why: String) -> bool {
+        self.why.send_if_modified(|known| std::mem::replace(known, why) != *known)
+    }
+
+    /// Tells systemd why this host waits; see [`systemd::report_waiting`].
+    pub async fn report_waiting(&self, after: Duration) {
+        systemd::report_waiting(&self.why, after).await;
     }
 
     /// Why this host waits, and what to do.

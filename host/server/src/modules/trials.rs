@@ -18,7 +18,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use telegraft_machine::{
     MachineReader, free_bytes,
     trial::{self, Candidate, DryRun, Rehearsal, RehearsalEvent, Trial, TrialError, TrialFolder},
@@ -63,32 +63,25 @@ pub enum Report {
     Done(Box<Rehearsal>),
 }
 
-/// Runs trials on copies of one machine's state. Cheap to clone.
-#[derive(Clone)]
+/// Runs trials on copies of one machine's state.
 pub struct Trials {
-    inner: Arc<Inner>,
-    slot: Arc<Semaphore>,
-}
-
-struct Inner {
     host: Arc<HostState>,
-    compiler: Compiler,
     machine: MachineReader,
     log: Arc<dyn Storage + Send + Sync>,
     /// The machine's folder.
     state: PathBuf,
-    room: TrialRoom,
+    room: Arc<TrialRoom>,
 }
 
 /// The host's only slot for trials, with the folder that they use. All machines share it.
-#[derive(Clone)]
 pub struct TrialRoom {
+    compiler: Compiler,
     folder: PathBuf,
     slot: Arc<Semaphore>,
     /// All machines, by group. The compiled forms of their modules are kept when a trial cleans up.
-    machines: Arc<Mutex<BTreeMap<u64, MachineReader>>>,
+    machines: Mutex<BTreeMap<u64, MachineReader>>,
     /// Whether these are all machines of this host. Otherwise a trial cannot tell which compiled modules are needed.
-    all_run: Arc<AtomicBool>,
+    all_run: AtomicBool,
 }
 
 impl TrialRoom {
@@ -97,24 +90,15 @@ impl TrialRoom {
     /// # Errors
     ///
     /// Fails if these files cannot be removed.
-    pub fn new(host: &HostState) -> anyhow::Result<Self> {
+    pub fn new(host: &HostState, compiler: Compiler) -> anyhow::Result<Self> {
         let folder = host.settings.data_dir.join("trials");
         TrialFolder::clear_leftovers(&folder)
             .with_context(|| format!("cannot remove {}, left by a trial", folder.display()))?;
-        Ok(Self { folder, slot: Arc::new(Semaphore::new(1)), machines: Arc::default(), all_run: Arc::default() })
-    }
-}
-
-impl TrialRoom {
-    fn machines(&self) -> MutexGuard<'_, BTreeMap<u64, MachineReader>> {
-        self.machines.lock()
+        let slot = Arc::new(Semaphore::new(1));
+        Ok(Self { compiler, folder, slot, machines: Mutex::default(), all_run: AtomicBool::new(false) })
     }
 
-    /// Checks that no trial is running.
-    ///
-    /// # Errors
-    ///
-    /// Returns a refusal if one is.
+    /// Refuses if a trial is running.
     pub fn check_free(&self) -> Result<(), Refusal> {
         if self.slot.available_permits() == 0 { Err(busy()) } else { Ok(()) }
     }
@@ -153,23 +137,28 @@ impl TrialRoom {
 
     /// Removes a machine that was dropped.
     pub fn forget(&self, group: u64) {
-        self.machines().remove(&group);
+        self.machines.lock().remove(&group);
+    }
+
+    /// Removes the compiled modules that no machine has. All machines of this host must run.
+    pub fn clear_compiled(&self) {
+        let machines: Vec<MachineReader> = self.machines.lock().values().cloned().collect();
+        let modules: Vec<_> = machines.iter().flat_map(|machine| machine.module_digests().to_vec()).collect();
+        self.compiler.keep_only(&modules);
     }
 }
 
 impl Trials {
     /// Creates the trials of one machine, with its group and its folder.
     pub fn new(
-        room: &TrialRoom,
+        room: Arc<TrialRoom>,
         host: Arc<HostState>,
-        compiler: Compiler,
         machine: MachineReader,
         log: Arc<dyn Storage + Send + Sync>,
         (group, state): (u64, PathBuf),
-    ) -> Self {
-        room.machines().insert(group, machine.clone());
-        let inner = Inner { host, compiler, machine, log, state, room: room.clone() };
-        Self { inner: Arc::new(inner), slot: room.slot.clone() }
+    ) -> Arc<Self> {
+        room.machines.lock().insert(group, machine.clone());
+        Arc::new(Self { host, machine, log, state, room })
     }
 
     /// Tries an activation and reports what it would do. `candidate` is awaited when the trial has the slot.
@@ -178,20 +167,12 @@ impl Trials {
     ///
     /// Returns the refusal to send to the client, or the error of `candidate`.
     pub async fn dry_run<E: From<Refusal>>(
-        &self,
+        self: &Arc<Self>,
         candidate: impl Future<Output = Result<Candidate, E>>,
     ) -> Result<DryRun, E> {
-        let (candidate, permit) = self.admit(DRY_RUN_COPIES, candidate).await?;
-        let gone = Cancellation::default();
-        // Dropped with this call's future when the caller is gone.
-        let _gone = CancelOnDrop(gone.clone());
-        let inner = self.inner.clone();
-        let run = move || {
-            let _permit = permit;
-            inner.trial(&|| gone.is_canceled()).dry_run(&candidate)
-        };
-        let report = tokio::task::spawn_blocking(run).await.map_err(panicked)?.map_err(refused)?;
-        Ok(report)
+        let (slot, candidate) = (self.admit(DRY_RUN_COPIES).await?, receive(candidate).await?);
+        let run = move |trials: &Self, gone: &Cancellation| trials.trial(&|| gone.is_canceled()).dry_run(&candidate);
+        Ok(self.run(slot, run).await?)
     }
 
     /// Calls `read` with the state after the entry at `index`, which is rebuilt. The cancellation is that of the caller.
@@ -200,20 +181,14 @@ impl Trials {
     ///
     /// Returns the refusal to send to the client.
     pub async fn at<T: Send + 'static>(
-        &self,
+        self: &Arc<Self>,
         index: Index,
         read: impl FnOnce(&MachineReader, &Cancellation) -> Result<T, MachineFault> + Send + 'static,
     ) -> Result<T, Refusal> {
-        let ((), permit) = self.admit(PAST_COPIES, async { Ok::<_, Refusal>(()) }).await?;
-        let canceled = Cancellation::default();
-        // Dropped with this call's future when the caller is gone.
-        let _gone = CancelOnDrop(canceled.clone());
-        let inner = self.inner.clone();
-        let run = move || {
-            let _permit = permit;
-            inner.trial(&|| canceled.is_canceled()).at(&*inner.log, index, |reader| read(reader, &canceled))
+        let run = move |trials: &Self, gone: &Cancellation| {
+            trials.trial(&|| gone.is_canceled()).at(&*trials.log, index, |reader| read(reader, gone))
         };
-        tokio::task::spawn_blocking(run).await.map_err(panicked)?.map_err(refused)
+        self.run(self.admit(PAST_COPIES).await?, run).await
     }
 
     /// Writes a backup of the machine `name` with its log applied up to `through`, whether that is committed or not.
@@ -222,19 +197,16 @@ impl Trials {
     ///
     /// Returns the refusal to send to the client.
     pub async fn salvage(
-        &self,
+        self: &Arc<Self>,
         (name, through): (String, Index),
         to: impl std::io::Write + Send + 'static,
         is_gone: impl Fn() -> bool + Send + Sync + 'static,
     ) -> Result<(), Refusal> {
-        let ((), permit) = self.admit(PAST_COPIES, async { Ok::<_, Refusal>(()) }).await?;
-        let inner = self.inner.clone();
-        let run = move || {
-            let (_permit, host) = (permit, &inner.host);
-            let names = (&*host.member.cluster, &*name);
-            inner.trial(&is_gone).salvage((&*inner.log, through), host.left_by_copies(), names, to).map(drop)
+        let run = move |trials: &Self, _: &Cancellation| {
+            let (names, left) = ((&*trials.host.member.cluster, &*name), trials.host.left_by_copies());
+            trials.trial(&is_gone).salvage((&*trials.log, through), left, names, to).map(drop)
         };
-        tokio::task::spawn_blocking(run).await.map_err(panicked)?.map_err(refused)
+        self.run(self.admit(PAST_COPIES).await?, run).await
     }
 
     /// Replays the newest writes with another module, and compares the results. `asked`, which gives the module and
@@ -246,18 +218,18 @@ impl Trials {
     ///
     /// Returns the refusal to send to the client, or the error of `asked`.
     pub async fn rehearse<T: Send + 'static, E: From<Refusal>>(
-        &self,
+        self: &Arc<Self>,
         asked: impl Future<Output = Result<(Candidate, u64), E>>,
         render: impl Fn(Result<Report, Refusal>) -> T + Clone + Send + 'static,
     ) -> Result<mpsc::Receiver<T>, E> {
-        let ((candidate, last), permit) = self.admit(REHEARSAL_COPIES, asked).await?;
+        let (slot, (candidate, last)) = (self.admit(REHEARSAL_COPIES).await?, receive(asked).await?);
         let (reports, queue) = mpsc::channel(REPORTS_WAITING_MAX);
-        let (inner, last_word, end) = (self.inner.clone(), reports.clone(), render.clone());
+        let (trials, last_word, end) = (self.clone(), reports.clone(), render.clone());
         let listener = Listener::new(reports, READ_TIME_MAX);
         let run = move || {
-            let _permit = permit;
+            let _slot = slot;
             let on = &mut |event| listener.tell(render(Ok(Report::Event(event))));
-            let rehearsed = inner.trial(&|| listener.is_gone()).rehearse(&candidate, &*inner.log, last, on);
+            let rehearsed = trials.trial(&|| listener.is_gone()).rehearse(&candidate, &*trials.log, last, on);
             match rehearsed {
                 Ok(rehearsal) => listener.tell(render(Ok(Report::Done(Box::new(rehearsal))))),
                 Err(_) if listener.does_not_read() => {}
@@ -278,34 +250,35 @@ impl Trials {
         Ok(queue)
     }
 
-    /// Takes the host's slot, then receives the caller's input. The trial needs disk space for `copies` of the state.
-    async fn admit<T, E: From<Refusal>>(
-        &self,
-        copies: u64,
-        sent: impl Future<Output = Result<T, E>>,
-    ) -> Result<(T, OwnedSemaphorePermit), E> {
-        let permit = self.slot.clone().try_acquire_owned().map_err(|_| busy())?;
-        let inner = self.inner.clone();
-        tokio::task::spawn_blocking(move || inner.check_space(copies)).await.map_err(panicked)??;
-        let sent = tokio::time::timeout(RECEIVE_TIME_MAX, sent).await;
-        let sent = sent.map_err(|_| {
-            let message = format!("the module did not arrive within {} s", RECEIVE_TIME_MAX.as_secs());
-            Refusal::new(Cause::Deadline, message)
-        })??;
-        Ok((sent, permit))
+    /// Takes the host's slot for a trial that needs disk space for `copies` of the state.
+    async fn admit(self: &Arc<Self>, copies: u64) -> Result<OwnedSemaphorePermit, Refusal> {
+        let (slot, trials) = (self.room.slot.clone().try_acquire_owned().map_err(|_| busy())?, self.clone());
+        tokio::task::spawn_blocking(move || trials.check_space(copies)).await.map_err(panicked)??;
+        Ok(slot)
     }
-}
 
-impl Inner {
+    /// Runs a trial on a thread of its own, which keeps the slot. The cancellation says that the caller has dropped this future.
+    async fn run<T: Send + 'static>(
+        self: &Arc<Self>,
+        slot: OwnedSemaphorePermit,
+        trial: impl FnOnce(&Self, &Cancellation) -> Result<T, TrialError> + Send + 'static,
+    ) -> Result<T, Refusal> {
+        let (trials, gone) = (self.clone(), Cancellation::default());
+        let _caller = CancelOnDrop(gone.clone());
+        let run = move || {
+            let _slot = slot;
+            trial(&trials, &gone)
+        };
+        tokio::task::spawn_blocking(run).await.map_err(panicked)?.map_err(refused)
+    }
+
     /// Creates a trial. Removes the compiled modules of earlier trials that were not uploaded; they are kept until now
     /// because a module is often uploaded right after its trial.
     fn trial<'a>(&'a self, stop: trial::Stop<'a>) -> Trial<'a> {
         if self.room.all_run.load(Relaxed) {
-            let machines: Vec<MachineReader> = self.room.machines().values().cloned().collect();
-            let modules: Vec<_> = machines.iter().map(MachineReader::module_digests).collect();
-            self.compiler.keep_only(&modules.iter().flat_map(|of_one| of_one.iter().copied()).collect::<Vec<_>>());
+            self.room.clear_compiled();
         }
-        Trial { compiler: &self.compiler, live: &self.machine, folder: &self.room.folder, stop }
+        Trial { compiler: &self.room.compiler, live: &self.machine, folder: &self.room.folder, stop }
     }
 
     /// Refuses a trial that could fill the machine's disk.
@@ -330,6 +303,13 @@ impl Inner {
         );
         Err(Refusal::new(Cause::TrialNoSpace, message))
     }
+}
+
+/// Waits for the caller's module, for a limited time.
+async fn receive<T, E: From<Refusal>>(sent: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+    tokio::time::timeout(RECEIVE_TIME_MAX, sent).await.map_err(|_| {
+        Refusal::new(Cause::Deadline, format!("the module did not arrive within {} s", RECEIVE_TIME_MAX.as_secs()))
+    })?
 }
 
 /// Total size of the files in a folder, in bytes.

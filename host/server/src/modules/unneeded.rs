@@ -13,16 +13,18 @@ use std::{
 };
 
 use anyhow::Context as _;
+use bytes::Bytes;
 use telegraft_directory::{DIRECTORY_GROUP, Stored, command, has_replica};
 use telegraft_ports::{Digest, chain};
-use telegraft_proto::internal::{HostState as Standing, NeededModulesRequest, RemoveModule, directory_command::Body};
+use telegraft_proto::internal::{
+    HostState as Standing, NeededModulesReply, NeededModulesRequest, RemoveModule, directory_command::Body,
+};
 use telegraft_raft::{Index, NodeId};
 
 use crate::{
     backup::restores::RESTORES_FOLDER,
     machines::{Machine, Machines},
     refusal::Refusal,
-    routing::writes::Writes,
     transport::peers::client::Call,
 };
 
@@ -32,29 +34,19 @@ const APPLY_PATIENCE: Duration = Duration::from_secs(5);
 /// Since when all hosts have known that a module was retired by an entry.
 type Known = BTreeMap<(Digest, Index), Instant>;
 
-/// The modules that machines need.
-#[derive(Debug, Default)]
-pub struct Needed {
-    /// The entry of the directory that was applied before this was found out.
-    pub directory_index: Index,
-    /// The modules.
-    pub digests: BTreeSet<Digest>,
-}
-
 /// Removes unneeded modules while this host leads the directory, as long as the host runs.
-pub async fn remove_from_directory(machines: Arc<Machines>, directory: Writes) {
+pub async fn remove_from_directory(machines: Arc<Machines>) {
     let host = machines.shared().host.clone();
     // No write takes longer, and each of a host's calls may begin with another one.
     let in_flight = host.settings.requests.timeout_max * 2;
     let (mut known, mut told) = (Known::new(), None);
     loop {
         tokio::time::sleep(host.settings.requests.timeout_max).await;
-        let leads = machines.replica(DIRECTORY_GROUP).is_some_and(|directory| directory.group.leads());
-        if !leads {
+        if !machines.directory().group.leads() {
             known.clear();
             continue;
         }
-        let why = remove(&machines, &directory, &mut known, in_flight).await.err().map(|error| chain(&*error));
+        let why = remove(&machines, &mut known, in_flight).await.err().map(|error| chain(&*error));
         if let Some(why) = why.as_ref().filter(|why| Some(*why) != told.as_ref()) {
             tracing::info!(why, "removed modules stay on the hosts' disks for now");
         }
@@ -62,13 +54,8 @@ pub async fn remove_from_directory(machines: Arc<Machines>, directory: Writes) {
     }
 }
 
-async fn remove(
-    machines: &Arc<Machines>,
-    directory: &Writes,
-    known: &mut Known,
-    in_flight: Duration,
-) -> anyhow::Result<()> {
-    let state = machines.shared().host.directory.current();
+async fn remove(machines: &Machines, known: &mut Known, in_flight: Duration) -> anyhow::Result<()> {
+    let (state, directory) = (machines.shared().host.directory.current(), &machines.directory().writes);
     let mut unneeded: BTreeSet<Digest> = state.modules.keys().copied().collect();
     for machine in machines.all() {
         unneeded.retain(|digest| !machine.reader.module_digests().contains(digest));
@@ -79,7 +66,9 @@ async fn remove(
     let hosts = state.present().filter(|host| host.state() != Standing::Invited);
     let answers = futures::future::try_join_all(hosts.map(|host| needed_on(machines, host.id, &unneeded))).await?;
     let all_know = answers.iter().map(|answer| answer.directory_index).min().unwrap_or(0);
-    unneeded.retain(|digest| !answers.iter().any(|answer| answer.digests.contains(digest)));
+    for answer in answers {
+        unneeded = &unneeded - &decoded(&answer.digests)?;
+    }
     known.retain(|(digest, _), _| unneeded.contains(digest));
     for digest in unneeded {
         let Some(module) = state.modules.get(&digest) else { continue };
@@ -96,22 +85,19 @@ async fn remove(
     Ok(())
 }
 
-async fn needed_on(machines: &Arc<Machines>, id: NodeId, asked: &BTreeSet<Digest>) -> anyhow::Result<Needed> {
-    let host = &machines.shared().host;
+async fn needed_on(machines: &Machines, id: NodeId, asked: &BTreeSet<Digest>) -> anyhow::Result<NeededModulesReply> {
+    let (host, request) = (&machines.shared().host, NeededModulesRequest { digests: encoded(asked) });
     if id == host.id() {
-        return Ok(needed_here(machines, asked).await);
+        return Ok(needed_here(machines, request).await?);
     }
-    let digests = asked.iter().map(|digest| digest.0.to_vec().into()).collect();
-    let reply = Call::to(host, id).needed_modules(NeededModulesRequest { digests }).await;
-    let reply = reply.with_context(|| format!("host {id} does not tell which modules it needs"))?;
-    let digests = reply.digests.iter().map(|digest| Ok(Digest::try_from(&**digest)?)).collect::<anyhow::Result<_>>()?;
-    Ok(Needed { directory_index: reply.directory_index, digests })
+    let reply = Call::to(host, id).needed_modules(request).await;
+    reply.with_context(|| format!("host {id} does not tell which modules it needs"))
 }
 
 /// Which of these modules the machines on this host need, or may need: if a machine does not run, or may apply entries again
 /// from a time when it had other modules, it may need any.
-pub async fn needed_here(machines: &Arc<Machines>, asked: &BTreeSet<Digest>) -> Needed {
-    let host = &machines.shared().host;
+pub async fn needed_here(machines: &Machines, request: NeededModulesRequest) -> Result<NeededModulesReply, Refusal> {
+    let (host, asked) = (&machines.shared().host, decoded(&request.digests)?);
     let state = host.directory.current();
     let size = |digest| state.modules.get(digest).map_or(0, |module| module.size);
     let bytes: u64 = asked.iter().map(size).sum();
@@ -133,7 +119,8 @@ pub async fn needed_here(machines: &Arc<Machines>, asked: &BTreeSet<Digest>) -> 
             }
         }
     }
-    Needed { directory_index: state.index, digests: if may_need_any { asked.clone() } else { digests } }
+    let digests = encoded(if may_need_any { &asked } else { &digests });
+    Ok(NeededModulesReply { directory_index: state.index, digests })
 }
 
 /// Waits until a machine has applied the entries that its log has now. Returns whether it has.
@@ -145,12 +132,11 @@ async fn has_applied_all(machine: &Machine) -> bool {
     group.status.halted().is_none() && ended.await.is_ok_and(|reached| reached.is_ok())
 }
 
-/// Reads the digests in another host's question.
-///
-/// # Errors
-///
-/// If one is malformed.
-pub fn asked(request: &NeededModulesRequest) -> Result<BTreeSet<Digest>, Refusal> {
-    let digests = request.digests.iter().map(|digest| Digest::try_from(&**digest));
+fn encoded(digests: &BTreeSet<Digest>) -> Vec<Bytes> {
+    digests.iter().map(|digest| Bytes::copy_from_slice(&digest.0)).collect()
+}
+
+fn decoded(digests: &[Bytes]) -> Result<BTreeSet<Digest>, Refusal> {
+    let digests = digests.iter().map(|digest| Digest::try_from(&**digest));
     digests.collect::<Result<_, _>>().map_err(|e| Refusal::bad_call("`digests` cannot be read").caused_by(e))
 }

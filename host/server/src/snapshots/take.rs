@@ -64,7 +64,7 @@ pub async fn keep_logs_short(machines: Arc<Machines>) {
             if !(forgets || is_due(&machines, &machine)) || failed.contains_key(&group) {
                 continue;
             }
-            let _turn = machines.snapshot_turn.lock().await;
+            let _turn = machines.snapshot_turn().await;
             // A client may have asked for one meanwhile.
             let taken = match forgets {
                 true => forget_modules(&machines, &machine).await,
@@ -85,7 +85,7 @@ pub async fn keep_logs_short(machines: Arc<Machines>) {
 ///
 /// If the machine's state must not be used, or the snapshot cannot be taken.
 pub async fn take_now(machines: &Arc<Machines>, machine: Arc<Machine>) -> Result<(SnapshotInfo, bool), Refusal> {
-    let turn = machines.snapshot_turn.clone().lock_owned().await;
+    let turn = machines.snapshot_turn().await;
     machine.group.status.check_sound()?;
     let machines = machines.clone();
     // If the client leaves now, this ends all the same: no other one may be taken meanwhile.
@@ -226,7 +226,7 @@ async fn take(machine: &Machine, database_bytes: u64) -> Result<Option<SnapshotI
     });
     let taken = match taken.await {
         // If only a kept state is damaged, the machine is better off without it than without its data.
-        Err(fault) if fault.kind == FaultKind::Damaged && !machine.transfers.runs_elsewhere().await => {
+        Err(fault) if fault.kind == FaultKind::Damaged && !machine.replica.transfers.runs_elsewhere().await => {
             let (folder, reader) = (machine.snapshots.clone(), machine.reader.clone());
             blocking(move || folder.take_undamaged(&reader, left)).await
         }
@@ -281,7 +281,7 @@ fn compact_archived(machines: &Machines, machine: &Machine) {
     let (host, group) = (&machine.host, &machine.group);
     let archives = host.settings.backups.archives();
     let Some(through) = group.archive.take_compaction(archives && host.space.level() < Level::Low) else { return };
-    if archives && through > group.archive.through.load(Relaxed) {
+    if archives && through > group.archive.through() {
         tracing::warn!(group = group.id, through, "the log cannot wait for its archive, which may get a gap");
     }
     // The machine may have left this host meanwhile, and returned with a new log.

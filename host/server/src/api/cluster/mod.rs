@@ -88,7 +88,7 @@ impl Cluster for ClusterService {
         let TransferLeadership { machine, to } = request.into_inner();
         let machine = self.machines.named(&machine).await?;
         let Transferred { leader, term, previous } =
-            machine.transfers.transfer((to != 0).then_some(to), deadline).await?;
+            machine.replica.transfers.transfer((to != 0).then_some(to), deadline).await?;
         Ok(Response::new(TransferredLeadership {
             leader_id: leader,
             leader_address: self.host.client_address(leader),
@@ -123,12 +123,7 @@ impl Cluster for ClusterService {
                 .into());
             }
         };
-        let voter = matches!(change, Change::Resume).then_some(host_id);
-        let current = || {
-            let machines = self.machines.clone();
-            async move { machines.members_now_of(voter, deadline).await }
-        };
-        let left = hosts.change((host_id, change, continues), &self.machines.members(), current, deadline).await?;
+        let left = hosts.change(host_id, change, continues, deadline).await?;
         let [votes_left, groups_short] = [left.votes, left.short].map(|count| u32::try_from(count).unwrap_or(u32::MAX));
         let (waits_for, awaits_host) = (left.down.into_iter().collect(), left.awaits_host);
         Ok(Response::new(ChangedHost { votes_left, waits_for, groups_short, awaits_host }))
@@ -137,7 +132,7 @@ impl Cluster for ClusterService {
     async fn balance(&self, request: Request<BalanceMachines>) -> Result<Response<BalancedMachines>, Status> {
         let deadline = deadline(&self.host.settings, timeout(request.metadata()));
         let hosts = self.hosts.by(Who::of(request.extensions()).actor());
-        let moving = hosts.balance(&self.machines.members_now(deadline).await?, deadline).await?;
+        let moving = hosts.balance(deadline).await?;
         Ok(Response::new(BalancedMachines { moving }))
     }
 }

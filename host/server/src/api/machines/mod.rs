@@ -35,7 +35,7 @@ use crate::{
         audit::Action,
         who::{Scope, Who},
     },
-    backup::restores::Restored,
+    backup::{archive::rest::Archiver, restores::Restored},
     machines::{
         Machines,
         limits::{self, answer},
@@ -64,12 +64,14 @@ pub struct MachinesService {
     pub machines: Arc<Machines>,
     /// Submits writes to the directory.
     pub directory: Writes,
+    /// Knows whether the writes of a dropped machine are archived.
+    pub archiver: Archiver,
 }
 
 impl MachinesService {
     /// The work on the directory for one request.
     fn operation(&self, who: Who, timeout: Option<Duration>) -> Operation {
-        Operation { machines: self.machines.clone(), directory: self.directory.clone(), who, timeout }
+        Operation { machines: self.machines.clone(), archiver: self.archiver.clone(), who, timeout }
     }
 
     /// Returns the caller of a request, if it has the permission for a machine.

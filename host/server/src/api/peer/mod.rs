@@ -185,10 +185,7 @@ impl Peer for PeerService {
         request: Request<NeededModulesRequest>,
     ) -> Result<Response<NeededModulesReply>, Status> {
         identify(request.metadata(), &self.host)?;
-        let asked = unneeded::asked(request.get_ref())?;
-        let unneeded::Needed { directory_index, digests } = unneeded::needed_here(&self.machines, &asked).await;
-        let digests = digests.iter().map(|digest| digest.0.to_vec().into()).collect();
-        Ok(Response::new(NeededModulesReply { directory_index, digests }))
+        Ok(Response::new(unneeded::needed_here(&self.machines, request.into_inner()).await?))
     }
 
     async fn services(&self, request: Request<ServicesRequest>) -> Result<Response<ServicesReply>, Status> {

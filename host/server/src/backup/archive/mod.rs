@@ -3,7 +3,7 @@
 //! what it has and does not find there. `rest.rs` does so once more before a replica ends.
 
 pub mod needs;
-mod rest;
+pub mod rest;
 
 use std::{
     collections::BTreeMap,
@@ -121,7 +121,7 @@ impl Progress {
         let group = &machine.group;
         ensure!(!group.status.has_forked(), "this host's log has forked or is damaged");
         group.refresh().await;
-        let (applied, through) = (group.applied_index(), group.archive.through.load(Relaxed));
+        let (applied, through) = (group.applied_index(), group.archive.through());
         if through.min(self.restorable) >= applied {
             return Ok(true);
         }
@@ -170,8 +170,7 @@ impl Progress {
     /// Describes the gap, and asks for a backup, if the newest one does not lead to the end of the archive.
     fn gap(&mut self, machine: &Machine) -> Option<String> {
         let (archive, interval) = (&machine.group.archive, machine.host.settings.backups.log_interval);
-        self.gap_since =
-            (self.restorable < archive.through.load(Relaxed)).then(|| self.gap_since.unwrap_or_else(Instant::now));
+        self.gap_since = (self.restorable < archive.through()).then(|| self.gap_since.unwrap_or_else(Instant::now));
         // Until then, another host may write the entries.
         if self.gap_since?.elapsed() < interval {
             return None;

@@ -5,7 +5,7 @@ use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use telegraft_raft::Index;
 
 /// Maximum number of compactions that wait. Each keeps the entries between two snapshots, so this bounds the log.
@@ -15,7 +15,7 @@ const WAITING_MAX: usize = 8;
 #[derive(Debug, Default)]
 pub struct Archive {
     /// The index up to which the archive needs no entries from this host; 0 until that is known.
-    pub through: AtomicU64,
+    pub(super) through: AtomicU64,
     /// A backup is due at once if the newest one is before this index: later states cannot be restored from that.
     backup_from: AtomicU64,
     /// Whether that index has risen since the backups were last looked at.
@@ -25,8 +25,9 @@ pub struct Archive {
 }
 
 impl Archive {
-    fn waiting(&self) -> MutexGuard<'_, BTreeSet<Index>> {
-        self.waiting.lock()
+    /// The index up to which the archive needs no entries from this host.
+    pub fn through(&self) -> Index {
+        self.through.load(Relaxed)
     }
 
     /// Asks for a backup now, unless there is one at this index or later.
@@ -48,19 +49,19 @@ impl Archive {
 
     /// Records that only the archive may still need the entries up to this index.
     pub fn ask_to_compact(&self, through: Index) {
-        self.waiting().insert(through);
+        self.waiting.lock().insert(through);
     }
 
     /// Whether a compaction waits for the archive.
     pub fn is_awaited(&self) -> bool {
-        !self.waiting().is_empty()
+        !self.waiting.lock().is_empty()
     }
 
     /// Takes the index up to which the log is to be compacted now.
     pub fn take_compaction(&self, may_wait: bool) -> Option<Index> {
-        let (mut waiting, mut due) = (self.waiting(), None);
+        let (mut waiting, mut due) = (self.waiting.lock(), None);
         while let Some(&oldest) = waiting.first()
-            && (!may_wait || oldest <= self.through.load(Relaxed) || waiting.len() > WAITING_MAX)
+            && (!may_wait || oldest <= self.through() || waiting.len() > WAITING_MAX)
         {
             due = waiting.pop_first();
         }

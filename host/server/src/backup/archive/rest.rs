@@ -19,8 +19,8 @@ use tokio::time::timeout_at;
 
 use super::Progress;
 use crate::{
-    backup::place::Place,
-    machines::{Machine, Machines},
+    backup::{place::Place, source::Source},
+    machines::Machines,
     refusal::Refusal,
 };
 
@@ -40,22 +40,30 @@ const LOOK_PAUSE_MAX: Duration = Duration::from_millis(500);
 const NO_BACKUP: &str = "it has no backup yet, which its log could follow";
 const TOO_SLOW: &str = "backups.folder does not answer, or is too slow";
 
-impl Machines {
-    /// The location of all machines, if this host archives logs.
-    fn archives(&self) -> Option<&Location> {
-        self.backups.as_ref().filter(|_| self.shared().host.settings.backups.archives())
+/// Archives the rest of the logs of this host's machines. Cheap to clone.
+#[derive(Clone)]
+pub struct Archiver {
+    machines: Arc<Machines>,
+    /// The location of all machines; `None` unless this host archives logs.
+    location: Option<Location>,
+}
+
+impl Archiver {
+    /// Creates the archiver of a host. `location` is the one that `backups.folder` names.
+    pub fn new(machines: Arc<Machines>, location: Option<Location>) -> Self {
+        Self { location: location.filter(|_| machines.shared().host.settings.backups.archives()), machines }
     }
 
     /// Archives the rest of all logs. The host must not take writes from clients any more.
-    pub async fn archive_before_stop(&self) {
-        let (directory, deadline) = (self.shared().host.directory.current(), Instant::now() + STOP_TIME_MAX);
+    pub async fn before_stop(&self) {
+        let (directory, deadline) = (self.machines.shared().host.directory.current(), Instant::now() + STOP_TIME_MAX);
         let records: Vec<_> = directory.machines.values().cloned().collect();
         let archive = |record: Arc<MachineRecord>| async move { self.archive_rest(&record, deadline).await };
         futures::stream::iter(records).for_each_concurrent(MACHINES_AT_ONCE, archive).await;
     }
 
     /// Archives the rest of the log of a machine whose replica is about to be removed, if its record is known.
-    pub async fn archive_before_removal(&self, record: Option<Arc<MachineRecord>>) {
+    pub async fn before_removal(&self, record: Option<Arc<MachineRecord>>) {
         if let Some(record) = record {
             self.archive_rest(&record, Instant::now() + REMOVAL_TIME_MAX).await;
         }
@@ -63,7 +71,7 @@ impl Machines {
 
     /// Archives the committed entries of a machine that runs here. Logs those that are left at the deadline.
     async fn archive_rest(&self, record: &MachineRecord, deadline: Instant) {
-        let (Some(location), Some(machine)) = (self.archives(), self.of_group(record.group)) else { return };
+        let (Some(location), Some(machine)) = (&self.location, self.machines.of_group(record.group)) else { return };
         let (group, place) = (&machine.group, Place::of(location, &machine.host, record));
         let committed = || group.positions.commit.load(Relaxed).max(group.applied_ahead());
         let mut progress = Progress { draft_suffix: format!("-{:08x}", rand::random::<u32>()), ..Progress::default() };
@@ -72,19 +80,19 @@ impl Machines {
             // Writes that were under way may be committed during the first pass.
             for _ in 0..2 {
                 last = committed();
-                if group.archive.through.load(Relaxed) >= last {
+                if group.archive.through() >= last {
                     break;
                 }
                 ensure!(Instant::now() < deadline, TOO_SLOW);
                 group.until_visible(last, Instant::now() + CATCH_UP_TIME_MAX).await;
-                ensure!(progress.catch_up(&place, self, &machine).await?, NO_BACKUP);
+                ensure!(progress.catch_up(&place, &self.machines, &machine).await?, NO_BACKUP);
             }
-            ensure!(group.archive.through.load(Relaxed) >= last, "this host has not applied all of them");
+            ensure!(group.archive.through() >= last, "this host has not applied all of them");
             Ok(())
         };
         let archived = timeout_at(deadline.into(), archive).await.unwrap_or_else(|_| Err(anyhow!(TOO_SLOW)));
         if let Err(error) = archived {
-            let (name, first) = (&record.name, group.archive.through.load(Relaxed) + 1);
+            let (name, first) = (&record.name, group.archive.through() + 1);
             let why = chain(&*error);
             tracing::warn!("this host has not archived the entries {first} to {last} of the machine {name}: {why}");
         }
@@ -96,17 +104,17 @@ impl Machines {
     /// # Errors
     ///
     /// Returns the refusal of the change.
-    pub async fn check_archive_after<T>(
+    pub async fn check_after<T>(
         &self,
         change: impl Future<Output = Result<T, Refusal>>,
         name: Option<&str>,
         timeout: Option<Duration>,
     ) -> Result<(T, Option<String>), Refusal> {
-        let (host, begun, timeout) = (&self.shared().host, Instant::now(), timeout.unwrap_or(Duration::MAX));
+        let (host, begun, timeout) = (&self.machines.shared().host, Instant::now(), timeout.unwrap_or(Duration::MAX));
         let record = name.and_then(|name| host.directory.current().machine(name).cloned());
-        let (Some(location), Some(record)) = (self.archives(), record) else { return Ok((change.await?, None)) };
-        let here = self.of_group(record.group);
-        let before = self.newest_write(&record, here.as_deref(), begun + CATCH_UP_TIME_MAX.min(timeout / 4)).await;
+        let (Some(location), Some(record)) = (&self.location, record) else { return Ok((change.await?, None)) };
+        let here = self.machines.of_group(record.group);
+        let before = newest_write(&self.machines, &record, begun + CATCH_UP_TIME_MAX.min(timeout / 4)).await;
         let changed = change.await?;
         let after = here.map_or(0, |machine| machine.group.positions.work.load(Relaxed));
 
@@ -122,16 +130,12 @@ impl Machines {
         });
         Ok((changed, warning))
     }
+}
 
-    /// The newest entry that may have changed a machine. `None` if no current replica tells that before the deadline.
-    async fn newest_write(&self, record: &MachineRecord, here: Option<&Machine>, deadline: Instant) -> Option<Index> {
-        let elsewhere = self.elsewhere(&record.name, false).map(|peer| peer.channel.clone());
-        let here = here.filter(|_| elsewhere.is_none());
-        if elsewhere.is_none() {
-            self.replica(record.group)?.until_current(&self.shared().host, deadline).await.ok()?;
-        }
-        timeout_at(deadline.into(), self.newest_change(here, elsewhere, &record.name)).await.ok()?.ok()
-    }
+/// The newest entry that may have changed a machine. `None` if no current replica tells that before the deadline.
+async fn newest_write(machines: &Machines, record: &MachineRecord, deadline: Instant) -> Option<Index> {
+    let source = Source::of(machines, record)?;
+    timeout_at(deadline.into(), source.newest_change(&machines.shared().host, &record.name, deadline)).await.ok()?.ok()
 }
 
 /// Waits until the state after the entry `wanted` can be restored. Otherwise says how far the archive goes.
