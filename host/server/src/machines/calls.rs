@@ -215,15 +215,8 @@ impl Named {
     }
 
     /// Refuses a call that this host would answer from a halted machine.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Self::halted`] if the machine has halted.
     pub fn check_not_halted(&self) -> Result<(), Refusal> {
-        match self.group.status.halted() {
-            None => Ok(()),
-            Some(why) => Err(self.halted(&why)),
-        }
+        self.group.status.halted().map_or(Ok(()), |why| Err(self.halted(&why)))
     }
 
     /// The refusal for calls to a halted machine; `why` is the reason for the halt.

@@ -141,11 +141,8 @@ fn check(machines: &Machines, record: &MachineRecord) -> Result<Index, Refusal> 
     };
     let snapshots = SnapshotFolder::of(&machines.machine_folder(record.group));
     let first_index = machines.first_index(record.group).map_err(failed)?;
-    let has_snapshot = || snapshots.usable(first_index).map(|found| found.is_some());
-    if record.voters == [machines.shared.host.id()]
-        && first_index > 1
-        && !has_snapshot().map_err(|e| failed(e.into()))?
-    {
+    let lacks_snapshot = || snapshots.usable(first_index).map(|found| found.is_none()).map_err(|e| failed(e.into()));
+    if record.voters == [machines.shared.host.id()] && first_index > 1 && lacks_snapshot()? {
         return refuse("this host has the only replica, and no usable snapshot: its data cannot be rebuilt".to_owned());
     }
     let Some(machine) = machines.of_group(record.group) else { return Ok(Index::MAX) };

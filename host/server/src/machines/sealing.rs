@@ -51,7 +51,7 @@ impl Machines {
     /// # Errors
     ///
     /// Fails if the directory would refuse the change, or if a machine cannot be sealed. Then all names stay.
-    pub async fn seal(&self, change: Change, force: bool, deadline: Instant) -> Result<Sealed, Refusal> {
+    pub(super) async fn seal(&self, change: Change, force: bool, deadline: Instant) -> Result<Sealed, Refusal> {
         let (host, begun) = (&self.shared.host, Instant::now());
         let knows_fences = |state: Arc<State>| state.level >= SEALING_LEVEL;
         if !knows_fences(host.directory.current()) && !knows_fences(self.current_directory(deadline).await?) {
@@ -64,7 +64,8 @@ impl Machines {
         let mut unsealed = Vec::new();
         if force {
             let sealed = futures::future::join_all(fences.fences.iter().map(|fence| self.fence(*fence, end))).await;
-            unsealed.extend(fences.fences.iter().zip(sealed).filter(|(_, is_sealed)| !is_sealed).map(|(one, _)| *one));
+            let missed = fences.fences.iter().zip(sealed).filter(|(_, is_sealed)| !is_sealed);
+            unsealed.extend(missed.map(|(fence, _)| host.machine_name(fence.group)));
         } else {
             // One after the other, so that a machine keeps serving if the one that it is to replace does not answer.
             for fence in &fences.fences {
@@ -75,9 +76,8 @@ impl Machines {
                 }
             }
         }
-        let names: Vec<String> = unsealed.iter().map(|fence| host.machine_name(fence.group)).collect();
-        let warning = (!names.is_empty())
-            .then(|| format!("the machine {} has not recorded that it loses its name: {COST}", names.join(" and ")));
+        let warning = (!unsealed.is_empty())
+            .then(|| format!("the machine {} has not recorded that it loses its name: {COST}", unsealed.join(" and ")));
         Ok(Sealed { fences: Some(fences), warning })
     }
 

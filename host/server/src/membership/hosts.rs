@@ -280,14 +280,14 @@ impl Hosts {
         let state = self.host.directory.current();
         if !continues {
             // If there is no majority, only this host's own knowledge can explain the refusal.
-            state.check_drain(id, |id| !self.host.is_down(id)).map_err(|why| not_changed(why.to_string()))?;
+            state.check_drain(id, |id| !self.host.is_down(id)).map_err(not_changed)?;
         } else if let Some(left) = self.lately(self.left(id, &self.machines.members())).filter(|_| !is_active(&state)) {
             return Ok((left, state));
         }
         let mut groups = self.confirm(None, deadline).await?;
         let mut state = self.host.directory.current();
         if is_active(&state) && !continues {
-            state.check_drain(id, |id| !self.host.is_down(id)).map_err(|why| not_changed(why.to_string()))?;
+            state.check_drain(id, |id| !self.host.is_down(id)).map_err(not_changed)?;
             self.set((id, Standing::Draining, false), Some(&state), deadline).await?;
             // From here on the host gets no new votes.
             groups = self.machines.members_now(None, deadline).await?;
@@ -410,14 +410,10 @@ impl Hosts {
     }
 
     fn check_lost(&self, id: NodeId, groups: &[GroupMembers]) -> Result<(), Refusal> {
-        self.host
-            .directory
-            .current()
-            .check_replace(id, groups, |id| !self.host.is_down(id))
-            .map_err(|why| not_changed(why.to_string()))
+        self.host.directory.current().check_replace(id, groups, |id| !self.host.is_down(id)).map_err(not_changed)
     }
 }
 
-fn not_changed(message: String) -> Refusal {
-    Refusal::new(Cause::NotChanged, message)
+fn not_changed(why: impl ToString) -> Refusal {
+    Refusal::new(Cause::NotChanged, why.to_string())
 }

@@ -68,6 +68,7 @@ pub struct Survivor {
 }
 
 /// A machine, or the directory, as this host has it.
+#[derive(Default)]
 pub struct Found {
     /// The machine's name.
     pub name: String,
@@ -287,15 +288,7 @@ fn look_at(
         }
         anyhow::Ok(Some(found))
     };
-    let nothing = |trouble| Found {
-        name: record.name.clone(),
-        last: None,
-        trouble,
-        has_damaged_log: false,
-        record: record.clone(),
-        applied: 0,
-        restored_from: None,
-    };
+    let nothing = |trouble| Found { name: record.name.clone(), trouble, record: record.clone(), ..Found::default() };
     match look() {
         Ok(found) => found.unwrap_or_else(|| nothing(None)),
         Err(error) => nothing(Some(chain(&*error))),

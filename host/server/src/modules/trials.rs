@@ -390,25 +390,20 @@ fn panicked(error: JoinError) -> Refusal {
 }
 
 fn refused(error: TrialError) -> Refusal {
-    let cause = match &error {
-        TrialError::Module(_) => Cause::BadModule,
-        TrialError::NoModule => Cause::NoModule,
+    match error {
+        TrialError::Module(bad) => Refusal::new(Cause::BadModule, "the module is refused").caused_by(bad),
+        TrialError::NoModule => Refusal::new(Cause::NoModule, error.to_string()),
         TrialError::Halted(_)
         | TrialError::Stalled { .. }
         | TrialError::Compacted { .. }
         | TrialError::NotKept { .. }
         | TrialError::NoSnapshot { .. }
         | TrialError::Damaged { .. }
-        | TrialError::NoCommands { .. } => Cause::TrialNotPossible,
-        TrialError::Log(_) | TrialError::Fault(_) => Cause::TrialFailed,
-        TrialError::Stopped => Cause::TrialStopped,
-    };
-    match error {
-        TrialError::Module(bad) => Refusal::new(cause, "the module is refused").caused_by(bad),
+        | TrialError::NoCommands { .. } => Refusal::new(Cause::TrialNotPossible, error.to_string()),
         TrialError::Log(_) | TrialError::Fault(_) => {
-            Refusal::new(cause, "the trial failed, the machine is untouched").caused_by(error)
+            Refusal::new(Cause::TrialFailed, "the trial failed, the machine is untouched").caused_by(error)
         }
-        other => Refusal::new(cause, other.to_string()),
+        TrialError::Stopped => Refusal::new(Cause::TrialStopped, error.to_string()),
     }
 }
 
