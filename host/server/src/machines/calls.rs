@@ -30,10 +30,6 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Named {
     /// Checks a write and has it applied.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client.
     pub async fn write(
         &self,
         call: WriteCall,
@@ -72,10 +68,6 @@ impl Named {
     }
 
     /// Checks a read and answers it.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client.
     pub async fn read(
         &self,
         call: ReadCall,
@@ -169,10 +161,6 @@ impl Named {
     }
 
     /// Like [`Self::read`], for any method that the module's `query` answers.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client.
     pub async fn query(
         &self,
         call: ReadCall,
@@ -201,10 +189,6 @@ impl Named {
 
     /// Has an operator's change applied, and waits until this host has applied it too, so that its next answer shows it. That
     /// wait ends early at the deadline, or when the machine halts. Returns the log index and the machine's answer.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client.
     pub async fn change(&self, body: Body, deadline: Instant) -> Result<(Index, Bytes), Refusal> {
         let (index, reply) = self.submit(Command { body: Some(body), ..Command::default() }, deadline).await?;
         tokio::select! {

@@ -40,10 +40,6 @@ impl Machines {
     }
 
     /// Refuses a client's call if the directory is quarantined.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client.
     pub fn check_directory(&self) -> Result<(), Refusal> {
         if self.directory.group.status.has_forked() { Err(refusal()) } else { Ok(()) }
     }

@@ -42,10 +42,6 @@ impl Deref for Named {
 
 impl Named {
     /// Gets a client's command applied. Returns its log index and the machine's answer.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client.
     pub async fn submit(&self, command: Command, deadline: Instant) -> Result<(Index, Bytes), Refusal> {
         if self.awaits_copies {
             Box::pin(self.until_copied(deadline)).await?;
@@ -86,10 +82,6 @@ impl Machine {
 impl Machines {
     /// Like [`Self::named_for_calls`], for a caller that uses the machine's reader itself: it sees the writes that this host
     /// has applied.
-    ///
-    /// # Errors
-    ///
-    /// See [`Self::named_for_calls`].
     pub async fn named(&self, name: &str) -> Result<Named, Refusal> {
         let named = self.named_for_calls(name).await?;
         named.group.refresh().await;

@@ -14,10 +14,6 @@ use crate::refusal::{Cause, Refusal, STATEMENT_DENIED, STATEMENT_INVALID};
 type Answer = (Index, Result<SelectedRows, SelectError>);
 
 /// Runs a statement on one of the threads for reads, when no other one runs, or on an older state.
-///
-/// # Errors
-///
-/// Returns the refusal to send to the client.
 pub async fn select(
     machines: &Machines,
     machine: Named,

@@ -30,10 +30,6 @@ fn owed_limits(machine: &Machine) -> Result<Option<Limits>, Refusal> {
 }
 
 /// The applied index, the limits that hold for a machine or that its first activation sets, and the size of its data.
-///
-/// # Errors
-///
-/// Fails if the machine's database cannot be read.
 pub fn limits_of(machine: &Machine) -> Result<(u64, Limits, u64), Refusal> {
     let owed = owed_limits(machine)?;
     let (index, limits, used) = read_blocking(|| machine.reader.limits())?;
@@ -68,10 +64,6 @@ impl Template {
     }
 
     /// The limits and the active module of a machine.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the machine's database cannot be read.
     pub fn of(machine: &Machine) -> Result<Self, Refusal> {
         Ok(match machine.reader.active() {
             Some(active) => {
@@ -82,10 +74,6 @@ impl Template {
     }
 
     /// Gives a new machine the limits and the module.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal of the step that has failed.
     pub async fn apply(self, machines: &Machines, name: &str, timeout: Option<Duration>) -> Result<(), Refusal> {
         if let Some(peer) = machines.elsewhere(name, false) {
             let applied = self.apply_elsewhere(&machines.shared().host, peer.channel.clone(), name, timeout).await;

@@ -34,10 +34,6 @@ pub const FILE: &str = "duplicate";
 const REMINDER_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The address of the original, if this process is a duplicate and must not start. Otherwise records the host's address.
-///
-/// # Errors
-///
-/// Fails if the file cannot be read.
 pub async fn find_original(host: &HostState, identity: &Identity) -> anyhow::Result<Option<String>> {
     let (settings, own) = (&host.settings, &host.address.peer);
     let path = settings.data_dir.join(FILE);

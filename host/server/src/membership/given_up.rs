@@ -32,10 +32,6 @@ pub struct GivenUp {
 impl GivenUp {
     /// The promises of the replica with this log, which no longer runs, and those of an `earlier` one that it had not
     /// caught up with.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the log cannot be read.
     pub fn of(log: &impl LogReader, earlier: Option<Self>) -> anyhow::Result<Self> {
         let Promised { term, last_entry: (log_term, log_index) } = Promised::of(log, earlier.map(Self::promised))?;
         Ok(Self { term, log_term, log_index, is_removed: false })
@@ -63,10 +59,6 @@ impl GivenUp {
     }
 
     /// Writes the promises durably.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the file cannot be written.
     pub fn write(&self, data_dir: &Path, group: u64) -> anyhow::Result<()> {
         let folder = data_dir.join(FOLDER);
         replace_file(&folder, &group.to_string(), self)

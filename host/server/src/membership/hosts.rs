@@ -89,10 +89,6 @@ impl Hosts {
 
     /// Admits a host to the cluster. The directory's leader may be any host. `certificate_name` is the one that the caller's
     /// connection has proven: what the request says about it does not count.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the joining host.
     pub async fn join(
         &self,
         request: JoinRequest,
@@ -213,10 +209,6 @@ impl Hosts {
 
     /// Changes a host's part in the cluster. While something is left, the request must be repeated with `continues` set: a host is
     /// not removed while it has votes.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the operator.
     pub async fn change(
         &self,
         id: NodeId,
@@ -351,10 +343,6 @@ impl Hosts {
 
     /// Spreads the replicas of the machines evenly over the hosts. Returns the number of machines that do not have the members
     /// yet that they should have. If there are any, no others are moved before the request is repeated.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the operator.
     pub async fn balance(&self, deadline: Instant) -> Result<u32, Refusal> {
         let groups = self.machines.members_now(None, deadline).await?;
         let state = self.host.directory.current();

@@ -46,10 +46,6 @@ impl Candidate {
     }
 
     /// Asks the host once to admit this one.
-    ///
-    /// # Errors
-    ///
-    /// Returns why the host did not.
     pub async fn ask(&self, request: &JoinRequest) -> Result<JoinReply, NotAdmitted> {
         Call::anonymous(self.channel.clone()).join(request.clone()).await.map_err(|failure| match failure {
             Failure::Status(status) => refused(&status),

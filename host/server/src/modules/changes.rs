@@ -30,10 +30,6 @@ use crate::{
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// Refuses a module that none of the cluster's signers has signed, if it has any. Returns the signer's name.
-///
-/// # Errors
-///
-/// Returns the refusal to send to the client.
 pub fn check_signature(host: &HostState, module: &[u8]) -> Result<Option<String>, Refusal> {
     let directory = host.directory.current();
     let mut signers = directory.access.list(AccessKind::Signer).peekable();
@@ -65,10 +61,6 @@ fn is_stored(host: &HostState, digest: &Digest) -> bool {
 }
 
 /// Writes a module to the directory, unless it is there.
-///
-/// # Errors
-///
-/// Returns the refusal to send to the client.
 pub async fn store_in_directory(
     host: &HostState,
     directory: &Writes,

@@ -86,10 +86,6 @@ pub struct TrialRoom {
 
 impl TrialRoom {
     /// Creates the slot, and removes the files that trials of an earlier process left.
-    ///
-    /// # Errors
-    ///
-    /// Fails if these files cannot be removed.
     pub fn new(host: &HostState, compiler: Compiler) -> anyhow::Result<Self> {
         let folder = host.settings.data_dir.join("trials");
         TrialFolder::clear_leftovers(&folder)
@@ -121,10 +117,6 @@ impl TrialRoom {
     }
 
     /// Like [`TrialRoom::enter`], but waits until nothing else is running.
-    ///
-    /// # Errors
-    ///
-    /// If the folder cannot be created.
     pub async fn enter_soon(&self) -> Result<(TrialFolder, OwnedSemaphorePermit), Refusal> {
         let slot = self.slot.clone().acquire_owned().await;
         self.with_folder(slot.map_err(|e| Refusal::defect("the place for trials is gone").caused_by(e))?).await
@@ -162,10 +154,6 @@ impl Trials {
     }
 
     /// Tries an activation and reports what it would do. `candidate` is awaited when the trial has the slot.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client, or the error of `candidate`.
     pub async fn dry_run<E: From<Refusal>>(
         self: &Arc<Self>,
         candidate: impl Future<Output = Result<Candidate, E>>,
@@ -176,10 +164,6 @@ impl Trials {
     }
 
     /// Calls `read` with the state after the entry at `index`, which is rebuilt. The cancellation is that of the caller.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client.
     pub async fn at<T: Send + 'static>(
         self: &Arc<Self>,
         index: Index,
@@ -192,10 +176,6 @@ impl Trials {
     }
 
     /// Writes a backup of the machine `name` with its log applied up to `through`, whether that is committed or not.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client.
     pub async fn salvage(
         self: &Arc<Self>,
         (name, through): (String, Index),
@@ -213,10 +193,6 @@ impl Trials {
     /// the number of writes, is awaited when the trial has the slot. Each report passes through `render` on the
     /// trial's thread, and then through the returned queue. If the rehearsal ends early, the queue's last item is a
     /// refusal.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client, or the error of `asked`.
     pub async fn rehearse<T: Send + 'static, E: From<Refusal>>(
         self: &Arc<Self>,
         asked: impl Future<Output = Result<(Candidate, u64), E>>,

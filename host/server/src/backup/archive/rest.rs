@@ -100,10 +100,6 @@ impl Archiver {
 
     /// Runs a change of the directory that drops the machine `name`, if there is one, and waits until the hosts have archived its
     /// writes. Returns the change's result, and a warning if they have not done so within the client's `timeout`.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal of the change.
     pub async fn check_after<T>(
         &self,
         change: impl Future<Output = Result<T, Refusal>>,
