@@ -345,7 +345,7 @@ impl Host {
             None => tracing::info!("stopping"),
             Some(fault) => tracing::error!(fault = chain(&**fault), "a fault stops this host"),
         }
-        host.stopping.store(true, Relaxed);
+        host.leading.stop();
         systemd::report_stopping().await;
         // The host serves as usual until other hosts lead its groups.
         let led = fault.is_none() && hand_over(machines).await;
@@ -414,7 +414,7 @@ fn start_telemetry(host: &Arc<HostState>, faults: &Faults) -> anyhow::Result<()>
 
 /// Opens the log of all groups. If the host has had a log that is now missing, fails instead of creating a new one: the
 /// lost log had votes and acknowledged writes.
-fn open_log(host: &HostState, has_log: bool) -> anyhow::Result<(Logs, Box<dyn LogWriter>)> {
+fn open_log(host: &Arc<HostState>, has_log: bool) -> anyhow::Result<(Logs, Box<dyn LogWriter>)> {
     let settings = &host.settings;
     if settings.log == LogKind::Memory {
         let (store, writer) = telegraft_log::memory();
@@ -428,8 +428,8 @@ fn open_log(host: &HostState, has_log: bool) -> anyhow::Result<(Logs, Box<dyn Lo
         );
     }
     let (store, mut writer) = telegraft_log::open(&path, telegraft_log::Options::default())?;
-    let damaged_table = host.damaged_table.clone();
-    writer.on_damaged_table(move |found| drop(damaged_table.send_replace(Some(found))));
+    let damaged = host.clone();
+    writer.on_damaged_table(move |found| damaged.damage.report_log_table(found));
     if !has_log {
         let known = Identity::read(&settings.data_dir)?.context("the file `identity` is gone")?;
         keep(settings, &Identity { has_log: true, ..known })?;

@@ -57,10 +57,10 @@ async fn write_to(location: &Location, machines: &Machines) {
             let (current_at, outcome) = keep_current(machines, location, &record).await;
             // After a failure, look again soon.
             looked.insert(group, outcome.is_ok().then(Instant::now));
-            host.backups.set(group, &record.name, current_at, outcome.err().map(|error| chain(&*error)));
+            host.backups.scheduled.set(group, &record.name, current_at, outcome.err().map(|error| chain(&*error)));
         }
-        host.backups.keep_only(|group| host.directory.current().machines.contains_key(&group));
-        host.backups.log_failures();
+        host.backups.scheduled.keep_only(|group| host.directory.current().machines.contains_key(&group));
+        host.backups.scheduled.log_failures();
         if looks_at_all {
             ended = Instant::now();
         }

@@ -6,6 +6,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
+use telegraft_config::settings::Settings;
 
 /// Duration of one round over all machines at which a warning is raised. A call that hangs reports no failure.
 const ROUND_TIME_MAX: Duration = Duration::from_secs(300);
@@ -13,6 +14,28 @@ const ROUND_TIME_MAX: Duration = Duration::from_secs(300);
 /// Time beyond `backups.interval` after which a backup is late. Hosts look into a bucket every ten minutes, a leader waits for
 /// its followers, and a large backup takes a while.
 const LATE_AFTER: Duration = Duration::from_secs(1_800);
+
+/// What this host writes to `backups.folder` by itself.
+pub struct BackupStatus {
+    /// The backups that it writes at intervals.
+    pub scheduled: Backups,
+    /// The logs that it archives.
+    pub archives: Backups,
+}
+
+impl Default for BackupStatus {
+    fn default() -> Self {
+        Self { scheduled: Backups::new("backup"), archives: Backups::new("log archive") }
+    }
+}
+
+impl BackupStatus {
+    /// Describes the backups and archives that are late or have failed.
+    pub fn alarms(&self, Settings { backups, .. }: &Settings) -> impl Iterator<Item = String> {
+        let late = self.scheduled.late(backups.interval).filter(|_| !backups.folder.as_os_str().is_empty());
+        [late, self.scheduled.describe(), self.archives.describe(), self.archives.overdue()].into_iter().flatten()
+    }
+}
 
 /// The newest backup of each machine, by group, and why there is no newer one.
 #[derive(Debug)]

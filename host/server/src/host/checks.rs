@@ -74,7 +74,7 @@ impl GroupState {
         let is_heard = |id| host.steady_verdict(id) < Verdict::Suspect;
         let leader = self.leader();
         (self.is_quiescent() || leader == host.id() || !is_heard(leader))
-            && !host.peers().keys().all(|id| is_heard(*id))
+            && !host.peers.all().keys().all(|id| is_heard(*id))
             && !self.has_quorum(is_heard)
     }
 
@@ -85,12 +85,12 @@ impl GroupState {
         }
         let (leader, lag) = (if self.is_cut_off(host) { 0 } else { self.leader() }, self.apply_lag());
         let cannot_follow = |doubt: &Contradiction| doubt.by_leader && (leader == 0 || leader == doubt.from);
-        let no_leader = || (leader == 0).then(|| host.refused().unwrap_or_else(|| "no leader is known".into()));
+        let no_leader = || (leader == 0).then(|| host.peers.refused().unwrap_or_else(|| "no leader is known".into()));
         let lags = (lag > READY_LAG_MAX).then(|| format!("{lag} committed entries are not applied yet"));
         vec![
             ("running", self.status.halted().map(|why| format!("the machine has halted: {why}"))),
             ("log", self.doubts.current().filter(cannot_follow).as_ref().map(doubts::describe)),
-            ("leader", host.shut_out().or_else(no_leader)),
+            ("leader", host.peers.shut_out().or_else(no_leader)),
             ("replicas", self.status.unsettled()),
             ("module", self.status.lacks_module()),
             ("lag", self.awaits_first_state().or(lags)),

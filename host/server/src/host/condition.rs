@@ -2,27 +2,18 @@
 //! clocks agree. Hosts tell it to each other with their Raft messages. Owns whether a group may take clients' writes, whether
 //! an entry may get this host's time, and whether this host should lead.
 
-use std::{
-    fs,
-    path::Path,
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::{Duration, Instant},
-};
+use std::{fs, path::Path, sync::Arc, time::Duration};
 
 use telegraft_config::settings::{format_duration, format_roughly};
 use telegraft_machine::free_bytes;
 use telegraft_proto::internal::HostCondition;
 use telegraft_raft::{ConfState, NodeId};
 
-use super::{
-    clock::Origin,
-    space::Level,
-    state::{HostState, PeerState},
-};
+use super::{clock::Origin, space::Level, state::HostState};
 use crate::{
     process::{beat, simulated::Simulated},
     replica::state::GroupState,
-    transport::peers::liveness::Verdict,
+    transport::peers::{liveness::Verdict, peer::PeerState},
 };
 
 /// Interval at which the condition is examined.
@@ -53,8 +44,7 @@ fn examine(host: &HostState, simulated: &Simulated) {
             None => tracing::info!("this host's clock agrees with those of the other hosts again"),
         }
     }
-    let is_unfit = host.space.is_full() || clock_off.is_some();
-    host.unfit.send_if_modified(|unfit| std::mem::replace(unfit, is_unfit) != is_unfit);
+    host.leading.set_unfit(host.space.is_full() || clock_off.is_some());
 }
 
 fn examine_space(host: &HostState, simulated: Option<u64>) {
@@ -69,15 +59,15 @@ fn examine_space(host: &HostState, simulated: Option<u64>) {
             Some(text) => tracing::error!("{text}"),
         }
     }
-    let others_full = host.peers().values().any(|(peer, _)| peer.is_full());
+    let others_full = host.peers.all().values().any(|peer| peer.is_full());
     host.space.set_any_is_full(others_full || host.space.is_full());
 }
 
 /// Compares this host's clock with those of the hosts that are not down: all of them then come to the same result.
 fn compare_clocks(host: &HostState) {
-    let peers = host.peers();
-    let up = peers.values().filter(|(peer, _)| host.steady_verdict(peer.address.id) != Verdict::Down);
-    host.clock.compare(|| up.filter_map(|(peer, _)| peer.clock()).collect());
+    let peers = host.peers.all();
+    let up = peers.values().filter(|peer| host.steady_verdict(peer.address.id) != Verdict::Down);
+    host.clock.compare(|| up.filter_map(|peer| peer.clock()).collect());
 }
 
 /// The least free space of the data folder and the folders in it, which may be on other disks.
@@ -89,28 +79,20 @@ fn free_in_all(data_dir: &Path) -> Option<u64> {
 
 /// This host's condition, for another host, whose next heartbeat is `pause` later than usual.
 pub fn of(host: &HostState, pause: Duration) -> HostCondition {
-    let leads = (!host.stopping.load(Relaxed)).then(|| host.leads.load(Relaxed));
     HostCondition {
         disk_full: host.space.is_full(),
         clock_us: host.clock.now_us(),
-        leads,
-        load: Some(host.load.load(Relaxed)),
-        stretch: host.own_stretch.load(Relaxed),
+        stretch: host.peers.own_stretch(),
         pause_ms: Some(u32::try_from(pause.as_millis()).unwrap_or(u32::MAX)),
+        ..host.leading.condition()
     }
 }
 
 /// Takes in what another host says of its condition.
 pub fn heard(host: &HostState, peer: &PeerState, condition: &HostCondition) {
-    peer.set_full(condition.disk_full);
-    peer.leads.store(condition.leads.unwrap_or(u32::MAX), Relaxed);
-    peer.load.store(condition.load.unwrap_or(u32::MAX), Relaxed);
-    peer.allows_pauses.store(condition.pause_ms.is_some(), Relaxed);
-    let pause = Duration::from_millis(condition.pause_ms.unwrap_or(0).into());
-    peer.liveness.lock().frame(Instant::now(), pause, condition.stretch);
     let clock = host.clock.origin(condition.clock_us);
     // A host that has just been elected must know the clocks of its voters before its first entry.
-    if peer.set_clock(clock).is_none_or(|before| clock.abs_diff(before) > CLOCK_CHANGE_US) {
+    if peer.heard(condition, clock).is_none_or(|before| clock.abs_diff(before) > CLOCK_CHANGE_US) {
         compare_clocks(host);
     }
 }
@@ -179,11 +161,10 @@ fn full_voters(members: &ConfState, is_full: impl Fn(NodeId) -> bool, is_down: i
 
 #[cfg(test)]
 mod tests {
-    use telegraft_config::settings::{DiskSettings, HostAddress, Settings};
+    use telegraft_config::settings::{DiskSettings, Settings};
     use tonic::transport::Endpoint;
 
     use super::*;
-    use crate::transport::peers::outboxes::Outboxes;
 
     fn full(voters: &[NodeId], outgoing: &[NodeId], full: &[NodeId], down: &[NodeId]) -> Vec<NodeId> {
         let members = ConfState { voters: voters.to_vec(), voters_outgoing: outgoing.to_vec(), ..ConfState::default() };
@@ -217,7 +198,7 @@ mod tests {
             fs::write(&file, format!("free_bytes = {}", mib << 20)).unwrap();
             examine(&host, &simulated);
             let why = lacks_space(&host, &group);
-            assert_eq!((why.is_some(), *host.unfit.borrow()), (refused, refused), "{mib} MiB: {why:?}");
+            assert_eq!((why.is_some(), *host.leading.unfit().borrow()), (refused, refused), "{mib} MiB: {why:?}");
             assert!(why.is_none_or(|why| why.contains("on host 1.")));
         }
     }
@@ -225,16 +206,9 @@ mod tests {
     #[tokio::test]
     async fn a_host_whose_clock_is_off_stamps_nothing_and_should_not_lead() {
         let host = HostState::alone(Settings::default());
-        let peer = |id| {
-            let channel = Endpoint::from_static("http://127.0.0.1:1").connect_lazy();
-            let address = HostAddress { id, ..host.address.clone() };
-            (id, (Arc::new(PeerState::new(address, 0, channel)), Outboxes::new().0))
-        };
-        *host.peers.write() = Arc::new([2, 3].map(peer).into());
-        for (peer, _) in host.peers().values() {
-            peer.liveness.lock().opened(Instant::now());
-        }
-        let second = host.peer(2).unwrap();
+        let channel = Endpoint::from_static("http://127.0.0.1:1").connect_lazy();
+        let [second, third] = [2, 3].map(|id| host.peers.add(id, channel.clone()));
+        assert!(second.opened() && third.opened());
         let set = |peer: &PeerState, ahead_s: i64| {
             let clock_us = host.clock.now_us().saturating_add_signed(ahead_s * 1_000_000);
             heard(&host, peer, &HostCondition { clock_us, ..HostCondition::default() });
@@ -245,16 +219,16 @@ mod tests {
         assert!(off().is_none() && !is_fit(&host, &second), "of two clocks, the earlier one counts");
         set(&second, -3600);
         assert!(off().is_some_and(|why| why.contains("host 1 is 1h ahead of the median") || why.contains("59m")));
-        set(&host.peer(3).unwrap(), 5);
+        set(&third, 5);
         assert!(off().is_none() && !is_fit(&host, &second), "two of three agree");
         // This host's clock is set to 2099 while it runs: not even one entry gets this time.
         host.clock.simulate(73 * 365 * 86_400 * 1_000_000);
         assert!(off().is_some());
         examine(&host, &Simulated::default());
-        assert!(*host.unfit.borrow());
+        assert!(*host.leading.unfit().borrow());
         host.clock.simulate(0);
         examine(&host, &Simulated::default());
-        assert!(off().is_none() && !*host.unfit.borrow());
+        assert!(off().is_none() && !*host.leading.unfit().borrow());
     }
 
     #[test]

@@ -32,7 +32,7 @@ pub struct Outsiders {
     /// Those that have run at the same time as the member.
     duplicates: Callers<(NodeId, String)>,
     /// The address of the original, once another host has refused this process as a duplicate.
-    pub original: watch::Sender<Option<String>>,
+    original: watch::Sender<Option<String>>,
 }
 
 impl Outsiders {
@@ -61,6 +61,16 @@ impl Outsiders {
         let mut refusal = Refusal::new(Cause::NoMember, message);
         refusal.metadata.insert(ORIGINAL_KEY.to_owned(), original.to_owned());
         refusal
+    }
+
+    /// Records that another host has refused this process as a duplicate of the member at `original`.
+    pub fn was_refused_for(&self, original: &str) {
+        self.original.send_replace(Some(original.to_owned()));
+    }
+
+    /// Waits until this process is refused as a duplicate, and returns the address of the original.
+    pub async fn until_refused(&self) -> Option<String> {
+        self.original.subscribe().wait_for(Option::is_some).await.ok()?.clone()
     }
 
     /// Describes the duplicates that have lately been refused.

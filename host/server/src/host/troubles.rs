@@ -25,11 +25,9 @@ pub fn alarms(host: &HostState) -> Vec<String> {
         DIRECTORY_GROUP => "the cluster's directory".to_owned(),
         _ => host.machine_name(group),
     });
-    let backups = &host.settings.backups;
-    let late = host.backups.late(backups.interval).filter(|_| !backups.folder.as_os_str().is_empty());
-    [space, late, host.backups.describe(), host.archives.describe(), host.archives.overdue()]
+    space
         .into_iter()
-        .flatten()
+        .chain(host.backups.alarms(&host.settings))
         .chain(damage)
         .chain(host.outsiders.duplicates())
         .chain(host.ports.all().into_iter().filter_map(|port| port.tls()).flat_map(|tls| tls.alarms()))
@@ -58,7 +56,7 @@ pub fn troubles(host: &HostState, group: &GroupState, machine: &MachineReader) -
         .chain(unsettled)
         .chain(group.status.lacks_module())
         .chain(clock::trouble(machine));
-    let refused = host.refused().or_else(|| certificate_names::trouble(host));
+    let refused = host.peers.refused().or_else(|| certificate_names::trouble(host));
     refused
         .into_iter()
         .chain(of_group)

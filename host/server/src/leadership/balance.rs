@@ -10,15 +10,10 @@ use std::{
 
 use rand::seq::SliceRandom as _;
 use telegraft_directory::is_everywhere;
-use telegraft_machine::engine_name;
 use telegraft_raft::Index;
 
-use crate::{
-    host::{condition, state::PeerState},
-    machines::Machines,
-    process::beat,
-    replica::Replica,
-};
+use super::leading::Led;
+use crate::{host::condition, machines::Machines, process::beat, replica::Replica};
 
 /// Interval at which a host counts the groups that it leads, and hands some over.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -33,14 +28,6 @@ const LOAD_DIFFERENCE_MAX: u32 = 200;
 const BUSY: u32 = 10;
 /// Maximum number of transfers to one host in one interval.
 const TRANSFERS_MAX: u32 = 64;
-
-/// What a host leads.
-#[derive(Clone, Copy)]
-struct Led {
-    groups: u32,
-    /// Entries a second; `u32::MAX` if they are not known.
-    load: u32,
-}
 
 /// The entries a second of this host's groups, whoever leads them.
 struct Rates {
@@ -87,25 +74,21 @@ pub async fn spread(machines: Arc<Machines>) {
         led.retain(|replica| replica.group.leads());
         let load = led.iter().map(|replica| rates.of(replica)).fold(0, u32::saturating_add);
         let mut own = Led { groups: u32::try_from(led.len()).unwrap_or(u32::MAX), load };
-        host.leads.store(own.groups, Relaxed);
-        host.load.store(if rates.are_known { own.load } else { u32::MAX }, Relaxed);
-        if host.stretch() > 1 {
+        host.leading.counted(Led { load: if rates.are_known { load } else { u32::MAX }, ..own });
+        if host.peers.stretch() > 1 {
             // Each transfer would wake another group.
             continue;
         }
         // A group or a host that refuses must not be the only one that is tried. Busy groups come first.
         led.shuffle(&mut rand::rng());
         led.sort_by_cached_key(|replica| rates.of(replica) < BUSY);
-        let is_fit = |peer: &&Arc<PeerState>| {
-            condition::is_fit(host, peer) && peer.engine().is_some_and(|name| *name == *engine_name())
-        };
-        let (peers, directory, mut transfers) = (host.peers(), host.directory.current(), Vec::new());
-        let mut fit: Vec<_> = peers.values().map(|(peer, _)| peer).filter(is_fit).collect();
+        let (peers, directory, mut transfers) = (host.peers.all(), host.directory.current(), Vec::new());
+        let mut fit: Vec<_> =
+            peers.values().filter(|peer| condition::is_fit(host, peer) && peer.has_same_engine()).collect();
         fit.shuffle(&mut rand::rng());
         for peer in fit {
-            let (id, theirs) =
-                (peer.address.id, Led { groups: peer.leads.load(Relaxed), load: peer.load.load(Relaxed) });
-            let mut handover = Handover::new(own, theirs, moves_busy);
+            let id = peer.address.id;
+            let mut handover = Handover::new(own, Led::of(&peer.condition()), moves_busy);
             let moves = |replica: &mut Arc<Replica>| {
                 let rate = rates.of(replica);
                 let record = || directory.machines.get(&replica.group.id).filter(|record| !is_everywhere(record));

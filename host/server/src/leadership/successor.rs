@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 
-use telegraft_machine::engine_name;
 use telegraft_raft::{Configuration, Index, NodeId, Raft, Role, Storage};
 
 use crate::{host::state::HostState, transport::peers::liveness::Verdict};
@@ -41,7 +40,7 @@ pub fn choose<S: Storage>(host: &HostState, raft: &Raft<S>, to: Option<NodeId>) 
     let voters = status.progress.iter().filter(|(id, progress)| **id != raft.id() && !progress.is_learner);
     let voters: Vec<Voter> = voters
         .map(|(id, progress)| {
-            let same_engine = host.peer(*id).and_then(|peer| peer.engine()).is_some_and(|name| *name == *engine_name());
+            let same_engine = host.peer(*id).is_some_and(|peer| peer.has_same_engine());
             Voter { id: *id, match_index: progress.match_index, verdict: host.verdict(*id), same_engine }
         })
         .collect();

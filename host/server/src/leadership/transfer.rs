@@ -193,7 +193,7 @@ impl Transfers {
     /// not lead. If there is no suitable voter this host keeps leading, since one may come back. Runs as long as the group.
     pub async fn pass_on_while_unfit(self) {
         let mut leadership = self.group.leadership.subscribe();
-        let mut unfit = self.host.unfit.subscribe();
+        let mut unfit = self.host.leading.unfit();
         loop {
             tokio::select! {
                 _ = self.group.status.until_halted() => {}
@@ -204,7 +204,7 @@ impl Transfers {
             }
             // Both may have changed meanwhile.
             let is_halted = self.group.status.halted().is_some();
-            let is_unfit = is_halted || *self.host.unfit.borrow();
+            let is_unfit = is_halted || *unfit.borrow();
             if is_unfit {
                 Box::pin(self.pass_on(is_halted)).await;
                 // Two hosts that both consider the other one fit must not pass it on all the time.
@@ -219,8 +219,8 @@ impl Transfers {
     /// of them leads now.
     async fn pass_on(&self, is_halted: bool) -> bool {
         let may_set_engine = self.group.status.waits_for() == Some(WaitsFor::Entry);
-        let peers = self.host.peers();
-        let is_fit = |id: &NodeId| peers.get(id).is_some_and(|(peer, _)| condition::is_fit(&self.host, peer));
+        let peers = self.host.peers.all();
+        let is_fit = |id: &NodeId| peers.get(id).is_some_and(|peer| condition::is_fit(&self.host, peer));
         let asked = peers.keys().filter(|id| is_halted || is_fit(id)).map(|id| self.condition(*id));
         let mut others: Vec<(NodeId, ConditionReply)> =
             futures::future::join_all(asked).await.into_iter().flatten().collect();

@@ -13,10 +13,10 @@ use tokio::task::spawn_blocking;
 use super::Machines;
 use crate::{
     backup::archive::rest::Archiver,
-    host::state::PeerState,
     membership::group_members::members_elsewhere,
     refusal::{Cause, Refusal},
     replica::Replica,
+    transport::peers::peer::PeerState,
 };
 
 /// Time limit for learning whether a group still counts on this host's replica.

@@ -27,8 +27,7 @@ use super::{
     resume::{Way, resume},
 };
 use crate::{
-    host::state::PeerState, process::beat, replica::engines::engine_of_most, snapshots::fetch::Fetches,
-    transport::peers::client::Call,
+    process::beat, replica::engines::engine_of_most, snapshots::fetch::Fetches, transport::peers::client::Call,
 };
 
 /// Interval at which the machines are checked.
@@ -40,9 +39,8 @@ const JOBS_MAX: usize = 16;
 pub async fn follow_versions(machines: Arc<Machines>, fetches: Fetches) {
     loop {
         beat::wait(machines.scan_interval(INTERVAL)).await;
-        let has_another =
-            |(peer, _): &(Arc<PeerState>, _)| peer.engine().is_some_and(|engine| *engine != *engine_name());
-        let differ = machines.shared.host.peers().values().any(has_another);
+        let is_another = |engine: Arc<str>| *engine != *engine_name();
+        let differ = machines.shared.host.peers.all().values().filter_map(|peer| peer.engine()).any(is_another);
         // There may be thousands, and almost always there is nothing to do.
         let concerned =
             machines.all().into_iter().filter(|machine| differ || machine.group.status.waits_for().is_some());

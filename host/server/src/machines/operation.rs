@@ -209,7 +209,7 @@ impl Operation {
     /// The hosts that a new machine should avoid.
     fn hosts_down(&self) -> Vec<u64> {
         let host = &self.machines.shared.host;
-        host.peers().keys().copied().filter(|id| host.verdict(*id) >= Verdict::Suspect).collect()
+        host.peers.all().keys().copied().filter(|id| host.verdict(*id) >= Verdict::Suspect).collect()
     }
 
     /// Waits until this host knows of a new machine, for which the client may send its next call.

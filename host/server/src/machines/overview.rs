@@ -136,11 +136,10 @@ impl Machines {
     /// the damaged block has.
     pub async fn check_logs_after_damage(self: Arc<Self>) {
         let host = &self.shared.host;
-        if host.damaged_table.subscribe().wait_for(Option::is_some).await.is_ok() {
-            let directory = host.directory.current();
-            let replicas = directory.machines.values().filter_map(|record| self.replica(record.group));
-            replicas.for_each(|replica| replica.check_log(&self.shared));
-        }
+        host.damage.until_in_log_table().await;
+        let directory = host.directory.current();
+        let replicas = directory.machines.values().filter_map(|record| self.replica(record.group));
+        replicas.for_each(|replica| replica.check_log(&self.shared));
     }
 
     /// The size of the logs of all groups, in bytes; 0 if they are in memory.

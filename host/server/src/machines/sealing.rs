@@ -86,7 +86,7 @@ impl Machines {
         let seal = Command { body: Some(Body::Seal(Seal { epoch })), ..Command::default() };
         // This host may have no replica, and then does not know the leader. A fence may be applied more than once.
         let host = &self.shared.host;
-        let hosts: Vec<NodeId> = host.peers().keys().copied().chain([host.id()]).collect();
+        let hosts: Vec<NodeId> = host.peers.all().keys().copied().chain([host.id()]).collect();
         let attempts = hosts.into_iter().map(|id| Box::pin(self.until_applied_by(id, group, &seal, end)));
         tokio::time::timeout_at(end.into(), select_all(attempts)).await.is_ok()
     }

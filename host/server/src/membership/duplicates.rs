@@ -86,10 +86,7 @@ pub async fn stay_out(host: &HostState, original: &str, newcomer: &Newcomer) {
 
 /// Stops the host, for good, when another one refuses it as a duplicate.
 pub async fn stop_when_refused(host: Arc<HostState>, faults: Faults) {
-    let mut found = host.outsiders.original.subscribe();
-    let Some(original) = found.wait_for(Option::is_some).await.ok().and_then(|original| original.clone()) else {
-        return;
-    };
+    let Some(original) = host.outsiders.until_refused().await else { return };
     let why = advice(&host, &original);
     let _ = spawn_blocking(move || mark(&host.settings.data_dir, &original)).await;
     // The host may be stopping already.

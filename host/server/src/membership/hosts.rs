@@ -186,12 +186,12 @@ impl Hosts {
     async fn announce_through_others(&self, own: &HostRecord) {
         let (settings, cluster_id) = (&self.host.settings, self.host.member.cluster_id.to_string());
         let request = JoinRequest { host: Some(own.clone()), timing: timing(settings), cluster_id };
-        let peers = self.host.peers();
+        let peers = self.host.peers.all();
         if peers.is_empty() {
             // The settings of a recovered host may still name the hosts of its former cluster.
             return;
         }
-        let connected = peers.values().filter(|(peer, _)| peer.connected()).map(|(peer, _)| &peer.address.peer);
+        let connected = peers.values().filter(|peer| peer.connected()).map(|peer| &peer.address.peer);
         for address in connected.chain(&settings.join).chain(settings.hosts.iter().map(|host| &host.peer)) {
             if *address != own.peer_address
                 && let Ok(candidate) = Candidate::new(address, &self.host.ports.peer)

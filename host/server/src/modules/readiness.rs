@@ -69,7 +69,7 @@ impl Readiness {
 mod tests {
     use std::net::SocketAddr;
 
-    use telegraft_config::settings::{HostAddress, Settings};
+    use telegraft_config::settings::Settings;
     use telegraft_modules::CHAT;
     use telegraft_proto::internal::{
         ConditionReply, ForwardReply, ForwardRequest, JoinReply, JoinRequest, MembersReply, MembersRequest,
@@ -86,7 +86,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::{host::state::PeerState, transport::peers::identity};
+    use crate::transport::peers::{dial::Callee, identity::channel};
 
     /// The newest entry that the asking host has applied.
     const APPLIED: Index = 10;
@@ -214,14 +214,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let compiler = Compiler::new(CompilerOptions::new(folder.path())).unwrap();
         let host = HostState::alone(Settings::default());
-        let peers = (2..).zip(others).map(|(id, address)| {
-            let channel =
-                identity::channel(&address.to_string(), crate::transport::peers::dial::Callee::member(&host, id))
-                    .unwrap();
-            let address = HostAddress { id, client: String::new(), peer: address.to_string() };
-            (id, (Arc::new(PeerState::new(address, 0, channel)), crate::transport::peers::outboxes::Outboxes::new().0))
-        });
-        *host.peers.write() = Arc::new(peers.collect());
+        for (id, address) in (2..).zip(others) {
+            host.peers.add(id, channel(&address.to_string(), Callee::member(&host, id)).unwrap());
+        }
         (Readiness::new(host, GroupState::new(1, APPLIED), compiler), folder)
     }
 

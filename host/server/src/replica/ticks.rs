@@ -20,11 +20,12 @@ use tokio::sync::mpsc;
 
 use super::{inbox::Bell, state::GroupState};
 use crate::{
-    host::state::{HostState, STRETCH_MAX},
+    host::state::HostState,
     process::{
         faults::{Faults, spawn_task},
         simulated::Simulated,
     },
+    transport::peers::list::STRETCH_MAX,
 };
 
 /// Number of awake nodes above which each gets two ticks in one turn, which halves the cost of ticks.
@@ -107,8 +108,8 @@ async fn run(host: Arc<HostState>, mut newly_awake: mpsc::UnboundedReceiver<Awak
             awake.extend(std::iter::from_fn(|| newly_awake.try_recv().ok()).map(|node| (node.group.id, node)));
             awake.retain(|_, node| !node.group.is_quiescent() && node.bell.is_heard());
             has_many.store(awake.len() > FEW_NODES, Relaxed);
-            host.own_stretch.store(own.update(awake.len(), Instant::now()), Relaxed);
-            let stretch = u64::from(host.stretch());
+            host.peers.want_stretch(own.update(awake.len(), Instant::now()));
+            let stretch = u64::from(host.peers.stretch());
             round += 1;
             let is_due =
                 |node: &&Awake| node.group.id % stretch == round % stretch || node.group.is_electing.load(Relaxed);

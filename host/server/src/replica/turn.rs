@@ -103,9 +103,7 @@ impl Ports for HostPorts {
             return;
         }
         let (to, is_snapshot) = (message.to, message.kind == MessageKind::Snapshot);
-        let peers = self.host.peers();
-        let Some((_, outboxes)) = peers.get(&to) else { return };
-        if !outboxes.send(self.group, message) {
+        if !self.host.peers.send(self.group, message) {
             self.was_full(to, is_snapshot);
         }
     }
@@ -289,7 +287,7 @@ impl<S: LogReader> Turn<S> {
                 break;
             }
             self.node.quiesce_after(self.clock.quiesce_after_ticks(&self.host.settings.raft));
-            self.node.excuse_learners(|id| self.host.peer(id).is_some_and(|peer| peer.is_away.load(Relaxed)));
+            self.node.excuse_learners(|id| self.host.peer(id).is_some_and(|peer| peer.is_away()));
             self.inbox.push(Input::Tick);
             *next += tick;
             if number == TICKS_CAUGHT_UP_MAX {
@@ -301,7 +299,7 @@ impl<S: LogReader> Turn<S> {
     /// The factor by which this node's ticks are longer ([`super::ticks`]). Writes must not wait longer for the successor of a host
     /// that is gone.
     fn stretch(&self) -> u32 {
-        let (stretch, leader) = (self.host.stretch(), self.node.raft().leader());
+        let (stretch, leader) = (self.host.peers.stretch(), self.node.raft().leader());
         let is_gone = |id: &NodeId| self.host.peer(*id).is_some_and(|peer| !peer.connected());
         let has_lost =
             || if leader == 0 { self.node.raft().configuration().voters.iter().any(is_gone) } else { is_gone(&leader) };

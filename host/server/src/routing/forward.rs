@@ -13,11 +13,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use crate::{
-    host::state::{HostState, PeerState},
+    host::state::HostState,
     process::faults::{Faults, spawn_task},
     refusal::Refusal,
     telemetry::{context::Parent, traces::Span},
-    transport::peers::{client::Call, refusals},
+    transport::peers::{client::Call, peer::PeerState, refusals},
 };
 
 /// Maximum number of writes that wait to be forwarded to one peer.

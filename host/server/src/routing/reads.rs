@@ -272,7 +272,7 @@ impl Reads {
     ///
     /// Returns the refusal to send to the client.
     pub fn check_member(&self) -> Result<(), Refusal> {
-        let Some(why) = self.host.shut_out() else { return Ok(()) };
+        let Some(why) = self.host.peers.shut_out() else { return Ok(()) };
         let message = format!("this host does not take part in its cluster; ask another host. {why}");
         Err(Refusal::new(Cause::ShutOut, message))
     }

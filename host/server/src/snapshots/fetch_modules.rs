@@ -51,8 +51,8 @@ impl Fetches {
         let mut failed = None;
         let files = module_files(&self.host.settings.data_dir);
         for (digest, module) in state.modules.iter().filter(|(digest, module)| !files.has(digest, module)) {
-            let peers = self.host.peers();
-            let connected = peers.iter().filter(|(id, (peer, _))| Some(**id) != first && peer.connected());
+            let peers = self.host.peers.all();
+            let connected = peers.iter().filter(|(id, peer)| Some(**id) != first && peer.connected());
             let mut why = Some(format!("{digest}: no other host is connected"));
             for from in first.into_iter().chain(connected.map(|(id, _)| *id)) {
                 let fetched = self.fetch_module(from, &files, state.index, (*digest, module)).await;

@@ -7,7 +7,7 @@ use std::{
         Arc, OnceLock,
         atomic::{
             AtomicU64,
-            Ordering::{Acquire, Release},
+            Ordering::{Acquire, Relaxed, Release},
         },
     },
     time::{Duration, Instant, SystemTime},
@@ -15,7 +15,7 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use arc_swap::ArcSwap;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use telegraft_config::{
     settings::{Plaintext, PortTlsSettings, TlsSettings, format_roughly},
     tls::{
@@ -43,10 +43,8 @@ pub struct PortTls {
     pub audience: Audience,
     /// The port's files, and what it does about plaintext.
     pub settings: PortTlsSettings,
-    /// Number of connections that ended or were refused in their handshakes.
-    pub failed_handshakes: AtomicU64,
-    /// Number of connections without TLS that were accepted.
-    pub plaintext_connections: AtomicU64,
+    failed_handshakes: AtomicU64,
+    plaintext_connections: AtomicU64,
     /// The threads on which handshakes run.
     pub threads: Handle,
     expiry_alarm: Duration,
@@ -160,13 +158,31 @@ impl PortTls {
         self.reloads.load(Acquire)
     }
 
-    /// Whether the files have changed and cannot be used.
-    pub fn is_broken(&self) -> bool {
-        self.broken().is_some()
+    /// Counts a connection that ended or was refused in its handshake.
+    pub(super) fn count_failed_handshake(&self) {
+        self.failed_handshakes.fetch_add(1, Relaxed);
     }
 
-    fn broken(&self) -> MutexGuard<'_, Option<String>> {
-        self.broken.lock()
+    /// Number of connections that ended or were refused in their handshakes.
+    pub fn failed_handshakes(&self) -> u64 {
+        self.failed_handshakes.load(Relaxed)
+    }
+
+    /// Whether a connection without TLS is accepted. Counts it if so.
+    pub(super) fn accept_plaintext(&self) -> bool {
+        let is_accepted = self.settings.plaintext != Plaintext::Refuse;
+        self.plaintext_connections.fetch_add(is_accepted.into(), Relaxed);
+        is_accepted
+    }
+
+    /// Number of connections without TLS that were accepted.
+    pub fn plaintext_connections(&self) -> u64 {
+        self.plaintext_connections.load(Relaxed)
+    }
+
+    /// Whether the files have changed and cannot be used.
+    pub fn is_broken(&self) -> bool {
+        self.broken.lock().is_some()
     }
 
     /// Reloads the files if they have changed, and have been the same in two rounds: they are not written all at once.
@@ -176,7 +192,7 @@ impl PortTls {
             return;
         }
         let broken = files.and_then(|files| self.reload(files, all).map_err(|error| chain(&*error))).err();
-        let before = std::mem::replace(&mut *self.broken(), broken.clone());
+        let before = std::mem::replace(&mut *self.broken.lock(), broken.clone());
         if let Some(why) = broken.filter(|why| before.as_ref() != Some(why)) {
             tracing::error!("{}", self.not_reloaded(&why));
         }
@@ -229,7 +245,7 @@ impl PortTls {
 
     /// What an operator should know about this port.
     pub fn alarms(&self) -> Vec<String> {
-        let broken = self.broken().as_deref().map(|why| self.not_reloaded(why));
+        let broken = self.broken.lock().as_deref().map(|why| self.not_reloaded(why));
         self.expiring().into_iter().chain(self.open()).chain(broken).collect()
     }
 

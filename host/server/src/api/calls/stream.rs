@@ -41,11 +41,11 @@ use crate::{
         relay::outgoing,
         request::oversize,
     },
-    host::state::{HostState, PeerState},
+    host::state::HostState,
     machines::Machines,
     refusal::{Cause, Refusal},
     telemetry::context::Context,
-    transport::listen::Stopped,
+    transport::{listen::Stopped, peers::peer::PeerState},
 };
 
 /// Number of calls that run or whose replies wait, at which a stream is no longer read. Enough to fill several batches of

@@ -11,7 +11,7 @@ mod snapshot;
 use std::{
     collections::BTreeSet,
     path::PathBuf,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -125,7 +125,7 @@ impl Peer for PeerService {
         }
         let replica = self.replica(group)?;
         // A host that is stopping applies nothing soon. One that waits for another engine would return leadership to it.
-        let halted = replica.group.status.halted().is_some() || self.host.stopping.load(Relaxed);
+        let halted = replica.group.status.halted().is_some() || self.host.leading.is_stopping();
         // Read this first: a module's compilation begins before its entry counts as applied.
         let applied_index = replica.group.applied_ahead();
         let asked = Digest::try_from(&*module);

@@ -6,7 +6,6 @@ use std::{error::Error, sync::Arc};
 use axum::{body::Body, extract::Request, response::Response};
 use futures::future::poll_fn;
 use http::{HeaderMap, HeaderValue};
-use telegraft_ports::Root;
 use telegraft_proto::MACHINE_METADATA;
 use tonic::{ConnectError, Status, TimeoutExpired, metadata::MetadataMap};
 use tower::Service as _;
@@ -23,15 +22,15 @@ use crate::{
         },
         standard::descriptors,
     },
-    host::state::{HostState, PeerState},
+    host::state::HostState,
     machines::Machines,
     refusal::{Applied, Cause, Refusal},
     telemetry::context::Context,
     transport::{
         listen::Stopped,
         peers::{
-            dial::Callee,
-            identity::{add_identity, is_introduced, relay_channel},
+            identity::{add_identity, is_introduced},
+            peer::PeerState,
             refusals,
         },
     },
@@ -130,15 +129,7 @@ pub async fn send(request: Request, peer: &PeerState, host: &HostState) -> Respo
         let refusal = Refusal::new(Cause::NotServed, "this service is for hosts, on their peer ports");
         return Status::from(refusal).into_http();
     }
-    let channel = match peer.for_clients.get() {
-        Some(channel) => Ok(channel),
-        None => relay_channel(&peer.address.peer, Callee::member(host, peer.address.id))
-            .map(|new| peer.for_clients.get_or_init(|| new)),
-    };
-    let mut channel = match channel {
-        Ok(channel) => channel.clone(),
-        Err(error) => return Status::from(unreachable(Applied::No).caused_by(Root(error))).into_http(),
-    };
+    let mut channel = peer.for_clients.clone();
     let (mut parts, body) = request.into_parts();
     let mut metadata = MetadataMap::from_headers(std::mem::take(&mut parts.headers));
     add_identity(&mut metadata, host);

@@ -70,7 +70,7 @@ pub(super) async fn write_to(location: &Location, machines: &Machines) {
     let mut known = BTreeMap::<u64, Progress>::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        host.archives.begin_round();
+        host.backups.archives.begin_round();
         let mut due = Vec::new();
         for machine in machines.all() {
             if known.get(&machine.group.id).is_none_or(|progress| progress.is_due(&machine)) {
@@ -79,8 +79,8 @@ pub(super) async fn write_to(location: &Location, machines: &Machines) {
         }
         known.extend(futures::stream::iter(due).buffer_unordered(MACHINES_AT_ONCE).collect::<Vec<_>>().await);
         known.retain(|group, _| machines.of_group(*group).is_some());
-        host.archives.keep_only(|group| known.contains_key(&group));
-        host.archives.log_failures();
+        host.backups.archives.keep_only(|group| known.contains_key(&group));
+        host.backups.archives.log_failures();
     }
 }
 
@@ -112,7 +112,7 @@ impl Progress {
         let pause = host.settings.backups.log_interval / 100 * rand::random_range(75..=100_u32);
         let is_current = self.works && failure.is_none();
         self.pause = Some((begun, if is_current { pause } else { pause.min(RETRY_PAUSE_MAX) }));
-        host.archives.set(group, &record.name, is_current.then_some(now), failure);
+        host.backups.archives.set(group, &record.name, is_current.then_some(now), failure);
         (group, self)
     }
 

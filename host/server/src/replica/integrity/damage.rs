@@ -9,7 +9,7 @@ use std::{
 use parking_lot::{Mutex, MutexGuard};
 use telegraft_ports::{MachineFault, chain};
 use telegraft_raft::Index;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 /// Damage within this time after the last one counts as the same problem. The first time, the data is rebuilt from this host's
 /// snapshots, the second time from another host, and then not again: the disk or the memory is probably faulty.
@@ -20,6 +20,8 @@ const MEMORY: Duration = Duration::from_secs(600);
 pub struct Damage {
     state: Mutex<State>,
     changed: Notify,
+    /// What RocksDB has found in a table of the log that it could not merge.
+    log_table: watch::Sender<Option<String>>,
 }
 
 #[derive(Default)]
@@ -84,6 +86,21 @@ impl Damage {
     /// Has a rebuilding that failed tried again.
     pub fn again(&self, group: u64, trusted: Index) {
         self.lock().waiting.entry(group).or_insert(trusted);
+    }
+
+    /// Records what RocksDB has `found` in a table of the log.
+    pub fn report_log_table(&self, found: String) {
+        self.log_table.send_replace(Some(found));
+    }
+
+    /// The damage to a table of the log; `None` if none was found.
+    pub fn of_log_table(&self) -> Option<String> {
+        self.log_table.borrow().clone()
+    }
+
+    /// Waits until a table of the log turns out to be damaged.
+    pub async fn until_in_log_table(&self) {
+        let _ = self.log_table.subscribe().wait_for(Option::is_some).await;
     }
 
     /// The number of machines whose data was damaged since the host's start.

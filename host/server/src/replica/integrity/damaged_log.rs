@@ -38,7 +38,7 @@ fn record_file(data_dir: &Path, group: u64) -> PathBuf {
 
 /// Describes a damaged table of the log, which concerns the whole host.
 pub fn trouble(host: &HostState) -> Option<String> {
-    let found = host.damaged_table.borrow().clone()?;
+    let found = host.damage.of_log_table()?;
     Some(format!(
         "a table of this host's log is damaged ({found}). Machines whose entries can be read continue, but the log no longer \
          frees its disk space, and gets slower. While the host still runs, save the machines that have no other replica with \

@@ -33,7 +33,11 @@ pub fn render(all: &Machines) -> String {
     };
     let counts = [
         ("machines_open_max", "Machines whose databases may be open.", host.ports.open_machines_max as u64),
-        ("tick_stretch", "Factor by which ticks are longer, because many groups are awake.", host.stretch().into()),
+        (
+            "tick_stretch",
+            "Factor by which ticks are longer, because many groups are awake.",
+            host.peers.stretch().into(),
+        ),
     ];
     let counts = counts.into_iter().chain(condition(host)).chain(in_directory(host, directory));
     // A machine that has just been dropped has no name, and two of them would have the same labels.
@@ -81,15 +85,19 @@ fn condition(host: &HostState) -> [Row; 9] {
         (
             "backup_age_seconds",
             "Age of the most outdated backup that this host writes at intervals; 0 if it writes none.",
-            host.backups.age().map_or(0, |age| age.as_secs()),
+            host.backups.scheduled.age().map_or(0, |age| age.as_secs()),
         ),
-        ("backups_failed", "Machines whose backup is due and could not be written.", host.backups.failed() as u64),
+        (
+            "backups_failed",
+            "Machines whose backup is due and could not be written.",
+            host.backups.scheduled.failed() as u64,
+        ),
         (
             "archive_age_seconds",
             "Time since the most outdated log archive had all entries of this host; 0 if it archives none.",
-            host.archives.age().map_or(0, |age| age.as_secs()),
+            host.backups.archives.age().map_or(0, |age| age.as_secs()),
         ),
-        ("archives_failed", "Machines whose log could not be archived.", host.archives.failed() as u64),
+        ("archives_failed", "Machines whose log could not be archived.", host.backups.archives.failed() as u64),
         (
             "machines_damaged",
             "Machines whose data was damaged on this host since its start. The host rebuilds it.",
@@ -98,15 +106,15 @@ fn condition(host: &HostState) -> [Row; 9] {
         (
             "log_damaged",
             "1 if a table of the log is damaged, so that the log no longer frees its disk space. Replace the host.",
-            u64::from(host.damaged_table.borrow().is_some()),
+            u64::from(host.damage.of_log_table().is_some()),
         ),
     ]
 }
 
 fn render_connections(host: &HostState, page: &mut Page) {
     type Value = fn(&Port) -> u64;
-    let peers = host.peers();
-    let open = peers.iter().map(|(id, (peer, _))| (labels(&[("peer", &id.to_string())]), u64::from(peer.connected())));
+    let peers = host.peers.all();
+    let open = peers.iter().map(|(id, peer)| (labels(&[("peer", &id.to_string())]), u64::from(peer.connected())));
     page.many("telegraft_peer_connected", "1 while a stream from the peer is open.", open);
     let rows: [(&str, &str, Value); 3] = [
         ("connections", "Open connections to a port of this host.", Port::open),

@@ -2,7 +2,6 @@
 
 use std::{
     fmt::Write as _,
-    sync::atomic::Ordering::Relaxed,
     time::{Duration, Instant},
 };
 
@@ -59,7 +58,7 @@ pub async fn answer(machines: &Machines, query: &str) -> (StatusCode, String) {
     let Some(of_machine) = machines.checks(&asked.machine) else {
         return (StatusCode::NOT_FOUND, format!("there is no machine {:?}\n", asked.machine));
     };
-    let stopping = machines.shared().host.stopping.load(Relaxed).then(|| "this host is stopping".to_owned());
+    let stopping = machines.shared().host.leading.is_stopping().then(|| "this host is stopping".to_owned());
     let checks: Vec<Check> = [("host", stopping)].into_iter().chain(of_machine).chain(synced).collect();
     let mut text = String::new();
     for (name, why) in checks.iter().filter(|_| asked.verbose) {

@@ -1,9 +1,6 @@
 //! The metrics of the ports that have TLS.
 
-use std::{
-    sync::atomic::Ordering::Relaxed,
-    time::{SystemTime, UNIX_EPOCH},
-};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::page::{Page, labels};
 use crate::transport::{connections::Ports, port_tls::PortTls};
@@ -23,10 +20,10 @@ const ROWS: [Row; 6] = [
     }),
     ("reloads_total", "Changes of the port's files that took effect.", |tls| Some(tls.reloads())),
     ("handshakes_failed_total", "Connections that ended or were refused in their handshakes.", |tls| {
-        Some(tls.failed_handshakes.load(Relaxed))
+        Some(tls.failed_handshakes())
     }),
     ("plaintext_connections_total", "Connections without TLS that were accepted.", |tls| {
-        Some(tls.plaintext_connections.load(Relaxed))
+        Some(tls.plaintext_connections())
     }),
 ];
 

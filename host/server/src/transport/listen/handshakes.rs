@@ -9,7 +9,7 @@ use std::{
     convert::Infallible,
     io,
     net::SocketAddr,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     time::{Duration, SystemTime},
 };
 
@@ -21,10 +21,7 @@ use hyper_util::{
     server::conn::auto,
 };
 use rustls::pki_types::CertificateDer;
-use telegraft_config::{
-    settings::Plaintext,
-    tls::{pem::Facts, stream::Stream},
-};
+use telegraft_config::tls::{pem::Facts, stream::Stream};
 use telegraft_ports::chain;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -116,7 +113,7 @@ impl Handshakes {
             && let Some((_, oldest)) = self.under_way.pop_first()
         {
             oldest.abort();
-            tls.failed_handshakes.fetch_add(1, Relaxed);
+            tls.count_failed_handshake();
         }
     }
 
@@ -154,7 +151,7 @@ impl Handshake {
         let mut is_reported = false;
         let mut report = |why: &str| {
             if !std::mem::replace(&mut is_reported, true) {
-                self.tls.failed_handshakes.fetch_add(1, Relaxed);
+                self.tls.count_failed_handshake();
                 if self.port.may_log() {
                     tracing::warn!(port = self.port.name, from = %self.address, why, "a TLS handshake failed");
                 }
@@ -169,8 +166,7 @@ impl Handshake {
         // A probe of the port closes the connection without a byte. That is no failure.
         socket.peek(&mut first).await.ok().filter(|length| *length > 0)?;
         if first != [HANDSHAKE_RECORD] {
-            if self.tls.settings.plaintext != Plaintext::Refuse {
-                self.tls.plaintext_connections.fetch_add(1, Relaxed);
+            if self.tls.accept_plaintext() {
                 return Some(Accepted::plain(socket, self.address, place, &self.port));
             }
             report("the other side does not use TLS");

@@ -1,10 +1,7 @@
 //! When a host tells another one that it is up. After a while without Raft messages for that host, it does so less often, because
 //! heartbeats are most of what an idle host does. Each of them then announces the pause that follows.
 
-use std::{
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
-    time::Duration,
-};
+use std::time::Duration;
 
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
 
@@ -29,11 +26,11 @@ impl Heartbeats {
     }
 
     /// Waits until a heartbeat is due. Returns by how much the next one will be later than usual. May be canceled.
-    pub async fn next(&mut self, allows_pauses: &AtomicBool) -> Duration {
+    pub async fn next(&mut self, allows_pauses: impl FnOnce() -> bool) -> Duration {
         self.timer.tick().await;
         self.since_messages = self.since_messages.saturating_add(1);
         let pause = IDLE_HEARTBEAT.saturating_sub(self.timer.period());
-        if self.since_messages < IDLE_AFTER || pause.is_zero() || !allows_pauses.load(Relaxed) {
+        if self.since_messages < IDLE_AFTER || pause.is_zero() || !allows_pauses() {
             return Duration::ZERO;
         }
         self.timer.reset_at(beat::next(IDLE_HEARTBEAT));
@@ -56,7 +53,7 @@ mod tests {
     async fn pauses(heartbeats: &mut Heartbeats, allows_pauses: bool, count: u32) -> Vec<u128> {
         let mut pauses = Vec::new();
         for _ in 0..count {
-            pauses.push(heartbeats.next(&AtomicBool::new(allows_pauses)).await.as_millis());
+            pauses.push(heartbeats.next(|| allows_pauses).await.as_millis());
         }
         pauses
     }

@@ -1,5 +1,12 @@
-//! The other hosts. Owns the connections and calls to them, who they are, the streams of Raft messages, and whether they are
-//! up (`liveness`). Decodes the refusals that they send.
+//! The other hosts. Owns the connections and calls to them, the streams of Raft messages, and whether they are up.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `list`, `peer`, `roster` | the other hosts; what is known of one; how the list follows the directory |
+//! | `dial`, `identity`, `certificate_names` | connections to a host; who a caller is; which certificate is whose |
+//! | `client`, `refusals`, `round_trips` | calls; the refusals that hosts send; the time that a call takes |
+//! | `outboxes`, `streams`, `frame`, `wire`, `plausible` | Raft messages: their queues, streams, frames, encoding and checks |
+//! | `heartbeats`, `liveness`, `silence` | signs of life; the verdict on a host; what the nodes are told when one is lost |
 
 pub mod certificate_names;
 pub mod client;
@@ -7,8 +14,10 @@ pub mod dial;
 mod frame;
 mod heartbeats;
 pub mod identity;
+pub mod list;
 pub mod liveness;
-pub mod outboxes;
+mod outboxes;
+pub mod peer;
 mod plausible;
 pub mod refusals;
 pub mod roster;

@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use telegraft_config::settings::HostAddress;
 use telegraft_directory::{DIRECTORY_GROUP, State};
 use telegraft_ports::chain;
@@ -15,13 +16,14 @@ use telegraft_raft::{Index, NodeId};
 use super::{
     client::Call,
     dial::Callee,
-    identity::{Caller, channel},
+    identity::{Caller, channel, relay_channel},
     outboxes::Outboxes,
+    peer::PeerState,
     silence,
     streams::Sender,
 };
 use crate::{
-    host::state::{HostState, PeerState},
+    host::state::HostState,
     process::{
         beat,
         faults::{Faults, spawn_task},
@@ -46,13 +48,15 @@ pub struct Roster {
     faults: Faults,
     /// The hosts that a recovery has given up, and that the directory may still list.
     lost: Arc<[NodeId]>,
+    /// Held from a look at the list until the change that follows from it.
+    changing: Arc<Mutex<()>>,
 }
 
 impl Roster {
     /// Starts with the hosts that this one learned of when it joined. Never calls those that are `lost`. Must be called within
     /// the runtime.
     pub fn start(host: Arc<HostState>, groups: Groups, faults: Faults, lost: &[NodeId]) -> Self {
-        let roster = Self { host, groups, faults, lost: lost.into() };
+        let roster = Self { host, groups, faults, lost: lost.into(), changing: Arc::default() };
         let member = &roster.host.member;
         member.hosts.iter().for_each(|address| roster.know(address, member.as_of));
         let mut directory = roster.host.directory.subscribe();
@@ -82,7 +86,7 @@ impl Roster {
             && known.connected()
             && known.address != *address
         {
-            let silence = known.liveness.lock().silence(Instant::now());
+            let silence = known.liveness().silence(Instant::now());
             let has_overlapped = silence + OVERLAP_MIN < self.host.outsiders.rivals(address.id, &address.peer);
             // Only the directory says which of the two is the member, so that they cannot keep each other out.
             let directory = self.host.directory.current();
@@ -110,8 +114,7 @@ impl Roster {
             settings.join.iter().chain(listed).filter(|address| **address != self.host.address.peer).collect();
         loop {
             beat::wait(SEEK_INTERVAL).await;
-            let peers = self.host.peers();
-            if peers.values().all(|(peer, _)| peer.connected()) {
+            if self.host.peers.all().values().all(|peer| peer.connected()) {
                 continue;
             }
             for address in &addresses {
@@ -144,39 +147,41 @@ impl Roster {
         if address.id == self.host.id() || address.peer.is_empty() || self.lost.contains(&address.id) {
             return;
         }
-        let mut list = self.host.peers.write();
-        if !list.contains_key(&address.id) && list.len() >= PEERS_MAX {
+        let _changing = self.changing.lock();
+        let known = self.host.peer(address.id);
+        if known.is_none() && self.host.peers.all().len() >= PEERS_MAX {
             tracing::warn!(peer = address.id, "a host is ignored: too many hosts claim to belong to this cluster");
             return;
         }
-        if list.get(&address.id).is_some_and(|(known, _)| known.address == *address || known.as_of > as_of) {
+        if known.as_ref().is_some_and(|known| known.address == *address || known.as_of > as_of) {
             return;
         }
-        let connect = || channel(&address.peer, Callee::member(&self.host, address.id));
-        let (of_calls, of_messages) = match (connect(), connect()) {
-            (Ok(of_calls), Ok(of_messages)) => (of_calls, of_messages),
-            (Err(error), _) | (_, Err(error)) => {
+        let (at, callee) = (&address.peer, || Callee::member(&self.host, address.id));
+        let connect = || anyhow::Ok((channel(at, callee())?, channel(at, callee())?, relay_channel(at, callee())?));
+        let (of_calls, of_messages, for_clients) = match connect() {
+            Ok(channels) => channels,
+            Err(error) => {
                 tracing::error!(peer = address.id, "a host's address cannot be used: {}", chain(&*error));
                 return;
             }
         };
         tracing::info!(peer = address.id, address = address.peer, "another host of the cluster");
-        let peer = Arc::new(match list.get(&address.id) {
-            Some((known, _)) => known.moved(address.clone(), as_of, of_calls),
-            None => PeerState::new(address.clone(), as_of, of_calls),
+        let peer = PeerState::new(address.clone(), as_of, of_calls, for_clients);
+        let peer = Arc::new(match known {
+            Some(known) => peer.moved_from(&known),
+            None => peer,
         });
         let (outbox, messages) = Outboxes::new();
         let sender = Sender::new(self.host.clone(), self.groups.clone(), peer.clone(), of_messages);
-        Arc::make_mut(&mut list).insert(address.id, (peer, outbox));
+        self.host.peers.insert(peer, outbox);
         spawn_task("peer", self.faults.clone(), sender.run(messages));
     }
 
     fn forget(&self, id: u64, as_of: Index) {
-        let mut list = self.host.peers.write();
-        if list.get(&id).is_some_and(|(known, _)| known.as_of <= as_of) {
+        let _changing = self.changing.lock();
+        if self.host.peer(id).is_some_and(|known| known.as_of <= as_of) {
             tracing::info!(peer = id, "a host was removed from the cluster");
-            // Dropping the entry closes the queue, which ends the task that sends from it.
-            Arc::make_mut(&mut list).remove(&id);
+            self.host.peers.remove(id);
         }
     }
 }
@@ -216,7 +221,7 @@ mod tests {
         assert_eq!(host.client_address(2), "127.0.0.1:7", "this host replays what has long changed");
         roster.follow(&directory(5, 6), &directory(5, 8));
         assert_eq!(host.client_address(2), "127.0.0.1:7", "the directory has not heard of it yet");
-        host.peer(2).unwrap().liveness.lock().opened(Instant::now());
+        host.peer(2).unwrap().opened();
         roster.follow(&directory(6, 8), &directory(5, 9));
         assert_eq!(host.client_address(2), "127.0.0.1:5");
         assert!(host.peer(2).unwrap().connected(), "its stream is open, whatever its address");
@@ -226,6 +231,6 @@ mod tests {
         roster.forget(2, 8);
         assert_eq!(host.client_address(2), "127.0.0.1:5");
         roster.forget(2, 9);
-        assert_eq!((host.client_address(2), host.peers().len()), (String::new(), 0));
+        assert_eq!((host.client_address(2), host.peers.all().len()), (String::new(), 0));
     }
 }

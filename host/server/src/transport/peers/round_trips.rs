@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub async fn measure(host: Arc<HostState>) {
     loop {
         beat::wait(INTERVAL).await;
-        let peers = host.peers();
+        let peers = host.peers.all();
         METERS.round_trips().retain(|id, _| peers.contains_key(id));
         join_all(peers.keys().filter(|id| !host.is_down(**id)).map(|id| measure_one(&host, *id))).await;
     }

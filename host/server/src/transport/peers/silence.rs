@@ -7,16 +7,16 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use telegraft_node::Input;
 use telegraft_raft::NodeId;
 
-use super::liveness::Verdict;
+use super::{liveness::Verdict, peer::PeerState};
 use crate::{
-    host::state::{HostState, PeerState},
+    host::state::HostState,
     process::beat,
     replica::{groups::Groups, inbox::NodeHandle},
 };
@@ -33,12 +33,12 @@ pub async fn watch(host: Arc<HostState>, groups: Groups) {
         let heartbeat = host.settings.raft.host_heartbeat();
         match shortest_pause(&host).filter(|_| losses.is_empty()) {
             // By then, the next heartbeat is overdue.
-            Some(left) => drop(tokio::time::timeout(left + heartbeat * 2, host.stream_ended.notified()).await),
+            Some(left) => drop(tokio::time::timeout(left + heartbeat * 2, host.peers.until_stream_ends()).await),
             None => beat::wait(heartbeat).await,
         }
-        let peers = host.peers();
-        for (id, (peer, _)) in peers.iter() {
-            let has_ended = peer.stream_has_ended.swap(false, Relaxed);
+        let peers = host.peers.all();
+        for id in peers.keys() {
+            let has_ended = host.peers.take_ended_stream(*id);
             if has_ended || host.verdict(*id) != Verdict::Up && losses.get(id).is_none_or(|loss| loss.is_over) {
                 let missed_messages = has_ended || losses.get(id).is_some_and(|loss| loss.missed_messages);
                 losses.insert(*id, Loss { missed_messages, ..Loss::begin(&host, &groups, *id).await });
@@ -47,11 +47,10 @@ pub async fn watch(host: Arc<HostState>, groups: Groups) {
         for (id, loss) in &mut losses {
             // A host that has left the cluster is no longer missed.
             let lost = peers.get(id).filter(|_| host.verdict(*id) != Verdict::Up);
-            loss.missed_messages |=
-                lost.is_some_and(|(peer, _)| peer.liveness.lock().may_miss_messages(Instant::now()));
+            loss.missed_messages |= lost.is_some_and(|peer| peer.liveness().may_miss_messages(Instant::now()));
             let was_over = std::mem::replace(&mut loss.is_over, lost.is_none());
-            if let Some((peer, _)) = peers.get(id) {
-                peer.is_away.store(!loss.is_over && loss.missed_messages, Relaxed);
+            if let Some(peer) = peers.get(id) {
+                peer.set_away(!loss.is_over && loss.missed_messages);
             }
             if loss.is_over && !was_over && loss.missed_messages {
                 let has_learner =
@@ -68,7 +67,7 @@ pub async fn watch(host: Arc<HostState>, groups: Groups) {
 /// What is left of the shortest pause, if all other hosts have announced one.
 fn shortest_pause(host: &HostState) -> Option<Duration> {
     let now = Instant::now();
-    host.peers().values().map(|(peer, _)| peer.liveness.lock().pause_left(now)).min().filter(|left| !left.is_zero())
+    host.peers.all().values().map(|peer| peer.liveness().pause_left(now)).min().filter(|left| !left.is_zero())
 }
 
 /// Informs the nodes that the stream to a host has ended. If it `had_lasted`, that host has probably just stopped, and the first
@@ -76,9 +75,7 @@ fn shortest_pause(host: &HostState) -> Option<Duration> {
 pub async fn stream_ended(host: &HostState, groups: &Groups, peer: &PeerState, had_lasted: bool) {
     let id = peer.address.id;
     if had_lasted {
-        peer.stream_has_ended.store(true, Relaxed);
-        Loss::begin(host, groups, id).await.wake_next(host).await;
-        host.stream_ended.notify_one();
+        host.peers.end_stream(id, async { Loss::begin(host, groups, id).await.wake_next(host).await }).await;
     } else {
         tell(&groups.all().into_iter().filter(|node| !node.is_quiescent()).collect::<Vec<_>>(), id).await;
     }

@@ -25,13 +25,11 @@ use super::{
     heartbeats::Heartbeats,
     identity::{append_channel, removed},
     outboxes::{Outgoing, Queued},
+    peer::PeerState,
     plausible, refusals, silence, wire,
 };
 use crate::{
-    host::{
-        condition,
-        state::{HostState, PeerState},
-    },
+    host::{condition, state::HostState},
     refusal::{Cause, ORIGINAL_KEY, Refusal},
     replica::groups::Groups,
     snapshots::fetch::Fetches,
@@ -112,7 +110,7 @@ impl Sender {
                 biased;
                 end = &mut call => return self.ended(end),
                 count = outbox.recv_many(&mut messages, FRAME_MESSAGES_MAX) => count,
-                pause = heartbeats.next(&self.peer.allows_pauses), if unsent.is_none() => {
+                pause = heartbeats.next(|| self.peer.allows_pauses()), if unsent.is_none() => {
                     // If the queue is full, another frame is on its way.
                     let _ = frames.try_send(self.in_frames(std::iter::empty(), pause));
                     continue;
@@ -159,7 +157,7 @@ impl Sender {
             {
                 self.peer.refuses(&refusal.message);
                 if let Some(original) = refusal.metadata.get(ORIGINAL_KEY) {
-                    self.host.outsiders.original.send_replace(Some(original.clone()));
+                    self.host.outsiders.was_refused_for(original);
                 }
             }
             if let Some(error @ HandshakeError::Refused(_)) = status.source().and_then(HandshakeError::within) {
@@ -204,8 +202,7 @@ pub async fn run_inbound(
     stream: tonic::Streaming<RaftFrames>,
 ) -> Result<(), Refusal> {
     let Some(peer) = host.peer(from) else { return Err(Refusal::new(Cause::NoMember, "an unknown host")) };
-    if peer.liveness.lock().opened(Instant::now()) {
-        peer.forget_clock();
+    if peer.opened() {
         tracing::info!(peer = from, "a peer's stream is open");
     }
     let open = OpenStream { peer, from };
@@ -220,7 +217,7 @@ struct OpenStream {
 
 impl Drop for OpenStream {
     fn drop(&mut self) {
-        if self.peer.liveness.lock().closed() {
+        if self.peer.closed() {
             tracing::warn!(peer = self.from, "a peer's stream ended");
         }
     }
@@ -250,7 +247,7 @@ async fn take_in(
         let Some(frames) = message else { return Ok(()) };
         match &frames.condition {
             Some(condition) => condition::heard(host, &open.peer, condition),
-            None => open.peer.liveness.lock().frame(Instant::now(), Duration::ZERO, 1),
+            None => open.peer.heard_bare_frame(),
         }
         entries::heard(&frames.traced);
         for frame in frames.frames {
