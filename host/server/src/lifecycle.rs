@@ -54,8 +54,7 @@ use crate::{
     telemetry::{guests, http, slow, traces},
     transport::{
         connections::{self, Ports},
-        listen,
-        listen::{Incoming, bind},
+        listen::{self, Incoming, bind},
         peers::{certificate_names, roster::Roster, round_trips},
     },
 };
@@ -100,31 +99,17 @@ fn io_threads() -> usize {
     (std::thread::available_parallelism().map_or(1, usize::from) / 2).clamp(1, IO_THREADS_MAX)
 }
 
-/// The listening sockets of a host.
-struct Sockets {
-    client: TcpListener,
-    peer: TcpListener,
-    http: TcpListener,
-}
-
-impl Sockets {
-    async fn bind(settings: &Settings) -> anyhow::Result<Self> {
-        Ok(Self {
-            client: bind(settings.client_listen, "client_listen").await?,
-            peer: bind(settings.peer_listen, "peer_listen").await?,
-            http: bind(settings.http_listen, "http_listen").await?,
-        })
-    }
-
-    /// Duplicates the listening sockets. Connections that the first set does not accept wait for the second.
-    fn share(self) -> anyhow::Result<(Self, [TcpListener; 3])> {
-        let twice = |socket: TcpListener| {
-            let socket = socket.into_std()?;
-            anyhow::Ok((TcpListener::from_std(socket.try_clone()?)?, TcpListener::from_std(socket)?))
-        };
-        let (client, peer, http) = (twice(self.client)?, twice(self.peer)?, twice(self.http)?);
-        Ok((Self { client: client.0, peer: peer.0, http: http.0 }, [client.1, peer.1, http.1]))
-    }
+/// Binds the ports for clients, for other hosts and for monitoring. Returns each socket twice: connections that one set does not
+/// accept wait for the other.
+async fn bind_ports(settings: &Settings) -> anyhow::Result<[[TcpListener; 3]; 2]> {
+    let twice = |socket: TcpListener| {
+        let socket = socket.into_std()?;
+        anyhow::Ok((TcpListener::from_std(socket.try_clone()?)?, TcpListener::from_std(socket)?))
+    };
+    let client = twice(bind(settings.client_listen, "client_listen").await?)?;
+    let peer = twice(bind(settings.peer_listen, "peer_listen").await?)?;
+    let http = twice(bind(settings.http_listen, "http_listen").await?)?;
+    Ok([[client.0, peer.0, http.0], [client.1, peer.1, http.1]])
 }
 
 async fn run(settings: Settings) -> anyhow::Result<()> {
@@ -136,7 +121,7 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     let authenticator = Authenticator::start(&settings.access)?;
     settings.exposures().iter().for_each(|exposure| tracing::warn!("{exposure}"));
     // Bind the sockets first: a host that cannot be reached should not touch its data.
-    let (sockets, listeners) = Sockets::bind(&settings).await?.share()?;
+    let [[client, peer, http], listeners] = bind_ports(&settings).await?;
     let ports = Arc::new(Ports::new(&settings).with_tls(&settings)?);
     let mut lock = FolderLock::of(&settings.data_dir)?;
     if settings.log == LogKind::Memory {
@@ -181,7 +166,7 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     if let Some(recovery) = identity.recovery {
         host.finish_recovery(recovery);
     }
-    let peers = Incoming::new(sockets.peer, host.services.host.ports.peer.clone(), listen::FIRST_BYTE);
+    let peers = Incoming::new(peer, host.services.host.ports.peer.clone(), listen::FIRST_BYTE);
     let peer_server = tokio::spawn(listen::serve_peers(peers, host.services.for_peers()));
     tokio::select! {
         () = host.until_main(&newcomer) => {}
@@ -195,7 +180,7 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
         }
     }
     waiting.stop().await;
-    host.serve((sockets.client, sockets.http), fault_inbox, (stop, peer_server)).await
+    host.serve((client, http), fault_inbox, (stop, peer_server)).await
 }
 
 /// A host whose threads and tasks run.
@@ -276,10 +261,7 @@ impl Host {
         let (host, hosts) = (host.clone(), hosts.clone());
         spawn_task("recovery", self.faults.clone(), async move {
             hosts.remove_lost(&recovery.lost_hosts).await;
-            let done = Identity::read(&host.settings.data_dir)
-                .and_then(|known| known.context("the file `identity` is gone"))
-                .and_then(|known| keep(&host.settings, &Identity { recovery: None, ..known }));
-            if let Err(error) = done {
+            if let Err(error) = change_identity(&host.settings, |known| known.recovery = None) {
                 // The next start does it again.
                 tracing::warn!(error = chain(&*error), "the end of the recovery cannot be recorded");
             }
@@ -431,10 +413,15 @@ fn open_log(host: &Arc<HostState>, has_log: bool) -> anyhow::Result<(Logs, Box<d
     let damaged = host.clone();
     writer.on_damaged_table(move |found| damaged.damage.report_log_table(found));
     if !has_log {
-        let known = Identity::read(&settings.data_dir)?.context("the file `identity` is gone")?;
-        keep(settings, &Identity { has_log: true, ..known })?;
+        change_identity(settings, |known| known.has_log = true)?;
     }
     Ok((Logs::Durable(store), Box::new(writer)))
+}
+
+fn change_identity(settings: &Settings, change: impl FnOnce(&mut Identity)) -> anyhow::Result<()> {
+    let mut identity = Identity::read(&settings.data_dir)?.context("the file `identity` is gone")?;
+    change(&mut identity);
+    keep(settings, &identity)
 }
 
 /// The first command of the directory, which creates the cluster.

@@ -53,10 +53,6 @@ impl GroupState {
     }
 
     /// Refuses a call while a new replica waits for a snapshot.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client.
     pub fn check_first_state(&self) -> Result<(), Refusal> {
         let refusal = |why| Refusal::new(Cause::NotCaughtUp, format!("{why}: ask another host, or try again later"));
         self.awaits_first_state().map(refusal).map_or(Ok(()), Err)

@@ -25,17 +25,17 @@ const CLOCK_CHANGE_US: u64 = 1_000_000;
 
 /// Examines this host's condition as long as it runs.
 pub async fn watch(host: Arc<HostState>) {
-    let simulated = Simulated::of_environment();
+    Simulated::announce();
     loop {
-        let (examined, simulated) = (host.clone(), simulated.clone());
+        let examined = host.clone();
         // A failing disk may take long to answer.
-        let _ = tokio::task::spawn_blocking(move || examine(&examined, &simulated)).await;
+        let _ = tokio::task::spawn_blocking(move || examine(&examined, Simulated::now().free_bytes)).await;
         beat::wait(INTERVAL).await;
     }
 }
 
-fn examine(host: &HostState, simulated: &Simulated) {
-    examine_space(host, simulated.read().free_bytes);
+fn examine(host: &HostState, simulated_free_bytes: Option<u64>) {
+    examine_space(host, simulated_free_bytes);
     compare_clocks(host);
     let clock_off = clock_off(host, host.clock.now_us());
     if host.clock.set_off(clock_off.is_some()) {
@@ -192,11 +192,8 @@ mod tests {
         let settings = Settings { data_dir: folder.path().to_owned(), disk, ..Settings::default() };
         let (host, group) = (HostState::alone(settings), GroupState::new(1, 0));
         group.set_members(ConfState { voters: vec![1], ..ConfState::default() });
-        let file = folder.path().join("conditions");
-        let simulated = Simulated::in_file(&file);
         for (mib, refused) in [(5000_u64, false), (1500, false), (1000, true), (1100, true), (1200, false)] {
-            fs::write(&file, format!("free_bytes = {}", mib << 20)).unwrap();
-            examine(&host, &simulated);
+            examine(&host, Some(mib << 20));
             let why = lacks_space(&host, &group);
             assert_eq!((why.is_some(), *host.leading.unfit().borrow()), (refused, refused), "{mib} MiB: {why:?}");
             assert!(why.is_none_or(|why| why.contains("on host 1.")));
@@ -224,10 +221,10 @@ mod tests {
         // This host's clock is set to 2099 while it runs: not even one entry gets this time.
         host.clock.simulate(73 * 365 * 86_400 * 1_000_000);
         assert!(off().is_some());
-        examine(&host, &Simulated::default());
+        examine(&host, None);
         assert!(*host.leading.unfit().borrow());
         host.clock.simulate(0);
-        examine(&host, &Simulated::default());
+        examine(&host, None);
         assert!(off().is_none() && !*host.leading.unfit().borrow());
     }
 

@@ -155,10 +155,6 @@ impl Identity {
     }
 
     /// Like [`Self::read`], for a file with any name.
-    ///
-    /// # Errors
-    ///
-    /// As for [`Self::read`].
     pub fn read_file(path: &Path) -> anyhow::Result<Option<Self>> {
         match fs::read(path) {
             Ok(bytes) => parse(&bytes).map(Some).with_context(|| {
@@ -174,10 +170,6 @@ impl Identity {
     }
 
     /// Replaces the file atomically and durably. Creates the folder if necessary.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the folder or the file cannot be written.
     pub fn write(&self, data_dir: &Path) -> anyhow::Result<()> {
         replace_file(data_dir, FILE, self)
             .with_context(|| format!("cannot write the file `{FILE}` in {}", data_dir.display()))
@@ -197,10 +189,6 @@ impl Identity {
 }
 
 /// Replaces a file by the JSON of `content`, atomically and durably. Creates the folder if necessary.
-///
-/// # Errors
-///
-/// Fails if the folder or the file cannot be written.
 pub fn replace_file(folder: &Path, name: &str, content: &impl Serialize) -> io::Result<()> {
     fs::create_dir_all(folder)?;
     let new = folder.join(format!("{name}.new"));

@@ -93,13 +93,18 @@ pub fn migrate(settings: &Settings) -> anyhow::Result<()> {
 /// Checks the old data, and returns the ids of the cluster's hosts. `None` if the log has the current format.
 fn check(settings: &Settings) -> anyhow::Result<Option<Vec<NodeId>>> {
     let folder = settings.data_dir.join(CHECK_FOLDER);
-    if folder.exists() {
-        fs::remove_dir_all(&folder).with_context(|| format!("cannot remove {}", folder.display()))?;
-    }
-    fs::create_dir(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
+    create_empty(&folder)?;
     let checked = check_in(settings, &folder);
     let removed = fs::remove_dir_all(&folder).with_context(|| format!("cannot remove {}", folder.display()));
     checked.and_then(|voters| removed.map(|()| voters))
+}
+
+/// Creates a folder, in place of the remains of an interrupted attempt.
+fn create_empty(folder: &Path) -> anyhow::Result<()> {
+    if folder.exists() {
+        fs::remove_dir_all(folder).with_context(|| format!("cannot remove {}", folder.display()))?;
+    }
+    fs::create_dir(folder).with_context(|| format!("cannot create {}", folder.display()))
 }
 
 fn check_in(settings: &Settings, folder: &Path) -> anyhow::Result<Option<Vec<NodeId>>> {
@@ -268,11 +273,7 @@ fn convert(data_dir: &Path, member: &Membership) -> anyhow::Result<()> {
         }])?;
     }
     let folder = data_dir.join(DIRECTORY_FOLDER);
-    // It may be the remains of an interrupted attempt.
-    if folder.exists() {
-        fs::remove_dir_all(&folder).with_context(|| format!("cannot remove {}", folder.display()))?;
-    }
-    fs::create_dir(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
+    create_empty(&folder)?;
     Directory::open(&folder, |_| ())?.restore(&first)?;
     move_files(data_dir).context("cannot rename its files")
 }

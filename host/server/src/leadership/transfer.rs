@@ -56,16 +56,12 @@ pub struct Transfers {
 }
 
 impl Transfers {
-    /// Creates the transfers of `group`. The first part of this file explains them.
+    /// Creates the transfers of `group`.
     pub fn new(host: Arc<HostState>, group: Arc<GroupState>, node: NodeHandle) -> Self {
         Self { host, group, node }
     }
 
     /// Transfers leadership to `to`, or to any suitable host, whichever host leads now.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client.
     pub async fn transfer(&self, to: Option<NodeId>, deadline: Instant) -> Result<Transferred, Refusal> {
         let mut leadership = self.group.leadership.subscribe();
         loop {
@@ -90,8 +86,7 @@ impl Transfers {
     /// Transfers leadership if this host leads, and returns `None` if it does not. For requests that other hosts
     /// forward.
     pub async fn transfer_here(&self, to: Option<NodeId>, deadline: Instant) -> Option<Result<Transferred, Refusal>> {
-        let mut leadership = self.group.leadership.subscribe();
-        let before = *leadership.borrow_and_update();
+        let before = *self.group.leadership.borrow();
         let chosen = match self.node.hand_over(to).await {
             Err(_) => {
                 let message = "this host is stopping, or busy with other transfers: try again";
@@ -108,9 +103,7 @@ impl Transfers {
         // The core gives up after an election timeout. An election that began just before that may take another one.
         let raft = &self.host.settings.raft;
         let end = deadline.min(Instant::now() + raft.election_min + raft.election_max);
-        let moved = leadership.wait_for(|now| now.leader != 0 && now.leader != me);
-        let now = tokio::time::timeout_at(end.into(), moved).await.ok().and_then(Result::ok).map(|now| *now);
-        Some(match now {
+        Some(match self.until_another_leads(end).await {
             Some(now) if now.leader == chosen => Ok(Transferred { leader: now.leader, term: now.term, previous: me }),
             Some(now) => Err(self.not_transferred(format!(
                 "host {chosen} was chosen to lead, but host {} won the election and leads now: try again",
@@ -165,11 +158,9 @@ impl Transfers {
         while self.group.leads() && Instant::now() < deadline {
             match self.node.hand_over(None).await {
                 Ok(Ok(to)) => {
-                    let mut leadership = self.group.leadership.subscribe();
-                    let moved = leadership.wait_for(|now| now.leader != 0 && now.leader != self.host.id());
                     // The core gives up after an election timeout. By then another host may be suitable.
                     let end = deadline.min(Instant::now() + self.host.settings.raft.election_max);
-                    if tokio::time::timeout_at(end.into(), moved).await.is_ok_and(|moved| moved.is_ok()) {
+                    if self.until_another_leads(end).await.is_some() {
                         tracing::info!(
                             group = self.group.id,
                             leader = to,
@@ -215,9 +206,8 @@ impl Transfers {
 
     /// Tries the voters with running machines, first those that should lead, and of these the one that has applied most.
     /// Only a halted machine is worse than a host that should not lead. If the machine here has halted, then tries those that
-    /// only wait for an entry with their engine, which this host cannot propose if it lacks more than that. Returns whether one
-    /// of them leads now.
-    async fn pass_on(&self, is_halted: bool) -> bool {
+    /// only wait for an entry with their engine, which this host cannot propose if it lacks more than that.
+    async fn pass_on(&self, is_halted: bool) {
         let may_set_engine = self.group.status.waits_for() == Some(WaitsFor::Entry);
         let peers = self.host.peers.all();
         let is_fit = |id: &NodeId| peers.get(id).is_some_and(|peer| condition::is_fit(&self.host, peer));
@@ -231,25 +221,29 @@ impl Transfers {
         for (id, _) in others {
             match self.node.hand_over(Some(id)).await {
                 Ok(Ok(_)) => {
-                    let mut leadership = self.group.leadership.subscribe();
-                    let moved = leadership.wait_for(|now| now.role != Role::Leader && now.leader != 0);
                     // The core gives up after an election timeout.
-                    let patience = self.host.settings.raft.election_max;
-                    if tokio::time::timeout(patience, moved).await.is_ok_and(|moved| moved.is_ok()) {
+                    let end = Instant::now() + self.host.settings.raft.election_max;
+                    if self.until_another_leads(end).await.is_some() {
                         let group = self.group.id;
                         let why =
                             if is_halted { "the machine here has halted" } else { "this host should not lead now" };
                         tracing::info!(group, to = id, "leadership was transferred: {why}");
-                        return true;
+                        return;
                     }
                 }
                 Ok(Err(unfit)) => {
                     tracing::debug!(group = self.group.id, ?unfit, to = id, "leadership is not transferred");
                 }
-                Err(_) => return false,
+                Err(_) => return,
             }
         }
-        false
+    }
+
+    /// Waits until another host leads. Returns `None` if none does at the `end`.
+    async fn until_another_leads(&self, end: Instant) -> Option<Leadership> {
+        let mut leadership = self.group.leadership.subscribe();
+        let moved = leadership.wait_for(|now| now.leader != 0 && now.leader != self.host.id());
+        Some(*tokio::time::timeout_at(end.into(), moved).await.ok()?.ok()?)
     }
 
     /// Transfers leadership to a voter, if its machine runs and has kept up. Does not wait for the result.

@@ -36,10 +36,6 @@ thread_local! {
 
 /// Records crashes in this file from now on. Must be called before the Wasm engine starts: its handlers take the signals that
 /// are a guest's traps, and pass on only the others.
-///
-/// # Errors
-///
-/// Returns the operating system's error if a handler cannot be installed.
 pub fn record_crashes_in(file: File) -> nix::Result<()> {
     if RECORDS.set(file).is_err() {
         return Ok(());

@@ -109,10 +109,6 @@ pub struct Crashes(Vec<Crash>);
 
 impl Crashes {
     /// Reads the file, and creates it if it is missing. Also returns it, open for appending.
-    ///
-    /// # Errors
-    ///
-    /// Returns the operating system's error.
     pub fn open(data_dir: &Path) -> io::Result<(Self, File)> {
         let mut file = File::options().read(true).append(true).create(true).open(data_dir.join(FILE))?;
         let mut bytes = Vec::new();

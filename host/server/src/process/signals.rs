@@ -15,10 +15,6 @@ pub struct Stop(watch::Receiver<bool>);
 
 impl Stop {
     /// Starts listening for the signals. Must be called within the runtime.
-    ///
-    /// # Errors
-    ///
-    /// Returns the operating system's error if the signals cannot be handled.
     pub fn listen() -> io::Result<Self> {
         let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
         let (told, stop) = watch::channel(false);

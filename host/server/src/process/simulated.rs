@@ -13,14 +13,14 @@ const VARIABLE: &str = "TELEGRAFT_TEST_CONDITIONS";
 /// The simulated conditions. Those that are absent are real.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Conditions {
+pub struct Simulated {
     /// Free disk space, in bytes.
     pub free_bytes: Option<u64>,
     /// Calls whose payload contains this text crash the host. Read when a machine starts.
     pub crash_on: Option<String>,
     /// How they do; see [`Failpoint::how`].
     pub crash_by: String,
-    /// Number of entries for which machines remember a session. This and the following are read [once](Simulated::at_start).
+    /// Number of entries for which machines remember a session. This and the following are read [once](Self::at_start).
     pub session_entries: Option<u64>,
     /// Number of entries after which a write with a session expires.
     pub expiry_entries: Option<u64>,
@@ -32,48 +32,41 @@ pub struct Conditions {
     pub fresh_instances: bool,
 }
 
-/// Where to read the simulated conditions.
-#[derive(Clone, Debug, Default)]
-pub struct Simulated(Option<PathBuf>);
-
 impl Simulated {
-    /// Looks whether this process simulates conditions.
-    pub fn of_environment() -> Self {
-        let file = std::env::var_os(VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from);
-        if let Some(file) = &file {
+    /// Says in the log if this process simulates conditions.
+    pub fn announce() {
+        if let Some(file) = file() {
             tracing::warn!("{VARIABLE} is set: this host simulates the conditions in {}", file.display());
         }
-        Self(file)
     }
 
     /// The conditions that do not change while the process runs.
-    pub fn at_start() -> &'static Conditions {
-        static READ: LazyLock<Conditions> = LazyLock::new(|| {
-            let text = std::env::var_os(VARIABLE).and_then(|file| fs::read_to_string(file).ok()).unwrap_or_default();
-            toml::from_str(&text)
-                .inspect_err(|error| tracing::warn!(%error, "nothing is simulated"))
-                .unwrap_or_default()
+    pub fn at_start() -> &'static Self {
+        static READ: LazyLock<Simulated> = LazyLock::new(|| {
+            read(file()).inspect_err(|error| tracing::warn!(%error, "nothing is simulated")).unwrap_or_default()
         });
         &READ
     }
 
+    /// The conditions as they are now. A file with mistakes simulates nothing.
+    pub fn now() -> Self {
+        read(file()).unwrap_or_default()
+    }
+
     /// The failpoint of a machine that starts now.
     pub fn failpoint() -> Option<Failpoint> {
-        let Conditions { crash_on, crash_by, .. } = Self(std::env::var_os(VARIABLE).map(PathBuf::from)).read();
+        let Self { crash_on, crash_by, .. } = Self::now();
         Some(Failpoint { text: crash_on?, how: crash_by })
     }
+}
 
-    /// Simulates the conditions in a file, for tests of this crate.
-    #[cfg(test)]
-    pub fn in_file(file: &std::path::Path) -> Self {
-        Self(Some(file.to_owned()))
-    }
+fn file() -> Option<PathBuf> {
+    std::env::var_os(VARIABLE).filter(|path| !path.is_empty()).map(PathBuf::from)
+}
 
-    /// Reads the conditions. A file that is missing or has mistakes simulates nothing.
-    pub fn read(&self) -> Conditions {
-        let text = self.0.as_ref().and_then(|file| fs::read_to_string(file).ok());
-        text.and_then(|text| toml::from_str(&text).ok()).unwrap_or_default()
-    }
+/// A file that is missing simulates nothing.
+fn read(file: Option<PathBuf>) -> Result<Simulated, toml::de::Error> {
+    file.and_then(|file| fs::read_to_string(file).ok()).map_or(Ok(Simulated::default()), |text| toml::from_str(&text))
 }
 
 #[cfg(test)]
@@ -82,12 +75,11 @@ mod tests {
 
     #[test]
     fn only_what_a_file_says_is_simulated() {
-        assert_eq!(Simulated::default().read(), Conditions::default());
+        assert_eq!(read(None).unwrap(), Simulated::default());
         let file = tempfile::NamedTempFile::new().unwrap();
-        let simulated = Simulated::in_file(file.path());
         for (text, free_bytes) in [("", None), ("free_bytes = 5", Some(5)), ("free_bytes = \"some\"", None)] {
             fs::write(file.path(), text).unwrap();
-            assert_eq!(simulated.read().free_bytes, free_bytes, "{text}");
+            assert_eq!(read(Some(file.path().into())).unwrap_or_default().free_bytes, free_bytes, "{text}");
         }
     }
 }

@@ -6,7 +6,7 @@ use std::{
     thread::{self, Thread},
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// A queue for threads that live as long as the process. Its users bound its length.
 pub struct Queue<T>(Mutex<State<T>>);
@@ -26,7 +26,7 @@ impl<T> Default for Queue<T> {
 impl<T> Queue<T> {
     /// Adds an item, and wakes a thread for it.
     pub fn push(&self, item: T) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.items.push_back(item);
         let idle = state.idle.pop();
         drop(state);
@@ -37,12 +37,12 @@ impl<T> Queue<T> {
 
     /// Adds an item without waking a thread. Only for a thread that calls [`Self::pop`] next.
     pub fn push_own(&self, item: T) {
-        self.lock().items.push_back(item);
+        self.0.lock().items.push_back(item);
     }
 
     /// Waits for the next item.
     pub fn pop(&self) -> T {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         loop {
             if let Some(item) = state.items.pop_front() {
                 return item;
@@ -51,14 +51,10 @@ impl<T> Queue<T> {
             state.idle.push(me.clone());
             drop(state);
             thread::park();
-            state = self.lock();
+            state = self.0.lock();
             // A thread may wake without a reason.
             state.idle.retain(|thread| thread.id() != me.id());
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State<T>> {
-        self.0.lock()
     }
 }
 
@@ -72,7 +68,7 @@ mod tests {
         thread::scope(|scope| {
             let [first, second] = [1, 2].map(|count| {
                 let waiting = scope.spawn(|| queue.pop());
-                while queue.lock().idle.len() < count {
+                while queue.0.lock().idle.len() < count {
                     thread::yield_now();
                 }
                 waiting

@@ -41,10 +41,6 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Raises the limit of open files to the hard limit, and returns it. Shells and service managers set a lower limit for
 /// programs that use select(2).
-///
-/// # Errors
-///
-/// Returns the operating system's error.
 pub fn raise_open_files() -> io::Result<u64> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     if soft < hard {

@@ -25,10 +25,7 @@ use super::{
     remote::Remote,
 };
 use crate::{
-    admission::{
-        bounds::{Bound, Bounds},
-        memory::Account,
-    },
+    admission::{bounds::Bound, memory::Account},
     transport::connections::{Place, Port},
 };
 
@@ -51,7 +48,7 @@ pub enum Silence {
 /// The connections of one port.
 pub struct Incoming {
     listener: TcpListener,
-    port: Arc<Port>,
+    pub(super) port: Arc<Port>,
     silence: Silence,
     handshakes: Handshakes,
     /// The open connections, the oldest first, if a new one may replace it.
@@ -59,16 +56,6 @@ pub struct Incoming {
 }
 
 impl Incoming {
-    /// The bounds of these connections.
-    pub fn bounds(&self) -> &Bounds {
-        &self.port.bounds
-    }
-
-    /// Whether these are connections of other hosts.
-    pub fn is_for_peers(&self) -> bool {
-        self.port.is_for_peers()
-    }
-
     /// Creates the stream of connections. Nothing is accepted until it is polled.
     pub fn new(listener: TcpListener, port: Arc<Port>, silence: Silence) -> Self {
         Self { listener, port, silence, handshakes: Handshakes::default(), replaceable: None }

@@ -88,10 +88,6 @@ pub async fn bind(address: SocketAddr, key: &str) -> anyhow::Result<TcpListener>
 
 /// Serves clients until the host stops, and then until their calls have ended. Uses hyper directly: tonic's server has a
 /// fixed idle time for HTTP/1.1, which is shorter than that of load balancers.
-///
-/// # Errors
-///
-/// Fails if the socket fails.
 pub async fn serve_clients<S>(incoming: Incoming, routes: S, stopped: Stopped) -> anyhow::Result<()>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future: Send> + Clone + Send + 'static,
@@ -111,7 +107,7 @@ where
 }
 
 fn client_transport(incoming: &Incoming) -> Builder<TokioExecutor> {
-    let (mut builder, settings) = (Builder::new(TokioExecutor::new()), &incoming.bounds().settings);
+    let (mut builder, settings) = (Builder::new(TokioExecutor::new()), &incoming.port.bounds.settings);
     // This time begins when the previous response has been sent.
     builder.http1().timer(TokioTimer::new()).header_read_timeout(settings.idle_time);
     builder
@@ -128,7 +124,7 @@ fn client_transport(incoming: &Incoming) -> Builder<TokioExecutor> {
         .max_pending_accept_reset_streams(CANCELED_CALLS_MAX)
         // A connection may last for months, so the streams that the host resets on it are not counted.
         .max_local_error_reset_streams(None);
-    if incoming.is_for_peers() { builder.http2_only() } else { builder }
+    if incoming.port.is_for_peers() { builder.http2_only() } else { builder }
 }
 
 /// Serves one connection. After a change of `closing`, it takes no new calls.
@@ -155,10 +151,6 @@ where
 }
 
 /// Serves the other hosts. Runs until the future is dropped.
-///
-/// # Errors
-///
-/// Fails if the socket fails.
 pub async fn serve_peers(incoming: Incoming, routes: Routes) -> anyhow::Result<()> {
     Server::builder()
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
@@ -175,10 +167,6 @@ pub async fn serve_peers(incoming: Incoming, routes: Routes) -> anyhow::Result<(
 }
 
 /// Serves metrics and health until the host stops.
-///
-/// # Errors
-///
-/// Fails if the socket fails.
 pub async fn serve_http(incoming: Incoming, router: Router, stopped: Stopped) -> anyhow::Result<()> {
     // With HTTP/2, each of the port's few connections could have hundreds of requests under way.
     let router = router.layer(from_fn(async |request: axum::extract::Request, next: Next| match request.version() {
@@ -194,7 +182,7 @@ pub async fn serve_http(incoming: Incoming, router: Router, stopped: Stopped) ->
 /// Maximum size of a request's headers for the transport, in bytes. It is larger than the limit of metadata, which is checked
 /// later and has a message that explains it.
 fn header_bytes_max(incoming: &Incoming) -> u32 {
-    u32::try_from(incoming.bounds().settings.metadata_bytes_max * 2).unwrap_or(u32::MAX)
+    u32::try_from(incoming.port.bounds.settings.metadata_bytes_max * 2).unwrap_or(u32::MAX)
 }
 
 async fn until(mut stopped: Stopped) {
