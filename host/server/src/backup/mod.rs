@@ -8,10 +8,12 @@
 //! | `source` | the replica from which a backup comes, on this host or on another one |
 //! | `status` | what is known of the newest backups and archives |
 //! | `restores` | the backups from which machines are being created |
+//! | `send` | backups that clients ask for |
 
 pub mod archive;
 mod place;
 pub mod restores;
 pub mod schedule;
+pub mod send;
 mod source;
 pub mod status;

@@ -15,6 +15,7 @@
 //! | `confirm` | the directory's current state, and its answers to commands |
 //! | `withheld`, `frozen` | a directory that is too old, or quarantined |
 //! | `applied_log`, `overview` | a log as it was applied; all machines at a glance |
+//! | `entries` | what people see of a log's entries |
 
 mod applied_log;
 pub mod calls;
@@ -24,6 +25,7 @@ pub mod directory_data;
 pub mod directory_log;
 mod elsewhere;
 pub mod engines;
+pub mod entries;
 pub mod follow;
 mod frozen;
 pub mod limits;

@@ -8,9 +8,11 @@
 //! | `trials`, `readiness` | dry runs and rehearsals; the wait for all compilers before an activation |
 //! | `instances` | the compiler, and the end of idle instances |
 //! | `services` | the gRPC services of the active modules |
+//! | `json` | a module's messages to and from JSON |
 
 pub mod changes;
 pub mod instances;
+pub mod json;
 pub mod names;
 pub mod readiness;
 pub mod services;

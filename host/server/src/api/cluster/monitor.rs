@@ -17,8 +17,7 @@ use tonic::{Request, Response, Status};
 use super::ClusterService;
 use crate::{
     access::who::Who,
-    api::machines::entries,
-    machines::{Machine, Machines},
+    machines::{Machine, Machines, entries},
     refusal::Refusal,
     telemetry::{
         guests,

@@ -1,12 +1,11 @@
 //! `telegraft.internal.v1.Peer`: the service for the other hosts. A call is refused unless it comes
 //! from a host of this cluster.
 //!
-//! The other files check a caller's `certificate` and `message_size`, and serve `forwarded_writes` and the files of a `snapshot`.
+//! The other files check a caller's `certificate` and `message_size`, and serve `forwarded_writes`.
 
 pub mod certificate;
 mod forwarded_writes;
 pub mod message_size;
-mod snapshot;
 
 use std::{
     collections::BTreeSet,
@@ -38,7 +37,7 @@ use crate::{
     modules::{services, unneeded},
     refusal::{Cause, Refusal},
     replica::Replica,
-    snapshots::fetch::Fetches,
+    snapshots::{fetch::Fetches, send as snapshot},
     transport::peers::{
         identity::{engine, identify},
         roster::Roster,

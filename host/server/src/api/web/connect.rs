@@ -19,7 +19,6 @@ use super::{
     failure::{Failure, response, unbuffered},
     head::{Form, Head},
     inside::{Inside, until},
-    json,
     methods::{Found, Methods, Module},
 };
 use crate::{
@@ -33,6 +32,7 @@ use crate::{
         front::admission::account_of,
     },
     machines::calls::other_module,
+    modules::json,
     refusal::{Applied, Cause, Refusal},
 };
 

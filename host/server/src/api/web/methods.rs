@@ -13,7 +13,7 @@ use telegraft_proto::v1::{DescribeModule, ModuleDescription};
 use telegraft_wasm::decode_descriptors;
 use tonic::{Status, body::Body};
 
-use super::{head::Head, inside::Inside, json::check_maps};
+use super::{head::Head, inside::Inside};
 use crate::{
     api::{
         calls::native::{self, CONSISTENCY},
@@ -25,6 +25,7 @@ use crate::{
         standard::descriptors,
     },
     machines::Machines,
+    modules::json::check_maps,
     refusal::{Cause, Refusal},
     transport::peers::refusals,
 };

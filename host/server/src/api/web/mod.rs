@@ -8,7 +8,6 @@
 //! | `head` | what the URL and the headers of a Connect request say |
 //! | `connect` | Connect's requests and responses, unary and streaming |
 //! | `methods` | finds a method's descriptor, on this host or on one that has the machine |
-//! | `json` | messages to and from JSON |
 //! | `inside` | the gRPC call that stands for a request, and its time limits |
 //! | `failure` | errors in Connect's form |
 
@@ -18,7 +17,6 @@ mod console;
 mod failure;
 mod head;
 mod inside;
-pub mod json;
 mod methods;
 
 use std::{

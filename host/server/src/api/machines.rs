@@ -1,10 +1,5 @@
 //! `telegraft.v1.Machines`: creates, lists, renames and drops machines, changes their limits (through the log), and
 //! shows their history.
-//!
-//! The other files send a machine's `backup` and its log `entries`.
-
-mod backup;
-pub mod entries;
 
 use std::{
     sync::Arc,
@@ -35,7 +30,7 @@ use crate::{
         audit::Action,
         who::{Scope, Who},
     },
-    backup::{archive::rest::Archiver, restores::Restored},
+    backup::{archive::rest::Archiver, restores::Restored, send as backup},
     machines::{
         Machines,
         limits::{self, answer},

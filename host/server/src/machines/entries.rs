@@ -11,10 +11,8 @@ use telegraft_proto::{
 use telegraft_raft::{Entry, EntryKind, Index, StorageError};
 use tokio::sync::Semaphore;
 
-use crate::{
-    machines::Machine,
-    refusal::{Cause, Refusal},
-};
+use super::Machine;
+use crate::refusal::{Cause, Refusal};
 
 /// Default and maximum number of entries in a reply. With full payloads, the reply stays below gRPC's usual 4 MiB.
 const ENTRIES_DEFAULT: usize = 50;
