@@ -55,7 +55,7 @@ mod transport;
 
 pub use self::{
     access::jwt::Keys as JwtKeys,
-    api::events::webhooks::urls as webhook_urls,
+    events::webhooks::requests::urls as webhook_urls,
     lifecycle::serve,
     membership::recovery,
     modules::signature,

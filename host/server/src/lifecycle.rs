@@ -19,8 +19,8 @@ use tokio::{
 };
 
 use crate::{
-    access::credentials::Authenticator,
-    api::{ForOthers, Services, front::guard::Guard, waiting::Waiting, web::Web},
+    access::{credentials::Authenticator, guard::Guard},
+    api::{ForOthers, Services, waiting::Waiting, web::Web},
     backup::{archive::rest::Archiver, restores, schedule},
     events::webhooks,
     host::{

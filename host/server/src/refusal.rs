@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, error::Error, sync::Arc, time::Duration};
 
 use prost::DecodeError;
 use telegraft_ports::{Code as OutcomeCode, FaultKind, MachineFault, Rejection, chain};
+use tokio::task::JoinError;
 use tonic::Code;
 
 /// Domain of all `google.rpc.ErrorInfo`s that Telegraft sends.
@@ -321,9 +322,8 @@ impl Refusal {
     }
 
     /// Sets [`CAUSE_KEY`] in the metadata.
-    pub fn because(mut self, name: &str) -> Self {
-        self.metadata.insert(CAUSE_KEY.to_owned(), name.to_owned());
-        self
+    pub fn because(self, name: &str) -> Self {
+        self.with_metadata(CAUSE_KEY, name)
     }
 
     /// Adds a value to the metadata.
@@ -354,6 +354,11 @@ impl Refusal {
     /// Creates the refusal of a call to a halted machine. `why` is the reason for the halt.
     pub fn halted(why: &str) -> Self {
         Self::new(Cause::Halted, format!("this host has halted its machine; ask another host. {why}"))
+    }
+
+    /// Creates the refusal of a call that needs an active module.
+    pub fn no_module() -> Self {
+        Self::new(Cause::NoModule, "no module is active: upload and activate one")
     }
 
     /// Creates the refusal of a call that has met its machine's fence.
@@ -389,6 +394,11 @@ impl Refusal {
     /// Creates the refusal for a bug in Telegraft. Whether the call was applied is unknown.
     pub fn defect(message: impl Into<String>) -> Self {
         Self::new(Cause::Defect, message).with_applied(Applied::Unknown)
+    }
+
+    /// Creates the refusal for a task that has panicked. `what` names its work.
+    pub fn panicked(what: &str, error: JoinError) -> Self {
+        Self::defect(format!("{what} panicked: this is a bug in Telegraft; please report it")).caused_by(error)
     }
 
     /// Creates the refusal for an answer that this host cannot decode. `whose` names the sender.

@@ -8,7 +8,7 @@ use jsonwebtoken::{
     errors::{Error, ErrorKind},
     jwk::{Jwk, PublicKeyUse},
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use telegraft_config::settings::AccessSettings;
 use telegraft_directory::{GRANTS_MAX, Grant};
@@ -73,11 +73,11 @@ impl Keys {
     ///
     /// Returns why the JWT is not accepted, for its holder.
     pub fn identify(&self, jwt: &str, hash: [u8; 32], settings: &AccessSettings) -> Result<Arc<Identity>, String> {
-        if let Some(known) = self.verified().get(&hash) {
+        if let Some(known) = self.verified.lock().get(&hash) {
             return Ok(known.clone());
         }
         let identity = Arc::new(identity_of(&self.verify(jwt, settings)?, settings)?);
-        let mut verified = self.verified();
+        let mut verified = self.verified.lock();
         if verified.len() >= VERIFIED_MAX {
             verified.clear();
         }
@@ -87,11 +87,7 @@ impl Keys {
 
     /// Whether the JWT whose SHA-256 is `hash` has been verified.
     pub fn knows(&self, hash: &[u8; 32]) -> bool {
-        self.verified().contains_key(hash)
-    }
-
-    fn verified(&self) -> MutexGuard<'_, HashMap<[u8; 32], Arc<Identity>>> {
-        self.verified.lock()
+        self.verified.lock().contains_key(hash)
     }
 
     /// Checks signature, issuer, audience and times. Returns the claims.

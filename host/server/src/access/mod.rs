@@ -8,10 +8,12 @@
 //! | `credentials` | from a token or a certificate to an identity |
 //! | `jwt`, `algorithms` | the keys and claims of JWTs, and their signatures |
 //! | `who` | the permissions of an identity, and what a module learns of it |
-//! | `audit` | the records of actions on machines in the audit log |
+//! | `guard` | whether this host's directory is recent enough for a caller; the end of streams with their credentials |
+//! | `requester` | the requests of operators, and their records in the audit log |
 
 mod algorithms;
-pub mod audit;
 pub mod credentials;
+pub mod guard;
 pub mod jwt;
+pub mod requester;
 pub mod who;

@@ -1,5 +1,6 @@
-//! The services that clients, operators and other hosts call, and how they are assembled. No other module creates gRPC
-//! statuses: elsewhere, refusals are typed, and `status` translates them.
+//! The services that clients, operators and other hosts call, and how they are assembled. A method decodes its request, checks
+//! the permission, calls a feature, and encodes the reply. No other module creates gRPC statuses: elsewhere, refusals are typed,
+//! and `status` translates them.
 //!
 //! | module | owns |
 //! |---|---|
@@ -15,20 +16,21 @@
 //! | `peer` | calls from other hosts |
 //! | `waiting` | the services of a host that does not belong to a cluster yet |
 //! | `codec` | messages in bodies, and their compression |
-//! | `request`, `record` | code that several services share to read requests and to write replies |
+//! | `service`, `request`, `record` | code that several services share to read requests and to write replies |
 //! | `status` | refusals as gRPC statuses |
 
 mod calls;
 mod cluster;
 mod codec;
-pub mod events;
-pub mod front;
+mod events;
+mod front;
 mod machines;
 mod modules;
 mod peer;
 mod record;
 mod relay;
 mod request;
+mod service;
 pub mod standard;
 mod status;
 pub mod waiting;
@@ -51,16 +53,15 @@ use tonic_health::pb::health_server::HealthServer;
 pub use self::relay::incoming::ForOthers;
 use self::{
     calls::by_name::ClientService,
-    cluster::{ClusterService, access, access::AccessService, monitor::MonitorService},
-    events::{EventsService, alarms, webhooks::WebhooksService},
-    front::{Front, guard::Guard},
-    machines::MachinesService,
-    modules::ModulesService,
-    peer::{PeerService, certificate, message_size},
+    cluster::access,
+    front::Front,
+    peer::{certificate, message_size},
     request::taking_compressed,
+    service::Service,
     standard::{descriptors, health, reflection::Reflection},
 };
 use crate::{
+    access::guard::Guard,
     backup::archive::rest::Archiver,
     host::state::HostState,
     machines::Machines,
@@ -71,7 +72,8 @@ use crate::{
     transport::{listen::Stopped, peers::roster::Roster},
 };
 
-/// The parts of the host that the services use.
+/// The parts of the host that the services use. They answer other hosts themselves (`peer`).
+#[derive(Clone)]
 pub struct Services {
     /// This host.
     pub host: Arc<HostState>,
@@ -101,40 +103,34 @@ impl Services {
         let (reporter, health) = health::Reporter::new(self.machines.clone(), stopped.clone());
         spawn_task("health", faults.clone(), reporter.run());
         let machines = &self.machines;
-        let modules = ModulesService {
+        let service = Service {
+            host: self.host.clone(),
             machines: machines.clone(),
             directory: self.directory.clone(),
+            hosts: self.hosts.clone(),
             compiler: self.compiler.clone(),
-        };
-        let alarms = alarms::AlarmsService { machines: machines.clone(), directory: self.directory.clone() };
-        let cluster = ClusterService { host: self.host.clone(), machines: machines.clone(), hosts: self.hosts.clone() };
-        let monitor = MonitorService { machines: machines.clone(), cluster: cluster.clone() };
-        let machines_service = MachinesService {
-            machines: machines.clone(),
-            directory: self.directory.clone(),
             archiver: self.archiver.clone(),
         };
-        let access = AccessService { host: self.host.clone(), directory: self.directory.clone() };
-        let events = EventsService { machines: machines.clone(), directory: self.directory.clone() };
         let calls = ClientService { machines: machines.clone(), stopped: stopped.clone() };
-        let webhooks = WebhooksServer::new(WebhooksService { machines: machines.clone(), access: access.clone() });
+        let access = taking_compressed!(AccessServer::new(service.clone()));
+        let webhooks = taking_compressed!(WebhooksServer::new(service.clone()));
         let own = Routes::new(
             taking_compressed!(TelegraftServer::new(calls))
                 .max_decoding_message_size(request::message_bytes_max(&self.host.settings))
                 .max_encoding_message_size(usize::MAX),
         )
-        .add_service(taking_compressed!(AlarmsServer::new(alarms)))
-        .add_service(taking_compressed!(ModulesServer::new(modules)))
-        .add_service(taking_compressed!(MachinesServer::new(machines_service)))
-        .add_service(taking_compressed!(EventsServer::new(events)))
-        .add_service(taking_compressed!(ClusterServer::new(cluster)))
-        .add_service(taking_compressed!(MonitorServer::new(monitor)))
-        .add_service(taking_compressed!(AccessServer::new(access)).max_decoding_message_size(access::REQUEST_BYTES_MAX))
+        .add_service(taking_compressed!(AlarmsServer::new(service.clone())))
+        .add_service(taking_compressed!(ModulesServer::new(service.clone())))
+        .add_service(taking_compressed!(MachinesServer::new(service.clone())))
+        .add_service(taking_compressed!(EventsServer::new(service.clone())))
+        .add_service(taking_compressed!(ClusterServer::new(service.clone())))
+        .add_service(taking_compressed!(MonitorServer::new(service)))
+        .add_service(access.max_decoding_message_size(access::REQUEST_BYTES_MAX))
         .add_service(
             taking_compressed!(HealthServer::new(health))
                 .max_decoding_message_size(descriptors::HEALTH_MESSAGE_BYTES_MAX),
         )
-        .add_service(taking_compressed!(webhooks).max_decoding_message_size(access::REQUEST_BYTES_MAX))
+        .add_service(webhooks.max_decoding_message_size(access::REQUEST_BYTES_MAX))
         .add_service(Reflection::<false>::new(machines.clone()))
         .add_service(Reflection::<true>::new(machines.clone()));
         let front = Front::new(own, self.guard.clone(), machines.clone(), stopped);
@@ -144,16 +140,8 @@ impl Services {
 
     /// Routes for the peer port.
     pub fn for_peers(&self) -> Routes {
-        let service = PeerService {
-            host: self.host.clone(),
-            roster: self.roster.clone(),
-            machines: self.machines.clone(),
-            hosts: self.hosts.clone(),
-            compiler: self.compiler.clone(),
-            fetches: self.fetches.clone(),
-        };
         let server =
-            PeerServer::new(service).max_encoding_message_size(usize::MAX).max_decoding_message_size(usize::MAX);
+            PeerServer::new(self.clone()).max_encoding_message_size(usize::MAX).max_decoding_message_size(usize::MAX);
         let limit = axum::middleware::map_request_with_state(self.host.ports.bounds.clone(), message_size::limit);
         let router = Routes::new(server).into_axum_router().layer(limit);
         let (for_others, host) = (self.for_others.clone(), self.host.clone());

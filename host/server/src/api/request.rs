@@ -1,17 +1,16 @@
-//! Code that all services use to read requests: machine, deadline, compression, and the reply to a request that is too
-//! large.
+//! Code that all services use to read requests: caller, deadline, compression, the size of pages, and the reply to a
+//! request that is too large.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use bytes::{Buf as _, Bytes};
-use prost::{
-    DecodeError,
-    encoding::{self, DecodeContext},
-};
+use http::HeaderMap;
 use telegraft_config::settings::Settings;
-use tonic::{Code, Status, metadata::MetadataMap};
+use tonic::{Code, Request, Status};
 
-use crate::refusal::{Cause, Refusal};
+use crate::{
+    access::who::Who,
+    refusal::{Cause, Refusal},
+};
 
 /// Makes a service, or the server of one call, accept the compressions that clients may use. The transport does not
 /// compress replies. The size limit applies to the decompressed message.
@@ -56,36 +55,28 @@ pub fn oversize(status: &Status) -> Option<Status> {
     is_unread.then(|| Refusal::bad_call(message).into())
 }
 
-/// The value of a text field in an encoded message. If it occurs twice, the last counts.
-///
-/// # Errors
-///
-/// Fails if the bytes are not a message.
-pub fn text_field(mut message: Bytes, number: u32) -> Result<String, Refusal> {
-    let mut text = String::new();
-    let mut read = || -> Result<(), DecodeError> {
-        while message.has_remaining() {
-            match encoding::decode_key(&mut message)? {
-                (found, kind) if found == number => {
-                    encoding::string::merge(kind, &mut text, &mut message, DecodeContext::default())?;
-                }
-                (other, kind) => encoding::skip_field(kind, other, &mut message, DecodeContext::default())?,
-            }
-        }
-        Ok(())
-    };
-    read().map_err(|error| Refusal::bad_call("the request is not a protobuf message").caused_by(error))?;
-    Ok(text)
+/// The caller of a request, its time limit, and its message.
+pub fn parts<T>(request: Request<T>) -> (Who, Option<Duration>, T) {
+    (Who::of(request.extensions()), timeout(request.metadata().as_ref()), request.into_inner())
+}
+
+/// The deadline of another host's request with this time limit.
+pub fn deadline_in(timeout_ms: u64) -> Instant {
+    Instant::now() + Duration::from_millis(timeout_ms.min(u32::MAX.into()))
+}
+
+/// The number of items on a page whose request has this `limit`, which is 0 for the default.
+pub fn page_size(limit: u32, default: usize, max: usize) -> Result<usize, Refusal> {
+    match limit as usize {
+        0 => Ok(default),
+        limit if limit <= max => Ok(limit),
+        _ => Err(Refusal::bad_call(format!("`limit` is {limit}, at most {max} are allowed"))),
+    }
 }
 
 /// The client's `grpc-timeout` (gRPC over HTTP/2, "Timeout"): up to eight digits and a unit. `None` if it is absent or
 /// malformed, as the specification requires.
-pub fn timeout(metadata: &MetadataMap) -> Option<Duration> {
-    timeout_in(metadata.as_ref())
-}
-
-/// Like [`timeout`], in the headers of a request.
-pub fn timeout_in(headers: &http::HeaderMap) -> Option<Duration> {
+pub fn timeout(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get("grpc-timeout")?.to_str().ok()?;
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
     if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|b| b.is_ascii_digit()) {
@@ -108,9 +99,7 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> Option<Duration> {
-        let mut metadata = MetadataMap::new();
-        metadata.insert("grpc-timeout", text.parse().unwrap());
-        timeout(&metadata)
+        timeout(&HeaderMap::from_iter([("grpc-timeout".parse().unwrap(), text.parse().unwrap())]))
     }
 
     #[test]

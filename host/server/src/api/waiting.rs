@@ -31,7 +31,7 @@ use super::{
     web::Web,
 };
 use crate::{
-    access::credentials::Authenticator,
+    access::{credentials::Authenticator, guard::Guard},
     membership::newcomer::Newcomer,
     refusal::{Cause, Refusal},
     transport::{
@@ -88,7 +88,7 @@ impl Waiting {
         let (stop, stopped) = watch::channel(());
         let (stop_peers, peers_stopped) = watch::channel(());
         let refusing = service.clone();
-        let guard = axum::middleware::from_fn_with_state(authenticator, guard::without_cluster);
+        let guard = axum::middleware::from_fn_with_state(Guard::without_cluster(authenticator), guard::without_cluster);
         let refuse = |is_peer_port: bool| {
             let service = refusing.clone();
             tower::service_fn(move |request: axum::extract::Request| {

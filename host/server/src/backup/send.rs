@@ -2,25 +2,21 @@
 
 use std::{
     io::{self, BufWriter, Write},
-    sync::Arc,
+    time::Duration,
 };
 
 use bytes::Bytes;
-use telegraft_machine::{BackupInfo, back_up, trial::TrialFolder};
+use telegraft_machine::{BackupInfo, back_up};
 use telegraft_proto::v1::BackupPart;
 use tokio::{
     runtime::Handle,
-    sync::{
-        OwnedSemaphorePermit,
-        mpsc::{self, error::SendTimeoutError},
-    },
+    sync::mpsc::{self, error::SendTimeoutError},
     task::spawn_blocking,
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
 
 use crate::{
-    machines::Machine,
+    machines::{Machines, survivor},
     modules::trials::READ_TIME_MAX,
     refusal::{Cause, Refusal},
 };
@@ -31,11 +27,15 @@ const PART_BYTES: usize = 256 << 10;
 const PARTS_WAITING_MAX: usize = 4;
 
 /// The stream of a backup's parts.
-pub type Parts = ReceiverStream<Result<BackupPart, Status>>;
+pub type Parts = ReceiverStream<Result<BackupPart, Refusal>>;
 
-/// Sends a backup of the machine `name`. The copy of its state is made in a folder of the host's slot for trials, which is
-/// occupied meanwhile.
-pub fn send(machine: Arc<Machine>, name: String, (folder, slot): (TrialFolder, OwnedSemaphorePermit)) -> Parts {
+/// Sends a backup of a machine. The copy of its state is made in a folder of the host's slot for trials, which is occupied
+/// meanwhile.
+pub async fn current(machines: &Machines, name: &str, timeout: Option<Duration>) -> Result<Parts, Refusal> {
+    let machine = machines.ready_for_backup(name, timeout).await?;
+    let (folder, slot) = machines.trial_room.enter().await?;
+    machine.check_name()?;
+    let name = machine.host.machine_name(machine.group.id);
     let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
     spawn_blocking(move || {
         let (cluster, left) = (&machine.host.member.cluster, machine.host.left_by_copies());
@@ -47,29 +47,34 @@ pub fn send(machine: Arc<Machine>, name: String, (folder, slot): (TrialFolder, O
             Err(error) => {
                 let refusal = Refusal::new(Cause::ReadFailed, "the backup has failed").caused_by(error);
                 // Without the error, the client would take what it has for the whole backup. It may not be reading.
-                tokio::spawn(async move { parts.send(Err(refusal.into())).await });
+                tokio::spawn(async move { parts.send(Err(refusal)).await });
             }
         }
     });
-    ReceiverStream::new(queue)
+    Ok(ReceiverStream::new(queue))
 }
 
-/// Like [`send`], with the machine's log applied up to `through`, whether that is committed or not.
-pub fn send_salvaged(machine: Arc<Machine>, name: String, through: u64) -> Parts {
+/// Like [`current`], with this replica's log applied up to `through`, whether that is committed or not.
+pub fn salvaged(machines: &Machines, name: &str, through: u64) -> Result<Parts, Refusal> {
+    let machine = survivor::find(machines, name)?;
+    if let Some(why) = survivor::unusable(&machine) {
+        return Err(Refusal::new(Cause::Halted, format!("this host's replica cannot be used: {why}")));
+    }
+    let name = machine.host.machine_name(machine.group.id);
     let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
     let (to, client) =
         (BufWriter::with_capacity(PART_BYTES, ToClient(parts.clone(), Handle::current())), parts.clone());
     tokio::spawn(async move {
         if let Err(refusal) = machine.trials.salvage((name, through), to, move || client.is_closed()).await {
             // The client may be gone.
-            let _ = parts.send(Err(refusal.into())).await;
+            let _ = parts.send(Err(refusal)).await;
         }
     });
-    ReceiverStream::new(queue)
+    Ok(ReceiverStream::new(queue))
 }
 
 /// Writes to a client's stream.
-struct ToClient(mpsc::Sender<Result<BackupPart, Status>>, Handle);
+struct ToClient(mpsc::Sender<Result<BackupPart, Refusal>>, Handle);
 
 impl Write for ToClient {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {

@@ -13,6 +13,8 @@
 //! | `stored` | reads of events from the database |
 //! | `subscriber` | one subscriber, and its change between the database and the hub |
 //! | `bounds` | what the subscribers of all machines may hold |
+//! | `watch` | how the subscription of a client begins |
+//! | `settings` | the window of a machine's events, and its watched tables |
 //! | `webhooks` | delivery of events to HTTP endpoints |
 //! | `alarms` | firing of the alarms that modules have set |
 
@@ -20,10 +22,12 @@ pub mod alarms;
 pub mod bounds;
 mod event;
 mod hub;
+pub mod settings;
 mod stored;
 mod subscriber;
 mod topics;
 mod upkeep;
+pub mod watch;
 pub mod webhooks;
 
 use std::{

@@ -15,8 +15,8 @@ use super::Machine;
 use crate::refusal::{Cause, Refusal};
 
 /// Default and maximum number of entries in a reply. With full payloads, the reply stays below gRPC's usual 4 MiB.
-const ENTRIES_DEFAULT: usize = 50;
-const ENTRIES_MAX: usize = 200;
+pub const ENTRIES_DEFAULT: usize = 50;
+pub const ENTRIES_MAX: usize = 200;
 /// Maximum size of a payload in a reply, in bytes.
 const PAYLOAD_BYTES_MAX: usize = 16 << 10;
 /// A reply ends when its entries have this many bytes in the log.
@@ -30,20 +30,14 @@ static TURN: Semaphore = Semaphore::const_new(1);
 /// # Errors
 ///
 /// Returns the refusal to send to the client.
-pub async fn read(machine: Arc<Machine>, before: Index, limit: u32) -> Result<LogEntries, Refusal> {
-    let limit = match usize::try_from(limit) {
-        Ok(0) => ENTRIES_DEFAULT,
-        Ok(limit @ ..=ENTRIES_MAX) => limit,
-        _ => return Err(Refusal::bad_call(format!("`limit` is {limit}, at most {ENTRIES_MAX} are allowed"))),
-    };
+pub async fn read(machine: Arc<Machine>, before: Index, limit: usize) -> Result<LogEntries, Refusal> {
     machine.reads.check_member()?;
     let turn = TURN.acquire().await;
     let read = tokio::task::spawn_blocking(move || {
         let _turn = turn;
         newest(&machine, before, limit)
     });
-    let panicked = "reading the log panicked: this is a bug in Telegraft; please report it";
-    let read = read.await.map_err(|e| Refusal::defect(panicked).caused_by(e))?;
+    let read = read.await.map_err(|e| Refusal::panicked("reading the log", e))?;
     read.map_err(|e| Refusal::new(Cause::ReadFailed, "this host cannot read its log; ask another host").caused_by(e))
 }
 

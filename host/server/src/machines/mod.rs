@@ -15,6 +15,8 @@
 //! | `confirm` | the directory's current state, and its answers to commands |
 //! | `withheld`, `frozen` | a directory that is too old, or quarantined |
 //! | `applied_log`, `overview` | a log as it was applied; all machines at a glance |
+//! | `methods` | which methods the active module has |
+//! | `requests`, `for_peers` | operators' requests with several steps; what other hosts ask about replicas |
 //! | `entries` | what people see of a log's entries |
 
 mod applied_log;
@@ -27,14 +29,17 @@ mod elsewhere;
 pub mod engines;
 pub mod entries;
 pub mod follow;
+pub mod for_peers;
 mod frozen;
 pub mod limits;
+pub mod methods;
 pub mod named;
 pub mod operation;
 mod orders;
 pub mod overview;
 pub mod rebuild;
 mod replacing;
+pub mod requests;
 pub mod resume;
 pub mod sealing;
 pub mod select;

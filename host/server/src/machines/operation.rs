@@ -213,7 +213,7 @@ impl Operation {
     }
 
     /// Waits until this host knows of a new machine, for which the client may send its next call.
-    pub async fn until_known(&self, group: u64) {
+    async fn until_known(&self, group: u64) {
         self.machines.shared.host.directory.until(self.deadline(), |state| state.machines.contains_key(&group)).await;
     }
 

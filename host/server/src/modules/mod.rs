@@ -8,13 +8,16 @@
 //! | `trials`, `readiness` | dry runs and rehearsals; the wait for all compilers before an activation |
 //! | `instances` | the compiler, and the end of idle instances |
 //! | `services` | the gRPC services of the active modules |
-//! | `json` | a module's messages to and from JSON |
+//! | `json`, `fields` | a module's messages to and from JSON; single fields of them |
+//! | `requests` | the steps of operators' requests for changes |
 
 pub mod changes;
+pub mod fields;
 pub mod instances;
 pub mod json;
 pub mod names;
 pub mod readiness;
+pub mod requests;
 pub mod services;
 pub mod signature;
 pub mod stored;

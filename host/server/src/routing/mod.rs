@@ -3,11 +3,13 @@
 //! | file | owns |
 //! |---|---|
 //! | `writes`, `forward` | the life of a write; the stream that takes it to the leader |
+//! | `from_peers` | which commands a leader takes from other hosts |
 //! | `reads`, `remote_reads` | the threads for reads; reads that another host answers during an upgrade |
 //! | `deadline` | the deadline of a call |
 
 pub mod deadline;
 pub mod forward;
+pub mod from_peers;
 pub mod reads;
 mod remote_reads;
 pub mod writes;

@@ -8,8 +8,9 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_machine::{file_digest, files_of};
-use telegraft_proto::internal::SnapshotChunk;
+use telegraft_proto::internal::{SnapshotChunk, SnapshotRequest};
 use telegraft_raft::{Index, NodeId};
 use tokio::{
     fs::File,
@@ -19,10 +20,10 @@ use tokio::{
     time::Instant,
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
 
 use crate::{
     host::state::HostState,
+    machines::{Machines, directory_data},
     refusal::{Cause, Refusal},
     replica::state::GroupState,
 };
@@ -33,15 +34,43 @@ const PART_BYTES: usize = 256 << 10;
 const PARTS_WAITING_MAX: usize = 4;
 
 /// The stream of a file's parts.
-pub type Parts = ReceiverStream<Result<SnapshotChunk, Status>>;
+pub type Parts = ReceiverStream<Result<SnapshotChunk, Refusal>>;
 
-/// Sends a file of a group's snapshot at `index` to another host, from `offset` on. The snapshot stays until
-/// that host has restored it.
+/// Sends the host `to` the file that it asks for: one of a machine's snapshot, or the directory's state or one of its modules.
+pub async fn file(machines: &Machines, to: NodeId, asked: SnapshotRequest) -> Result<Parts, Refusal> {
+    let SnapshotRequest { group, index, name, offset } = asked;
+    let missing = || Refusal::new(Cause::NoSuchTarget, "this host has no such snapshot");
+    let replica = machines.replica(group).ok_or_else(missing)?;
+    if group == DIRECTORY_GROUP && name == directory_data::STATE_NAME {
+        return Ok(send_bytes(&directory_data::state_for(&replica.group, index).ok_or_else(missing)?.into()));
+    }
+    let path = match machines.of_group(group) {
+        Some(machine) => machine.snapshots.file(index, &name),
+        None => module(machines, &name, offset).await?,
+    };
+    send((replica.group.clone(), index, to), &path.ok_or_else(missing)?, offset, machines.shared().host.clone()).await
+}
+
+/// The file of a module that another host fetches. Checks it at first: damage must not spread.
+async fn module(machines: &Machines, name: &str, offset: u64) -> Result<Option<PathBuf>, Refusal> {
+    let Ok(digest) = name.parse() else { return Ok(None) };
+    let files = machines.module_files().clone();
+    let path = files.path(&digest);
+    let is_complete = machines.shared().host.directory.current().has_module(&digest);
+    if is_complete && offset == 0 {
+        let checked = spawn_blocking(move || files.bytes(&digest).map(drop)).await;
+        let checked = checked.map_err(|e| Refusal::panicked("the check of a module", e))?;
+        checked.map_err(|e| Refusal::new(Cause::NoSuchTarget, "this host does not have the module").caused_by(e))?;
+    }
+    Ok(Some(path))
+}
+
+/// Sends a file of a group's snapshot at `index`, from `offset` on. The snapshot stays until the other host has restored it.
 ///
 /// # Errors
 ///
 /// If the file cannot be opened: it is removed when there are newer snapshots.
-pub async fn send(
+async fn send(
     (group, index, to): (Arc<GroupState>, Index, NodeId),
     path: &Path,
     offset: u64,
@@ -65,7 +94,7 @@ pub async fn send(
                 Err(error) => {
                     group.snapshots.withdraw(index);
                     let refusal = Refusal::new(Cause::ReadFailed, "a snapshot cannot be read").caused_by(error);
-                    let _ = parts.send(Err(refusal.into())).await;
+                    let _ = parts.send(Err(refusal)).await;
                     return;
                 }
             };
@@ -88,7 +117,7 @@ pub async fn send(
 }
 
 /// Sends a state that is in memory.
-pub fn send_bytes(bytes: &Bytes) -> Parts {
+fn send_bytes(bytes: &Bytes) -> Parts {
     let (parts, queue) = mpsc::channel(bytes.len() / PART_BYTES + 1);
     for part in bytes.chunks(PART_BYTES) {
         // The queue has room for all.

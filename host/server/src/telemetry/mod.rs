@@ -10,7 +10,9 @@
 //! | `stderr`, `recent` | the host's own log: its way to stderr, and its newest lines |
 //! | `traces`, `entries` | spans and their export; the traced log entries |
 //! | `http` | the HTTP port: metrics and health checks |
+//! | `bundle` | the files for `telegraft debug bundle` |
 
+pub mod bundle;
 pub mod calls;
 pub mod context;
 pub mod entries;

@@ -16,7 +16,7 @@ use crate::{
             admission::{Held, arrived},
             naming,
         },
-        request::timeout,
+        request::parts,
     },
     machines::Machines,
     transport::listen::Stopped,
@@ -34,7 +34,7 @@ pub struct ClientService {
 impl Telegraft for ClientService {
     async fn client_request(&self, mut request: Request<WriteCall>) -> Result<Response<CallReply>, Status> {
         let weight = arrived(&mut request, |call| &mut call.payload)?;
-        let (who, timeout, call) = (Who::of(request.extensions()), timeout(request.metadata()), request.into_inner());
+        let (who, timeout, call) = parts(request);
         let caller = who.calling(&self.machines.shared().host, Permission::Write, &call.machine)?;
         Ok(Response::new(
             self.machines.named_for_calls(&call.machine).await?.write(call, caller, timeout, weight).await?,
@@ -43,7 +43,7 @@ impl Telegraft for ClientService {
 
     async fn client_query(&self, mut request: Request<ReadCall>) -> Result<Response<CallReply>, Status> {
         let weight = arrived(&mut request, |call| &mut call.payload)?;
-        let (who, timeout, call) = (Who::of(request.extensions()), timeout(request.metadata()), request.into_inner());
+        let (who, timeout, call) = parts(request);
         let caller = who.calling(&self.machines.shared().host, Permission::Read, &call.machine)?;
         Ok(Response::new(
             self.machines.named_for_calls(&call.machine).await?.read(call, caller, timeout, weight).await?,

@@ -1,11 +1,7 @@
 //! The module's own gRPC service: an unmodified client calls `chat.v1.Chat/SendMessage` on any host. Methods marked
 //! `idempotency_level = NO_SIDE_EFFECTS` are reads, those that stream are subscriptions, and the others are writes.
 
-use std::{
-    num::ParseIntError,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{num::ParseIntError, sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use telegraft_directory::Permission;
@@ -25,13 +21,13 @@ use crate::{
             compression::{Compression, compress_replies},
             unary,
         },
-        events::subscriptions::{OfMethod, POSITION_METADATA, respond},
+        events::subscriptions::{Form, POSITION_METADATA, respond},
         front::admission::{account_of, arrived},
         request::{message_bytes_max, timeout},
     },
-    machines::{Machines, named::Named},
-    refusal::{Cause, Refusal},
-    replica::status::ReplicaStatus,
+    events::watch::OfMethod,
+    machines::Machines,
+    refusal::Refusal,
 };
 
 /// Metadata of a write: the client's id, a part of the write's session.
@@ -72,31 +68,24 @@ impl NativeService {
 
     async fn answer(&self, method: String, mut request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
         let weight = arrived(&mut request, |payload| payload)?;
-        let timeout = timeout(request.metadata());
+        let timeout = timeout(request.metadata().as_ref());
         let (who, host) = (Who::of(request.extensions()), &self.machines.shared().host);
         let machine = text(request.metadata(), MACHINE_METADATA)?.unwrap_or_default();
         let calls = self.machines.named_for_calls(machine).await?;
-        let is_query = is_query(&calls, &method, timeout).await?;
+        let is_query = calls.is_query(&method, timeout).await?;
         let caller = who.calling(host, if is_query { Permission::Read } else { Permission::Write }, machine)?;
         if is_query && calls.is_subscription(&method) {
             let end = timeout.and_then(|time| Instant::now().checked_add(time));
             let call = OfMethod { method, request: request.into_inner(), after: None, caller };
-            let (subscriber, form) = Box::pin(call.subscribe(&calls, timeout, weight)).await?;
+            let (subscriber, field) = Box::pin(call.subscribe(&calls, timeout, weight)).await?;
             calls.check_name()?;
-            return Ok(respond(host, subscriber, form, end));
+            return Ok(respond(host, subscriber, Form::Payloads(field), end));
         }
-        let (consistency, min_index, origin) =
-            if is_query { consistency(request.metadata())? } else { (Consistency::Local, 0, "") };
-        let (machine, origin) = (machine.to_owned(), origin.to_owned());
+        let machine = machine.to_owned();
         let reply = if is_query {
-            let call = ReadCall {
-                machine,
-                method,
-                payload: request.into_inner(),
-                consistency: consistency.into(),
-                min_index,
-                origin,
-            };
+            let (consistency, min_index, origin) = consistency(request.metadata())?;
+            let (origin, payload) = (origin.to_owned(), request.into_inner());
+            let call = ReadCall { machine, method, payload, consistency: consistency.into(), min_index, origin };
             calls.query(call, caller, timeout, weight).await?
         } else {
             let (client_id, request_id) = session(request.metadata())?;
@@ -114,44 +103,6 @@ impl NativeService {
             response.metadata_mut().insert(ORIGIN_METADATA, origin);
         }
         Ok(response)
-    }
-}
-
-/// Whether a method of the machine's active module is a read.
-///
-/// # Errors
-///
-/// Fails if there is no such method, or if this host cannot tell within `timeout`.
-pub async fn is_query(calls: &Named, method: &str, timeout: Option<Duration>) -> Result<bool, Refusal> {
-    calls.find(timeout, || is_query_here(calls, method)).await
-}
-
-fn is_query_here(calls: &Named, method: &str) -> Result<bool, Refusal> {
-    // Writes are forwarded to the leader even if this machine has halted, and reads if it waits for a change of the engine.
-    // But its module may be outdated, so this host cannot tell which methods exist and which are reads.
-    let is_query = || calls.reader.active().and_then(|active| active.is_query(method));
-    match calls.group.status.now() {
-        ReplicaStatus::Waits(_, why) if is_query().is_none() => return Err(calls.halted(&why)),
-        ReplicaStatus::Halted(why) | ReplicaStatus::Unusable(why) | ReplicaStatus::Forked(why)
-            if is_query() != Some(false) =>
-        {
-            return Err(calls.halted(&why));
-        }
-        _ => {}
-    }
-    let unimplemented = |message: String| Err(Refusal::new(Cause::NotServed, message));
-    let Some(active) = calls.reader.active() else {
-        calls.group.check_first_state()?;
-        return unimplemented(format!(
-            "this host has no method `{method}`, and no module is active: upload and activate one"
-        ));
-    };
-    match active.is_query(method) {
-        Some(query) => Ok(query),
-        None => unimplemented(format!(
-            "neither this host nor the active module `{}` has a method `{method}`",
-            active.record.name
-        )),
     }
 }
 

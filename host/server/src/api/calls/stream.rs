@@ -34,10 +34,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status, Streaming};
 
 use crate::{
-    access::who::Who,
+    access::{guard::Renewal, who::Who},
     admission::memory::{CALL_BYTES, Charge, Weight},
     api::{
-        front::{admission::Held, guard::Renewal, naming},
+        front::{admission::Held, naming},
         relay::outgoing,
         request::oversize,
     },

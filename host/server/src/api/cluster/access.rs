@@ -1,10 +1,8 @@
 //! `telegraft.v1.Access`: tokens, the grants of certificates, roles, signers, and the audit log. `guard` has checked the
 //! permissions, which are those of the whole cluster.
 
-use std::{sync::Arc, time::Duration};
-
 use bytes::Bytes;
-use telegraft_directory::{BUILT_IN_ROLES, command_by};
+use telegraft_directory::BUILT_IN_ROLES;
 use telegraft_proto::{
     internal::{AccessKind, AccessRecord, Actor, AuditRecord, RemoveAccess, directory_command::Body},
     v1::{
@@ -15,43 +13,19 @@ use telegraft_proto::{
 use tonic::{Request, Response, Status};
 
 use crate::{
-    access::{
-        credentials::{hash, new_token, now_us},
-        who::Who,
-    },
-    api::request::timeout,
-    host::state::HostState,
+    access::who::Who,
+    api::{request::page_size, service::Service},
     refusal::Refusal,
-    routing::writes::Writes,
 };
 
 /// Default and maximum number of records in one reply of the audit log.
-const PAGE: u32 = 100;
-const PAGE_MAX: u32 = 1_000;
+const PAGE: usize = 100;
+const PAGE_MAX: usize = 1_000;
 /// Maximum size of a request, in bytes. It would be replicated even if the directory refuses it.
 pub const REQUEST_BYTES_MAX: usize = 16 << 10;
 
-/// The gRPC service `telegraft.v1.Access`.
-#[derive(Clone)]
-pub struct AccessService {
-    /// This host.
-    pub host: Arc<HostState>,
-    /// Submits writes to the directory.
-    pub directory: Writes,
-}
-
-impl AccessService {
-    /// Has the directory make a change, and waits until this host has applied it.
-    pub async fn change(&self, who: &Who, body: Body, timeout: Option<Duration>) -> Result<(), Refusal> {
-        let deadline = self.directory.deadline(timeout);
-        let (index, _) = self.directory.submit(command_by(who.actor(), body), deadline).await?;
-        self.host.directory.until(deadline, |state| state.index >= index).await;
-        Ok(())
-    }
-}
-
 #[tonic::async_trait]
-impl Access for AccessService {
+impl Access for Service {
     async fn who_am_i(&self, request: Request<GetIdentity>) -> Result<Response<CallerIdentity>, Status> {
         let (who, settings) = (Who::of(request.extensions()), &self.host.settings.access);
         let Actor { principal, proof, .. } = who.actor().unwrap_or_default();
@@ -61,33 +35,27 @@ impl Access for AccessService {
     }
 
     async fn create_token(&self, request: Request<NewToken>) -> Result<Response<CreatedToken>, Status> {
-        let (who, timeout) = (Who::of(request.extensions()), timeout(request.metadata()));
-        let NewToken { name, grants, valid_s } = request.into_inner();
-        let expires_us = if valid_s == 0 { 0 } else { now_us().saturating_add(valid_s.saturating_mul(1_000_000)) };
-        let token = new_token();
-        let (kind, key) = (AccessKind::Token.into(), Bytes::copy_from_slice(&hash(&token)));
-        let record = AccessRecord { kind, name, grants, permissions: Vec::new(), key, expires_us };
-        let entry = Some(entry(&record));
-        self.change(&who, Body::PutAccess(record), timeout).await?;
-        Ok(Response::new(CreatedToken { token, entry }))
+        let (by, asked) = self.open(request);
+        let (token, record) = by.create_token(asked).await?;
+        Ok(Response::new(CreatedToken { token, entry: Some(entry(&record)) }))
     }
 
     async fn set(&self, request: Request<AccessEntry>) -> Result<Response<AccessChanged>, Status> {
-        let (who, timeout) = (Who::of(request.extensions()), timeout(request.metadata()));
-        let kind = kind(request.get_ref().kind())?;
+        let (by, asked) = self.open(request);
+        let kind = kind(asked.kind())?;
         if kind == AccessKind::Token {
             return Err(Refusal::bad_call("a token cannot be changed: revoke it, and create another one").into());
         }
-        let AccessEntry { name, grants, permissions, public_key: key, .. } = request.into_inner();
+        let AccessEntry { name, grants, permissions, public_key: key, .. } = asked;
         let record = AccessRecord { kind: kind.into(), name, grants, permissions, key, expires_us: 0 };
-        self.change(&who, Body::PutAccess(record), timeout).await?;
+        by.change_directory(Body::PutAccess(record)).await?;
         Ok(Response::new(AccessChanged {}))
     }
 
     async fn remove(&self, request: Request<RemoveAccessEntry>) -> Result<Response<AccessChanged>, Status> {
-        let (who, timeout) = (Who::of(request.extensions()), timeout(request.metadata()));
-        let remove = RemoveAccess { kind: kind(request.get_ref().kind())?.into(), name: request.into_inner().name };
-        self.change(&who, Body::RemoveAccess(remove), timeout).await?;
+        let (by, asked) = self.open(request);
+        let remove = RemoveAccess { kind: kind(asked.kind())?.into(), name: asked.name };
+        by.change_directory(Body::RemoveAccess(remove)).await?;
         Ok(Response::new(AccessChanged {}))
     }
 
@@ -106,14 +74,9 @@ impl Access for AccessService {
 
     async fn audit(&self, request: Request<GetAuditLog>) -> Result<Response<AuditLog>, Status> {
         let GetAuditLog { after, limit } = request.into_inner();
-        if limit > PAGE_MAX {
-            return Err(Refusal::bad_call(format!("`limit` is at most {PAGE_MAX}")).into());
-        }
-        let (limit, directory) = (if limit == 0 { PAGE } else { limit }, self.host.directory.current());
-        let after = after.unwrap_or_else(|| directory.audit.last().saturating_sub(limit.into()));
-        Ok(Response::new(AuditLog {
-            entries: directory.audit.after(after).take(limit as usize).map(audit_entry).collect(),
-        }))
+        let (limit, directory) = (page_size(limit, PAGE, PAGE_MAX)?, self.host.directory.current());
+        let after = after.unwrap_or_else(|| directory.audit.last().saturating_sub(limit as u64));
+        Ok(Response::new(AuditLog { entries: directory.audit.after(after).take(limit).map(audit_entry).collect() }))
     }
 }
 

@@ -4,12 +4,9 @@
 //! `access` and `monitor` are the other services for the cluster as a whole.
 
 pub mod access;
-pub mod monitor;
+mod monitor;
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, atomic::Ordering::Relaxed},
-};
+use std::{collections::BTreeSet, sync::atomic::Ordering::Relaxed};
 
 use telegraft_directory::{GroupMembers, Permission, State};
 use telegraft_proto::{
@@ -24,36 +21,18 @@ use telegraft_proto::{
 use telegraft_raft::{Index, NodeId, Role};
 use tonic::{Request, Response, Status};
 
-use super::{record::module_info, request::timeout};
+use super::{record::module_info, service::Service};
 use crate::{
     access::who::Who,
-    host::{
-        state::HostState,
-        troubles::{alarms, failing_webhooks, troubles},
-    },
+    host::troubles::{alarms, failing_webhooks, troubles},
     leadership::transfer::Transferred,
-    machines::{Machine, Machines},
-    membership::{
-        group_members::is_joining,
-        hosts::{Change, Hosts},
-    },
+    machines::Machine,
+    membership::{group_members::is_joining, hosts::Change},
     refusal::{Cause, Refusal},
-    routing::deadline::deadline,
 };
 
-/// The gRPC service `telegraft.v1.Cluster`.
-#[derive(Clone)]
-pub struct ClusterService {
-    /// This host.
-    pub host: Arc<HostState>,
-    /// The machines that run on this host.
-    pub machines: Arc<Machines>,
-    /// Adds, drains and removes hosts.
-    pub hosts: Hosts,
-}
-
 #[tonic::async_trait]
-impl Cluster for ClusterService {
+impl Cluster for Service {
     async fn status(&self, request: Request<GetStatus>) -> Result<Response<HostStatus>, Status> {
         let host = &self.host;
         let mut machines = Vec::new();
@@ -83,10 +62,9 @@ impl Cluster for ClusterService {
         &self,
         request: Request<TransferLeadership>,
     ) -> Result<Response<TransferredLeadership>, Status> {
-        let deadline = deadline(&self.host.settings, timeout(request.metadata()));
-        Who::of(request.extensions()).permit(&self.host, Permission::Machines, &request.get_ref().machine)?;
-        let TransferLeadership { machine, to } = request.into_inner();
-        let machine = self.machines.named(&machine).await?;
+        let (by, TransferLeadership { machine, to }) = self.open(request);
+        let deadline = by.deadline();
+        let machine = self.named(&by, Permission::Machines, &machine).await?;
         let Transferred { leader, term, previous } =
             machine.replica.transfers.transfer((to != 0).then_some(to), deadline).await?;
         Ok(Response::new(TransferredLeadership {
@@ -108,9 +86,8 @@ impl Cluster for ClusterService {
     }
 
     async fn change_host(&self, request: Request<ChangeHost>) -> Result<Response<ChangedHost>, Status> {
-        let deadline = deadline(&self.host.settings, timeout(request.metadata()));
-        let hosts = self.hosts.by(Who::of(request.extensions()).actor());
-        let ChangeHost { host_id, change, continues } = request.into_inner();
+        let (by, ChangeHost { host_id, change, continues }) = self.open(request);
+        let (hosts, deadline) = (self.hosts.by(by.who.actor()), by.deadline());
         let change = match WireChange::try_from(change) {
             Ok(WireChange::Drain) => Change::Drain,
             Ok(WireChange::Resume) => Change::Resume,
@@ -130,14 +107,13 @@ impl Cluster for ClusterService {
     }
 
     async fn balance(&self, request: Request<BalanceMachines>) -> Result<Response<BalancedMachines>, Status> {
-        let deadline = deadline(&self.host.settings, timeout(request.metadata()));
-        let hosts = self.hosts.by(Who::of(request.extensions()).actor());
-        let moving = hosts.balance(deadline).await?;
+        let (by, _) = self.open(request);
+        let moving = self.hosts.by(by.who.actor()).balance(by.deadline()).await?;
         Ok(Response::new(BalancedMachines { moving }))
     }
 }
 
-impl ClusterService {
+impl Service {
     /// The hosts of the cluster, as this one knows them.
     fn host_infos(&self, directory: &State) -> Vec<HostInfo> {
         let groups = self.machines.members();

@@ -1,11 +1,6 @@
-//! `telegraft.v1.Monitor`: what this host tells `telegraft logs`, `top`, `debug bundle` and the console. Owns which files a
-//! bundle gets, and that the settings in it have no secrets.
+//! `telegraft.v1.Monitor`: what this host tells `telegraft logs`, `top`, `debug bundle` and the console.
 
-use std::{
-    collections::HashMap,
-    fs,
-    sync::{Arc, atomic::Ordering::Relaxed},
-};
+use std::sync::atomic::Ordering::Relaxed;
 
 use telegraft_directory::Permission;
 use telegraft_proto::v1::{
@@ -14,17 +9,16 @@ use telegraft_proto::v1::{
 };
 use tonic::{Request, Response, Status};
 
-use super::ClusterService;
 use crate::{
     access::who::Who,
+    api::{request::page_size, service::Service},
     machines::{Machine, Machines, entries},
     refusal::Refusal,
     telemetry::{
-        guests,
+        bundle, guests,
         histogram::micros,
-        http::{metrics, process, ready, samples},
+        http::{process, ready, samples},
         meters::{Ending, METERS},
-        recent::RecentLines,
     },
 };
 
@@ -35,44 +29,12 @@ const LINES_MAX: usize = 1_000;
 const MACHINES_MAX: usize = 1_000;
 /// Maximum number of machines that a request may name: a page of a list.
 const NAMES_MAX: usize = 100;
-/// Files of the system that a bundle gets. None has the environment or the command line, which may have secrets.
-const SYSTEM_FILES: [&str; 8] = [
-    "/proc/version",
-    "/proc/loadavg",
-    "/proc/meminfo",
-    "/proc/pressure/cpu",
-    "/proc/pressure/io",
-    "/proc/self/status",
-    "/proc/self/limits",
-    "/proc/self/io",
-];
-/// Parts of the names of settings whose texts a bundle does not get.
-const SECRET_WORDS: [&str; 5] = ["secret", "password", "token", "key", "credential"];
-/// What a bundle has instead.
-const REMOVED: &str = "(removed)";
-
-/// The gRPC service `telegraft.v1.Monitor`.
-pub struct MonitorService {
-    /// The machines that run on this host.
-    pub machines: Arc<Machines>,
-    /// Tells their status.
-    pub cluster: ClusterService,
-}
-
 #[tonic::async_trait]
-impl Monitor for MonitorService {
+impl Monitor for Service {
     async fn logs(&self, request: Request<GetLogs>) -> Result<Response<LogLines>, Status> {
-        Who::of(request.extensions()).permit(
-            &self.machines.shared().host,
-            Permission::Inspect,
-            &request.get_ref().machine,
-        )?;
-        let GetLogs { machine, cursor, limit } = request.into_inner();
-        let limit = match usize::try_from(limit) {
-            Ok(0) => LINES_DEFAULT,
-            Ok(limit @ ..=LINES_MAX) => limit,
-            _ => return Err(Refusal::bad_call(format!("`limit` is {limit}, at most {LINES_MAX} are allowed")).into()),
-        };
+        let (by, GetLogs { machine, cursor, limit }) = self.open(request);
+        by.permit(Permission::Inspect, &machine)?;
+        let limit = page_size(limit, LINES_DEFAULT, LINES_MAX)?;
         let machine = self.machines.named_for_calls(&machine).await?;
         Ok(Response::new(LogLines {
             host_id: machine.host.id(),
@@ -86,9 +48,9 @@ impl Monitor for MonitorService {
 
     async fn diagnose(&self, _: Request<GetDiagnosis>) -> Result<Response<Diagnosis>, Status> {
         let (_, ready) = ready::answer(&self.machines, "verbose&sync&timeout=2s").await;
-        let mut files = self.aside(files).await?;
+        let mut files = self.aside(bundle::files).await?;
         files.insert("ready.txt".to_owned(), ready);
-        Ok(Response::new(Diagnosis { host_id: self.machines.shared().host.id(), files }))
+        Ok(Response::new(Diagnosis { host_id: self.host.id(), files }))
     }
 
     async fn replicas(&self, request: Request<GetReplicas>) -> Result<Response<ReplicaList>, Status> {
@@ -97,20 +59,20 @@ impl Monitor for MonitorService {
             let message = format!("`machines` has {} names, at most {NAMES_MAX} are allowed", names.len());
             return Err(Refusal::bad_call(message).into());
         }
-        let permitted = names.iter().filter(|name| who.may(&self.cluster.host, Permission::Inspect, name));
+        let permitted = names.iter().filter(|name| who.may(&self.host, Permission::Inspect, name));
         let machines: Vec<_> = permitted.filter_map(|name| self.machines.running_as(name)).collect();
         futures::future::join_all(machines.iter().map(|machine| machine.group.refresh())).await;
-        let status = machines.iter().map(|machine| self.cluster.machine_status(machine, None)).collect();
+        let status = machines.iter().map(|machine| self.machine_status(machine, None)).collect();
         Ok(Response::new(ReplicaList {
-            status: Some(self.cluster.host_status(&who, status)),
+            status: Some(self.host_status(&who, status)),
             activity: machines.iter().map(|machine| of_machine(machine)).collect(),
         }))
     }
 
     async fn entries(&self, request: Request<GetEntries>) -> Result<Response<LogEntries>, Status> {
-        Who::of(request.extensions()).permit(&self.cluster.host, Permission::Sql, &request.get_ref().machine)?;
-        let GetEntries { machine, before, limit } = request.into_inner();
-        let named = self.machines.named(&machine).await?;
+        let (by, GetEntries { machine, before, limit }) = self.open(request);
+        let named = self.named(&by, Permission::Sql, &machine).await?;
+        let limit = page_size(limit, entries::ENTRIES_DEFAULT, entries::ENTRIES_MAX)?;
         let entries = entries::read(named.machine.clone(), before, limit).await?;
         named.check_name()?;
         Ok(Response::new(entries))
@@ -121,14 +83,12 @@ impl Monitor for MonitorService {
     }
 }
 
-impl MonitorService {
+impl Service {
     /// Looks at all machines, on a thread that does not carry Raft's messages.
     async fn aside<T: Send + 'static>(&self, look: fn(&Machines) -> T) -> Result<T, Refusal> {
         let machines = self.machines.clone();
         let seen = tokio::task::spawn_blocking(move || look(&machines)).await;
-        seen.map_err(|e| {
-            Refusal::defect("monitoring panicked: this is a bug in Telegraft; please report it").caused_by(e)
-        })
+        seen.map_err(|e| Refusal::panicked("monitoring", e))
     }
 }
 
@@ -169,56 +129,5 @@ fn of_machine(machine: &Machine) -> MachineActivity {
         database_bytes_max,
         failed_check: group.failed_check(&machine.host).map(|(name, _)| name.to_owned()).unwrap_or_default(),
         quiescent: group.is_quiescent(),
-    }
-}
-
-fn files(machines: &Machines) -> HashMap<String, String> {
-    let settings = toml::Value::try_from(&machines.shared().host.settings).and_then(|mut settings| {
-        remove_secrets("", &mut settings);
-        toml::to_string(&settings)
-    });
-    let system = SYSTEM_FILES.iter().filter_map(|path| Some(format!("# {path}\n{}\n", fs::read_to_string(path).ok()?)));
-    let files = [
-        ("metrics.txt", metrics::render(machines)),
-        ("settings.toml", settings.unwrap_or_else(|error| format!("# cannot be printed: {error}\n"))),
-        ("host.log", RecentLines::text()),
-        ("system.txt", system.collect()),
-    ];
-    files.map(|(name, text)| (name.to_owned(), text)).into()
-}
-
-/// Removes the texts of settings that are named like secrets, and the user and the query of URLs.
-fn remove_secrets(path: &str, value: &mut toml::Value) {
-    match value {
-        toml::Value::Table(table) => {
-            table.iter_mut().for_each(|(name, value)| remove_secrets(&format!("{path}.{name}"), value));
-        }
-        toml::Value::Array(list) => list.iter_mut().for_each(|value| remove_secrets(path, value)),
-        toml::Value::String(text) if !text.is_empty() && SECRET_WORDS.iter().any(|word| path.contains(word)) => {
-            REMOVED.clone_into(text);
-        }
-        toml::Value::String(text) => {
-            if let Some((scheme, rest)) = text.split_once("://") {
-                let place = rest.rsplit('@').next().and_then(|rest| rest.split('?').next()).unwrap_or_default();
-                *text = format!("{scheme}://{place}");
-            }
-        }
-        _ => {}
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn settings_lose_their_secrets() {
-        let text =
-            "zone = 'a'\nurl = 'http://me:pw@there:1/x?sig=1'\n[tokens]\nlist = ['x']\nmax = 3\n[tls]\nkey = 'k'\n";
-        let mut settings = toml::Value::Table(text.parse().unwrap());
-        remove_secrets("", &mut settings);
-        let expected =
-            "zone = 'a'\nurl = 'http://there:1/x'\n[tokens]\nlist = ['(removed)']\nmax = 3\n[tls]\nkey = '(removed)'\n";
-        assert_eq!(settings, toml::Value::Table(expected.parse().unwrap()));
     }
 }

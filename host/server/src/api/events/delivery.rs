@@ -15,11 +15,9 @@ use tonic::Status;
 
 use super::subscriptions::{POSITION_METADATA, Streamed, position_in, trailers};
 use crate::{
+    access::guard::Permit,
     admission::{bounds::Bound, memory::Account},
-    api::{
-        codec::frames::{Frames, framed},
-        front::guard::Permit,
-    },
+    api::codec::frames::{Frames, framed},
     events::ended,
     host::state::HostState,
     refusal::{Cause, POSITION_KEY, Refusal},

@@ -1,5 +1,4 @@
-//! Subscriptions as gRPC streams: of `Events/Watch`, and of the streaming methods of modules. Owns how they begin, and the form of
-//! their messages.
+//! Subscriptions as gRPC streams: of `Events/Watch`, and of the streaming methods of modules. Owns the form of their messages.
 //!
 //! The transport's encoder would keep a buffer for each stream, and copy each event into it. So a service returns a response
 //! without messages, which carries the real body to `delivery`. The position is the last field of every message.
@@ -7,7 +6,7 @@
 use std::{
     convert::Infallible,
     sync::{Arc, atomic::Ordering::Relaxed},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use axum::body::Body;
@@ -18,24 +17,14 @@ use http_body::Frame;
 use http_body_util::StreamBody;
 use parking_lot::Mutex;
 use prost::{Message as _, encoding};
-use telegraft_machine::{Position, Subscription};
-use telegraft_proto::{
-    ORIGIN_METADATA,
-    internal::Caller,
-    v1::{self, Consistency, ReadCall, TopicSelection},
-};
-use telegraft_wasm::StreamFields;
+use telegraft_machine::Position;
+use telegraft_proto::{ORIGIN_METADATA, v1};
 use tonic::{Response, Status};
 
 use crate::{
-    admission::memory::Weight,
-    api::{
-        codec::frames::{PLAIN, framed},
-        request::text_field,
-    },
+    api::codec::frames::{PLAIN, framed},
     events::{Event, Subscriber},
     host::state::HostState,
-    machines::{calls::other_module, named::Named},
     refusal::{Cause, POSITION_KEY, Refusal},
 };
 
@@ -53,80 +42,6 @@ pub enum Form {
     Events,
     /// The payloads, with the position as the field with this number.
     Payloads(u32),
-}
-
-/// A call of a module's streaming method.
-pub struct OfMethod {
-    /// The method's full name.
-    pub method: String,
-    /// The encoded request.
-    pub request: Bytes,
-    /// Takes the place of the request's `after`.
-    pub after: Option<Position>,
-    /// The caller, as the module sees it.
-    pub caller: Option<Caller>,
-}
-
-impl OfMethod {
-    /// Has the module select the topics, and begins the subscription. Also returns the form of the method's own stream.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client.
-    pub async fn subscribe(
-        self,
-        calls: &Named,
-        timeout: Option<Duration>,
-        weight: Weight,
-    ) -> Result<(Subscriber, Form), Refusal> {
-        let (Self { method, request, after, caller }, deadline) = (self, calls.writes.deadline(timeout));
-        calls.check_not_halted()?;
-        let (fields, _) = calls.find(timeout, || stream_fields(calls, &method)).await?;
-        let after = match after {
-            Some(after) => Some(after),
-            None => {
-                let after = text_field(request.clone(), fields.after)?;
-                calls.events.position(&after, deadline).await?
-            }
-        };
-        if let Some(after) = after {
-            calls.events.until_reached(after, deadline).await?;
-        }
-        let (fields, activated) = stream_fields(calls, &method)?;
-        let (consistency, min_index) = match after {
-            Some(after) => (Consistency::AtLeast.into(), after.index.max(1)),
-            None => (Consistency::Linearizable.into(), 0),
-        };
-        let call = ReadCall { method: method.clone(), payload: request, consistency, min_index, ..ReadCall::default() };
-        let reply = calls.query(call, caller, timeout, weight).await?;
-        if stream_fields(calls, &method)?.1 != activated {
-            return Err(other_module());
-        }
-        let selection = TopicSelection::decode(reply.payload).map_err(|error| {
-            Refusal::new(Cause::BadModule, format!("the module's answer to `{method}` is not a selection of topics"))
-                .caused_by(error)
-        })?;
-        let host = &calls.host;
-        host.subscribers.check_topics(selection.topics.len(), selection.prefixes.len(), &host.ports.bounds)?;
-        let mut subscription = Subscription::of_method(&method, selection, reply.index);
-        if let Some(after) = after {
-            subscription = calls.events.rewind(subscription, after, deadline).await?;
-        }
-        Ok((calls.events.subscribe(subscription, Some(activated), deadline).await?, Form::Payloads(fields.position)))
-    }
-}
-
-/// The fields of a streaming method, and the index at which its module was activated.
-fn stream_fields(calls: &Named, method: &str) -> Result<(StreamFields, u64), Refusal> {
-    calls.group.check_first_state()?;
-    let active = calls.reader.active();
-    let active = active.ok_or_else(|| Refusal::new(Cause::NoModule, "no module is active: upload and activate one"))?;
-    let name = &active.record.name;
-    match active.service.method(method).map(|method| method.stream) {
-        Some(Some(fields)) => Ok((fields, active.record.activated_index)),
-        Some(None) => Err(Refusal::bad_call(format!("`{method}` does not stream, so it is not a subscription"))),
-        None => Err(Refusal::new(Cause::NotServed, format!("the active module `{name}` has no method `{method}`"))),
-    }
 }
 
 /// The body of a subscription, in the extensions of its response.
@@ -241,6 +156,7 @@ pub fn position_in(message: &[u8]) -> Option<Position> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::modules::fields::text_field;
 
     #[test]
     fn the_position_replaces_that_of_the_payload_and_is_found_again() {

@@ -15,13 +15,12 @@ use futures::{FutureExt as _, future::BoxFuture};
 use tonic::{body::Body, service::Routes};
 use tower::Service as _;
 
-use self::guard::Guard;
 use super::{
     calls::native::NativeService,
     relay::outgoing,
     request::{explain_oversize, message_bytes_max},
 };
-use crate::{machines::Machines, transport::listen::Stopped};
+use crate::{access::guard::Guard, machines::Machines, transport::listen::Stopped};
 
 /// The beginnings of the paths that may belong to the host's own services.
 const OWN: [&str; 2] = ["/telegraft.", "/grpc."];

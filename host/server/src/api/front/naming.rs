@@ -22,9 +22,10 @@ use crate::{
             frames::{PLAIN, framed},
             unary,
         },
-        request::{message_bytes_max, oversize, text_field},
+        request::{message_bytes_max, oversize},
         standard::descriptors,
     },
+    modules::fields::text_field,
     refusal::Refusal,
 };
 

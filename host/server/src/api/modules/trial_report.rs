@@ -1,7 +1,5 @@
 //! Converts the machine's reports of trials to messages for clients.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use telegraft_machine::trial::{self, Answer, Change, Difference, DryRun, Rehearsal, RehearsalStage, ReplayCost};
 use telegraft_proto::v1::{
@@ -9,7 +7,7 @@ use telegraft_proto::v1::{
     RehearsedAnswer, RehearsedModule, SchemaChange, TableChange, rehearsal_event::Event,
 };
 
-use crate::{api::record::module_info, modules::trials::Report};
+use crate::{api::record::module_info, modules::trials::Report, telemetry::histogram::micros};
 
 /// Converts the report of a dry run.
 pub fn dry_run_report(report: DryRun) -> DryRunReport {
@@ -40,9 +38,9 @@ pub fn dry_run_report(report: DryRun) -> DryRunReport {
             .collect(),
         fuel: activation.cost.fuel,
         sql_steps: activation.cost.sql_steps,
-        init_us: microseconds(activation.cost.time),
-        copy_us: microseconds(copy_time),
-        compile_us: microseconds(compile_time),
+        init_us: micros(activation.cost.time),
+        copy_us: micros(copy_time),
+        compile_us: micros(compile_time),
         index,
         database_bytes,
         service: inspection.service.into(),
@@ -133,8 +131,4 @@ fn rehearsal_cost(cost: ReplayCost) -> RehearsalCost {
         time_ns: cost.time_ns,
         time_ns_max: cost.time_ns_max,
     }
-}
-
-fn microseconds(time: Duration) -> u64 {
-    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }

@@ -1,43 +1,29 @@
-//! The leader's end of a stream of forwarded writes. Owns which commands a peer may forward, the replies, and how a reply
-//! carries a refusal.
+//! The leader's end of a stream of forwarded writes. Owns the replies, and how a reply carries a refusal.
 
 use std::{
     pin::Pin,
     sync::{Arc, atomic::Ordering::Relaxed},
-    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use prost::Message as _;
-use telegraft_directory::DIRECTORY_GROUP;
-use telegraft_proto::{
-    ON_ALARM,
-    internal::{
-        Command, DirectoryCommand, ForwardFailure, ForwardReply, ForwardRequest, command::Body, forward_reply::Outcome,
-    },
-};
+use telegraft_proto::internal::{ForwardFailure, ForwardReply, ForwardRequest, forward_reply::Outcome};
 use telegraft_raft::{Index, NodeId};
 use tokio::sync::mpsc;
 use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
 use tonic::{Code, Status, Streaming};
 
 use crate::{
-    admission::{
-        bounds::Bound,
-        memory::{Account, CALL_BYTES},
-    },
-    host::state::HostState,
+    admission::memory::{Account, CALL_BYTES},
+    api::request::deadline_in,
     machines::Machines,
     refusal::{Cause, Refusal},
     replica::state::GroupState,
+    routing::from_peers::command_of,
     telemetry::context::{Context, Parent, Trace},
 };
 
 /// Maximum number of writes in progress for one peer. When it is reached, the peer's stream is not read.
 const UNDER_WAY_MAX: usize = 16_384;
-/// Maximum size of a command, in bytes, in addition to the payload of a client's write. The largest ones have a chunk of a
-/// module.
-const COMMAND_BYTES_MAX: u64 = 1 << 20;
 
 /// The stream of replies to a peer.
 pub type Replies = Pin<Box<dyn Stream<Item = Result<ForwardReply, Status>> + Send>>;
@@ -65,7 +51,7 @@ pub fn serve(
             };
             let Ok(permit) = room.clone().acquire_owned().await else { return };
             let ForwardRequest { id, group, timeout_ms, .. } = request;
-            let deadline = Instant::now() + Duration::from_millis(timeout_ms.min(u64::from(u32::MAX)));
+            let deadline = deadline_in(timeout_ms);
             let context =
                 Context { id: None, trace: Parent::of_bytes(&request.parent).map_or(Trace::Off, Trace::Below) };
             let bytes = CALL_BYTES + request.command.len() as u64;
@@ -108,57 +94,6 @@ impl Drop for UnderWay {
     fn drop(&mut self) {
         self.0.positions.forwarded.fetch_sub(1, Relaxed);
     }
-}
-
-/// The command of a request, if a correct host can have forwarded it.
-fn command_of(host: &HostState, from: NodeId, request: ForwardRequest) -> Result<Command, Refusal> {
-    let refuse = |what: &str| {
-        let message = format!("host {} refuses a command that host {from} has forwarded: {what}", host.id());
-        host.ports.bounds.refuse(Bound::PeerCommand, Cause::BadCall, message)
-    };
-    let bytes = request.command.len() as u64;
-    let command = Command::decode(request.command).map_err(|e| refuse("it cannot be decoded").caused_by(e))?;
-    let is_of_directory = request.group == DIRECTORY_GROUP;
-    let is_forwarded = match &command.body {
-        // The directory would halt at a command that it does not know completely.
-        Some(Body::Call(call)) if is_of_directory => DirectoryCommand::decode(call.payload.clone())
-            .is_ok_and(|inner| inner.body.is_some() && inner.encoded_len() == call.payload.len()),
-        _ if is_of_directory => false,
-        Some(Body::Call(call)) if call.method == ON_ALARM => return Err(refuse("only an alarm calls its method")),
-        Some(Body::DigestReport(report)) => report.host_id == from,
-        Some(
-            Body::Call(_)
-            | Body::ModuleChunk(_)
-            | Body::Activate(_)
-            | Body::SetLimits(_)
-            | Body::Rollback(_)
-            | Body::EndReuse(_)
-            | Body::Remove(_)
-            | Body::ChangeAlarms(_)
-            | Body::Seal(_)
-            | Body::SetEvents(_),
-        ) => true,
-        // Only a leader proposes these.
-        Some(Body::Checkpoint(_) | Body::SetEngine(_) | Body::FireAlarm(_)) | None => false,
-    };
-    if !is_forwarded {
-        return Err(refuse("hosts of this version do not forward this kind"));
-    }
-    let payload = match &command.body {
-        Some(Body::Call(call)) if !is_of_directory => call.payload.len() as u64,
-        _ => 0,
-    };
-    let payload_max = host.settings.requests.payload_bytes_max;
-    if payload > payload_max {
-        let what = format!(
-            "its payload has {payload} bytes, and the leader allows {payload_max} (requests.payload_bytes_max)"
-        );
-        return Err(refuse(&what));
-    }
-    if bytes - payload > COMMAND_BYTES_MAX {
-        return Err(refuse(&format!("it has {bytes} bytes, and no command of its kind is so large")));
-    }
-    Ok(command)
 }
 
 /// The reply to the request `id`. There is no `answer` if this host does not lead.

@@ -12,12 +12,12 @@ use tower::Service as _;
 
 use super::replies;
 use crate::{
-    access::who::Who,
+    access::{guard::Guard, who::Who},
     api::{
         events::{delivery, subscriptions::POSITION_METADATA},
         front::{
             admission::{account_of, pass_weight_on},
-            guard::Guard,
+            guard::admit,
             naming,
         },
         standard::descriptors,
@@ -69,7 +69,7 @@ pub async fn forward<F: Future<Output = Response>>(
         Err(refusal) => return Status::from(refusal).into_http(),
     };
     let guard = for_rescue.as_ref().unwrap_or(guard);
-    let proven = match guard.admit(&mut request).await {
+    let proven = match admit(guard, &mut request).await {
         Ok(proven) => proven,
         Err(refusal) => return Status::from(refusal).into_http(),
     };

@@ -16,7 +16,7 @@ use tonic::{Status, body::Body};
 use super::{head::Head, inside::Inside};
 use crate::{
     api::{
-        calls::native::{self, CONSISTENCY},
+        calls::native::CONSISTENCY,
         codec::{
             aside,
             frames::{Frames, PLAIN, framed},
@@ -144,7 +144,7 @@ impl Methods {
         if catches_up {
             calls.catch_up(None).await?;
         }
-        native::is_query(&calls, method, None).await?;
+        calls.is_query(method, None).await?;
         let active = calls.reader.active().ok_or_else(|| not_served(method))?;
         let pool = active.service.pool.clone();
         method_in(&self.checked(active.record.digest.to_string(), move || Ok(pool)).await?, method)

@@ -31,7 +31,7 @@ use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use http_body_util::BodyExt as _;
 use telegraft_config::settings::Settings;
 use tokio::time::Instant;
-use tonic::{Status, body::Body, metadata::MetadataMap};
+use tonic::{Status, body::Body};
 use tonic_web::GrpcWebLayer;
 use tower::{Layer as _, Service, service_fn};
 
@@ -46,7 +46,7 @@ use super::{
         Answer, Front,
         admission::{self, account_of, header_bytes},
     },
-    request::{message_bytes_max, timeout, timeout_in},
+    request::{message_bytes_max, timeout},
     status::fit_for_proxies,
 };
 use crate::{admission::bounds::Bound, machines::Machines};
@@ -120,7 +120,7 @@ impl Web {
         if request.headers().get(header::ACCEPT).is_none_or(|accepted| accepted == "*/*") {
             request.headers_mut().insert(header::ACCEPT, HeaderValue::from_static(known));
         }
-        let inside = Inside { timeout: timeout(&MetadataMap::from_headers(request.headers().clone())), ..inside };
+        let inside = Inside { timeout: timeout(request.headers()), ..inside };
         let is_cut = self.shared.short_errors;
         let grpc = service_fn(|request: Request<Body>| -> Answer {
             let (head, body) = request.into_parts();
@@ -131,7 +131,7 @@ impl Web {
 
     /// Answers a gRPC request.
     fn pass_on(&self, request: Request<Body>) -> Answer {
-        let deadline = timeout_in(request.headers()).and_then(|time| Instant::now().checked_add(time));
+        let deadline = timeout(request.headers()).and_then(|time| Instant::now().checked_add(time));
         let answer = until(deadline, self.front.call(request));
         let is_cut = self.shared.short_errors;
         let fit = move |reply| for_proxies(reply, is_cut);

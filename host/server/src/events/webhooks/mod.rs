@@ -8,10 +8,12 @@
 //! | `size` | how large a request may be |
 //! | `signatures` | the headers that identify and sign a request |
 //! | `endpoints` | HTTP and TLS |
+//! | `requests` | how operators create, update and remove webhooks |
 
 mod batch;
 mod delivery;
 mod endpoints;
+pub mod requests;
 mod signatures;
 mod size;
 

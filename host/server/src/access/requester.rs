@@ -1,0 +1,119 @@
+//! The requests of operators: who has made one, its time limit, and its record in the audit log.
+//!
+//! The directory has the audit log, and records its own changes. An action on a machine changes another group, so its record is
+//! written first and its outcome afterwards: no action takes effect without a record.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use prost::Message as _;
+use telegraft_directory::{DONE, MAIN_NAME, Permission, command, command_by};
+use telegraft_ports::{chain, cut};
+use telegraft_proto::{
+    internal::{AccessKind, AccessRecord, Actor, AuditRecord, BeginAction, EndAction, directory_command::Body},
+    v1::NewToken,
+};
+use telegraft_raft::Index;
+
+use super::{
+    credentials::{hash, new_token, now_us},
+    who::Who,
+};
+use crate::{
+    host::state::HostState,
+    refusal::{Applied, Refusal},
+    routing::writes::Writes,
+};
+
+/// Maximum length of a record's details, in bytes.
+const DETAIL_BYTES_MAX: usize = 256;
+
+/// The caller of one request, and what acts for it.
+pub struct Requester<'a> {
+    /// The caller.
+    pub who: Who,
+    /// The caller's time limit, which each step gets anew.
+    pub timeout: Option<Duration>,
+    /// This host.
+    pub host: &'a HostState,
+    /// Submits writes to the directory.
+    pub directory: &'a Writes,
+}
+
+impl Requester<'_> {
+    /// The deadline of a step that begins now.
+    pub fn deadline(&self) -> Instant {
+        self.directory.deadline(self.timeout)
+    }
+
+    /// See [`Who::permit`].
+    pub fn permit(&self, permission: Permission, machine: &str) -> Result<(), Refusal> {
+        self.who.permit(self.host, permission, machine)
+    }
+
+    /// Has the directory make a change, and waits until this host has applied it: the caller's next call may ask for it. Returns
+    /// the log index and the directory's answer.
+    pub async fn change_directory(&self, body: Body) -> Result<(Index, Bytes), Refusal> {
+        let deadline = self.deadline();
+        let (index, reply) = self.directory.submit(command_by(self.who.actor(), body), deadline).await?;
+        self.host.directory.until(deadline, |state| state.index >= index).await;
+        Ok((index, reply))
+    }
+
+    /// Creates a token. Returns its text, and its record, which has only the hash.
+    pub async fn create_token(&self, asked: NewToken) -> Result<(String, AccessRecord), Refusal> {
+        let NewToken { name, grants, valid_s } = asked;
+        let expires_us = if valid_s == 0 { 0 } else { now_us().saturating_add(valid_s.saturating_mul(1_000_000)) };
+        let token = new_token();
+        let (kind, key) = (AccessKind::Token.into(), Bytes::copy_from_slice(&hash(&token)));
+        let record = AccessRecord { kind, name, grants, permissions: Vec::new(), key, expires_us };
+        self.change_directory(Body::PutAccess(record.clone())).await?;
+        Ok((token, record))
+    }
+
+    /// Records an `action` on a machine, such as `module.activate`, with a `detail` for people, and then runs `work`.
+    /// An anonymous caller of an open host is not recorded: there is no name to add to what the machine's history says.
+    ///
+    /// # Errors
+    ///
+    /// Returns the refusal of `work`. If the record cannot be written, `work` does not run.
+    pub async fn audited<T>(
+        &self,
+        action: &'static str,
+        machine: &str,
+        detail: &str,
+        work: impl Future<Output = Result<T, Refusal>>,
+    ) -> Result<T, Refusal> {
+        let is_named = self.who.identity().is_some() || self.host.settings.access.required;
+        let actor = self.who.actor().filter(|_| is_named);
+        if actor.is_none() {
+            return work.await;
+        }
+        // The audit log is bounded, and this line outlasts a caller that floods it.
+        let Actor { principal, address, .. } = actor.clone().unwrap_or_default();
+        tracing::info!(principal, address, action, machine, detail, "audit");
+        let target = if machine.is_empty() { MAIN_NAME } else { machine }.to_owned();
+        let detail = cut(detail, DETAIL_BYTES_MAX).to_owned();
+        let begin = command_by(actor, Body::BeginAction(BeginAction { action: action.to_owned(), target, detail }));
+        let (_, reply) = self.directory.submit(begin, self.deadline()).await.map_err(|refusal| {
+            Refusal::new(refusal.cause.clone(), "nothing was done, because the audit log cannot be written")
+                .caused_by(refusal)
+        })?;
+        let number = AuditRecord::decode(reply).map_err(|e| Refusal::undecodable("the directory's", e))?.number;
+        let result = work.await;
+        let outcome = match &result {
+            Ok(_) => DONE,
+            Err(refusal) if refusal.applied == Applied::No => "failed",
+            Err(_) => return result,
+        };
+        // The caller does not wait for this: its action is over, whatever happens to the record.
+        let directory = self.directory.clone();
+        tokio::spawn(async move {
+            let end = command(Body::EndAction(EndAction { number, outcome: outcome.to_owned() }));
+            if let Err(refusal) = directory.submit(end, directory.deadline(None)).await {
+                tracing::warn!(number, outcome, refusal = %chain(&refusal), "the audit log may lack an action's outcome");
+            }
+        });
+        result
+    }
+}

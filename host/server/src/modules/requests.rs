@@ -1,0 +1,103 @@
+//! What operators do with a machine's modules. Owns the steps around `changes`: the host that receives a module checks it as a
+//! whole before anything is replicated, and each change has its record in the audit log.
+
+use bytes::Bytes;
+use prost::Message as _;
+use telegraft_ports::Digest;
+use telegraft_proto::{
+    internal::{ModuleChunk, Remove},
+    v1::{ActivateModule, PruneModules, RemoveModule, RemovedModules, RollbackModule, RolledBack, UploadedModule},
+};
+use telegraft_raft::Index;
+use telegraft_wasm::{Compiler, Inspection};
+use tokio::task::{block_in_place, spawn_blocking};
+
+use super::{
+    changes::{check_signature, store_again},
+    names::{NAME_BYTES_SHOWN_MAX, label},
+};
+use crate::{
+    access::{requester::Requester, who::Who},
+    machines::{named::Named, template},
+    refusal::{Cause, Refusal},
+    routing::reads::read_blocking,
+};
+
+/// Adds a module to the machine that the caller has named `machine`, unless it is there.
+pub async fn upload(
+    of: &Named,
+    by: &Requester<'_>,
+    machine: &str,
+    bytes: Bytes,
+    compiler: Compiler,
+) -> Result<UploadedModule, Refusal> {
+    // A host uploads only the module of another machine, for one that it has created already.
+    let signer = if matches!(by.who, Who::Host) { None } else { block_in_place(|| check_signature(by.host, &bytes))? };
+    let Inspection { digest, size, name, version, schema, .. } = inspect(compiler, bytes.clone()).await?;
+    let known = of.module(digest)?;
+    let index = if let Some(known) = &known {
+        store_again(by.host, by.directory, digest, bytes, by.timeout).await?;
+        known.uploaded_index
+    } else {
+        let signed = signer.map(|signer| format!(", signed by {signer}")).unwrap_or_default();
+        let detail = format!("{}{signed}", label(&name, &version, &digest));
+        let (digest, name, version) = (Bytes::copy_from_slice(&digest.0), name.clone(), version.clone());
+        let head = ModuleChunk { digest, size, name, version, schema, ..ModuleChunk::default() };
+        let limits = template::limits_of(of)?.1;
+        let replicated = of.replicate_module(by.directory, (&head, limits), || Ok(bytes), by.timeout);
+        by.audited("module.upload", machine, &detail, replicated).await?
+    };
+    Ok(UploadedModule { digest: digest.to_string(), size, name, version, schema, existed: known.is_some(), index })
+}
+
+async fn inspect(compiler: Compiler, bytes: Bytes) -> Result<Inspection, Refusal> {
+    let checked = spawn_blocking(move || compiler.inspect(&bytes)).await;
+    let checked = checked.map_err(|e| Refusal::panicked("the check of the module", e))?;
+    checked.map_err(|bad| Refusal::new(Cause::BadModule, "the module is refused").caused_by(bad))
+}
+
+/// Activates a module. Returns which, and the activation's index.
+pub async fn activate(of: &Named, by: &Requester<'_>, asked: ActivateModule) -> Result<(Digest, Index), Refusal> {
+    of.check_not_halted()?;
+    let digest = of.find(by.timeout, || of.module_by_digest(&asked.digest, "digest")).await?;
+    let activated = of.activate_module(digest, asked.reuse, by.host.initial_limits(), by.timeout);
+    Ok((digest, by.audited("module.activate", &asked.machine, &of.module_label(digest)?, activated).await?))
+}
+
+/// Returns to the module that was active before. Returns which that is, and the machine's answer.
+pub async fn roll_back(of: &Named, by: &Requester<'_>, asked: RollbackModule) -> Result<(Digest, RolledBack), Refusal> {
+    let RollbackModule { machine, discard_since_activation, from_digest } = asked;
+    of.check_not_halted()?;
+    let (to, rollback) = of.plan_rollback(&from_digest, discard_since_activation, by.timeout).await?;
+    let discards = if discard_since_activation { ", discarding writes if necessary" } else { "" };
+    let detail = format!("to {}{discards}", of.module_label(to)?);
+    let (index, reply) = by.audited("module.rollback", &machine, &detail, of.change(rollback, by.deadline())).await?;
+    let done = RolledBack::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
+    Ok((to, RolledBack { index, ..done }))
+}
+
+/// Removes one module.
+pub async fn remove(of: &Named, by: &Requester<'_>, asked: RemoveModule) -> Result<RemovedModules, Refusal> {
+    of.check_not_halted()?;
+    let digest = of.find(by.timeout, || of.module_by_name(&asked.module)).await?;
+    let (remove, detail) =
+        (Remove { digest: Bytes::copy_from_slice(&digest.0), ..Remove::default() }, of.module_label(digest)?);
+    by.audited("module.remove", &asked.machine, &detail, of.remove_modules(remove, by.deadline())).await
+}
+
+/// Removes the modules that are not to be kept, or only lists them.
+pub async fn prune(of: &Named, by: &Requester<'_>, asked: PruneModules) -> Result<RemovedModules, Refusal> {
+    let PruneModules { machine, keep, rollbacks, name, dry_run } = asked;
+    of.check_not_halted()?;
+    // The name would be replicated: limit its length.
+    if name.len() > NAME_BYTES_SHOWN_MAX {
+        return Err(Refusal::bad_call("`name` is longer than any module's name"));
+    }
+    let remove = Remove { digest: Bytes::new(), keep, rollbacks, name };
+    if dry_run {
+        return read_blocking(|| of.reader.unneeded_modules(&remove));
+    }
+    let rollbacks = rollbacks.map_or_else(|| "all".to_owned(), |count| count.to_string());
+    let detail = format!("uploads kept: {keep}, rollbacks kept: {rollbacks}");
+    by.audited("module.prune", &machine, &detail, of.prune_modules(remove, by.deadline())).await
+}
