@@ -21,15 +21,22 @@ pub const COMPRESSED: u8 = 1;
 pub const END_OF_STREAM: u8 = 2;
 
 /// Length of flags and length together.
-const HEAD_BYTES: usize = 5;
+pub const HEAD_BYTES: usize = 5;
 
-/// Frames a message. The limits of requests and replies keep its length far below 4 GiB.
+/// Frames a message.
 pub fn framed(flags: u8, message: &[u8]) -> Bytes {
-    let mut frame = BytesMut::with_capacity(HEAD_BYTES + message.len());
-    frame.put_u8(flags);
-    frame.put_u32(u32::try_from(message.len()).unwrap_or(u32::MAX));
-    frame.put_slice(message);
+    let mut frame = BytesMut::new();
+    put_frame(&mut frame, flags, &[message]);
     frame.freeze()
+}
+
+/// Appends the frame of a message that consists of `parts`. The limits of requests and replies keep its length far below 4 GiB.
+pub fn put_frame(buffer: &mut BytesMut, flags: u8, parts: &[&[u8]]) {
+    let length: usize = parts.iter().map(|part| part.len()).sum();
+    buffer.reserve(HEAD_BYTES + length);
+    buffer.put_u8(flags);
+    buffer.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
+    parts.iter().for_each(|part| buffer.put_slice(part));
 }
 
 /// The refusal of a message that is longer than `bytes_max`, as it was sent or after decompression.

@@ -17,7 +17,7 @@ use super::subscriptions::{POSITION_METADATA, Streamed, position_in, trailers};
 use crate::{
     access::guard::Permit,
     admission::{bounds::Bound, memory::Account},
-    api::codec::frames::{Frames, framed},
+    api::codec::frames::{Frames, put_frame},
     events::ended,
     host::state::HostState,
     refusal::{Cause, POSITION_KEY, Refusal},
@@ -123,7 +123,7 @@ async fn pass_on(
     loop {
         let (mut next, mut joined, mut last) = (Some(frames.next().await), BytesMut::new(), *position);
         while let Some(Ok(Some((flags, message)))) = &next {
-            joined.extend_from_slice(&framed(*flags, message));
+            put_frame(&mut joined, *flags, &[message]);
             last = position_in(message).unwrap_or(last);
             next = if joined.len() < FRAME_BYTES { frames.next().now_or_never() } else { None };
         }

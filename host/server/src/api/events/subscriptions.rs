@@ -22,7 +22,7 @@ use telegraft_proto::{ORIGIN_METADATA, v1};
 use tonic::{Response, Status};
 
 use crate::{
-    api::codec::frames::{PLAIN, framed},
+    api::codec::frames::{PLAIN, put_frame},
     events::{Event, Subscriber},
     host::state::HostState,
     refusal::{Cause, POSITION_KEY, Refusal},
@@ -142,9 +142,10 @@ fn frames(events: &[Event], form: Form, position: Position) -> Vec<Frame<Bytes>>
 
 /// A framed message: `rest`, and then the position as the field with this number. Of a field that occurs twice, the last counts.
 fn message(rest: &[u8], field: u32, position: Position) -> Bytes {
-    let mut last = Vec::new();
+    let (mut last, mut frame) = (Vec::new(), BytesMut::new());
     encoding::string::encode(field, &position.to_string(), &mut last);
-    framed(PLAIN, &[rest, &last].concat())
+    put_frame(&mut frame, PLAIN, &[rest, &last]);
+    frame.freeze()
 }
 
 /// The position at the end of a stream's message. The byte before it is its length, which is less than any of its characters.

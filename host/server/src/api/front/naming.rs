@@ -7,7 +7,7 @@
 use std::{collections::HashMap, sync::LazyLock};
 
 use axum::{body::Body, extract::Request, response::Response};
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::HeaderMap;
 use telegraft_config::settings::Settings;
@@ -19,7 +19,7 @@ use crate::{
     api::{
         codec::{
             compression::GRPC_ENCODING,
-            frames::{PLAIN, framed},
+            frames::{PLAIN, framed, put_frame},
             unary,
         },
         request::{message_bytes_max, oversize},
@@ -121,29 +121,30 @@ pub async fn settle(request: Request, settings: &Settings) -> Result<(Request, O
     let first = messages.message().await.map_err(|status| explained(status).into_http())?;
     let Some(first) = first else { return Ok((Request::from_parts(head, Body::empty()), None)) };
     let (first, name) = completed(first, (field, used), &named).map_err(|refusal| Status::from(refusal).into_http())?;
-    let all = stream::iter([Ok(first)]).chain(messages.map_err(explained));
-    let body = Body::from_stream(all.map_ok(|message| framed(PLAIN, &message)));
+    let rest = messages.map_err(explained).map_ok(|message| framed(PLAIN, &message));
+    let body = Body::from_stream(stream::iter([Ok(first)]).chain(rest));
     head.headers.remove(http::header::CONTENT_LENGTH);
     Ok((Request::from_parts(head, body), (used == Use::Replica).then_some(name)))
 }
 
-/// A message with the machine's name in its field, and that name. `named` is the one in the metadata.
+/// The frame of a message with the machine's name in its field, and that name. `named` is the one in the metadata.
 fn completed(message: Bytes, (field, used): (u32, Use), named: &str) -> Result<(Bytes, String), Refusal> {
     let in_field = text_field(message.clone(), field)?;
     // The command line sends the metadata of --machine also when it renames a machine that it has made on the way.
     let named = if used == Use::Explicit && !in_field.is_empty() { "" } else { named };
     let name = agreed(named, &in_field)?.to_owned();
     if name == in_field {
-        return Ok((message, name));
+        return Ok((framed(PLAIN, &message), name));
     }
     if used == Use::Explicit {
         let message = format!("this method needs the machine in its field `name`, not only in `{MACHINE_METADATA}`");
         return Err(Refusal::bad_call(message));
     }
     // Hosts of earlier releases look for the name at the beginning, and of a field that occurs twice, the last counts.
-    let mut encoded = Vec::new();
+    let (mut encoded, mut frame) = (Vec::new(), BytesMut::new());
     prost::encoding::string::encode(field, &name, &mut encoded);
-    Ok(([&encoded, &*message, &encoded].concat().into(), name))
+    put_frame(&mut frame, PLAIN, &[&encoded, &message, &encoded]);
+    Ok((frame.freeze(), name))
 }
 
 #[cfg(test)]
@@ -152,6 +153,7 @@ mod tests {
     use telegraft_proto::v1::WriteCall;
 
     use super::*;
+    use crate::api::codec::frames::HEAD_BYTES;
 
     #[test]
     fn the_name_is_found_and_set_however_the_message_is_encoded() {
@@ -165,7 +167,7 @@ mod tests {
             (&[empty, method, orders], ""),
         ] {
             let (message, name) = complete(parts, named).unwrap();
-            let call = WriteCall::decode(message).unwrap();
+            let call = WriteCall::decode(message.slice(HEAD_BYTES..)).unwrap();
             assert_eq!((&*name, &*call.machine, &*call.method), ("orders", "orders", "a/b"), "{parts:?} {named}");
         }
         assert_eq!(complete(&[method], "").unwrap().1, "");

@@ -58,9 +58,10 @@ impl ForOthers {
     pub async fn answer(self, host: Arc<HostState>, mut request: Request) -> Response {
         self.0.under_way.fetch_add(1, Relaxed);
         let under_way = UnderWay(self.clone());
-        let metadata = MetadataMap::from_headers(request.headers().clone());
+        let metadata = MetadataMap::from_headers(std::mem::take(request.headers_mut()));
         let caller = identify(&metadata, &host);
         request.extensions_mut().insert(Who::forwarded(&metadata));
+        *request.headers_mut() = metadata.into_headers();
         if let Ok(caller) = &caller {
             // The caller may know of a machine that was just created.
             let mut directory = host.directory.subscribe();

@@ -18,11 +18,9 @@ use crate::{
         bounds::Bound,
         memory::{COVERED_BYTES, Charge},
     },
+    api::codec::frames::HEAD_BYTES,
     refusal::{Cause, Refusal},
 };
-
-/// Length of the head of a gRPC message: whether it is compressed, and its length.
-const HEAD_BYTES: usize = 5;
 
 /// A request's body.
 pub struct Arriving {
