@@ -158,10 +158,6 @@ impl Who {
 
     /// Refuses a caller that lacks a permission for a machine. Call this before the machine is looked up, so that the
     /// refusal does not tell whether it exists.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client.
     pub fn permit(&self, host: &HostState, permission: Permission, machine: &str) -> Result<(), Refusal> {
         if self.may(host, permission, machine) {
             Ok(())
@@ -172,10 +168,6 @@ impl Who {
 
     /// Like [`Self::permit`], for a write or a read. Returns the caller as the module sees it; `None` if it is anonymous and
     /// has no role, or while some host would not understand it.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client.
     pub fn calling(&self, host: &HostState, permission: Permission, machine: &str) -> Result<Option<Caller>, Refusal> {
         self.permit(host, permission, machine)?;
         let grants = self.grants(&host.settings.access).map(|text| Grant::of(text));

@@ -154,10 +154,6 @@ impl Bounds {
     }
 
     /// Lets an upload begin. It counts until the permit is dropped.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client.
     pub fn begin_upload(&self) -> Result<SemaphorePermit<'_>, Refusal> {
         self.uploads.try_acquire().map_err(|_| {
             let message = format!(
@@ -169,10 +165,6 @@ impl Bounds {
     }
 
     /// Lets a call read a machine's history, limits, modules or alarms. It counts until the permit is dropped.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client.
     pub async fn begin_inspection(&self) -> Result<SemaphorePermit<'_>, Refusal> {
         let turn = tokio::time::timeout(INSPECTION_PATIENCE, self.inspections.acquire()).await;
         turn.ok().and_then(Result::ok).ok_or_else(|| {

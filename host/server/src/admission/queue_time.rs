@@ -64,10 +64,6 @@ impl QueueTime {
 
     /// Admits a call, unless it would wait for more than half of its time, or comes from a heavy connection and would wait
     /// for more than `overload.queue_time_max`.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client.
     pub fn admit(&self, bounds: &Bounds, weight: Weight, deadline: Instant) -> Result<Admitted<'_>, Refusal> {
         self.admit_at(Instant::now(), bounds, weight, deadline)
     }

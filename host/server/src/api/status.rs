@@ -5,6 +5,7 @@
 
 use std::{collections::HashMap, time::Duration};
 
+use axum::response::{IntoResponse, Response};
 use http::HeaderMap;
 use prost::Message as _;
 use telegraft_ports::cut;
@@ -60,6 +61,12 @@ impl From<Refusal> for Status {
             status.set_source(source);
         }
         status
+    }
+}
+
+impl IntoResponse for Refusal {
+    fn into_response(self) -> Response {
+        Status::from(self).into_http()
     }
 }
 

@@ -2,29 +2,20 @@
 //! the reason why it cannot serve them.
 
 use std::{
-    convert::Infallible,
+    future::ready,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use axum::{Router, http::StatusCode, routing::get};
 use telegraft_config::settings::Settings;
-use telegraft_proto::{
-    internal::{
-        ConditionReply, ConditionRequest, ForwardReply, ForwardRequest, JoinReply, JoinRequest, MembersReply,
-        MembersRequest, NeededModulesReply, NeededModulesRequest, RaftEnd, RaftFrames, ReadReply, ReadRequest,
-        ServicesReply, ServicesRequest, SnapshotChunk, SnapshotInfo, SnapshotRequest, StateForRequest, TransferReply,
-        TransferRequest,
-        peer_server::{Peer, PeerServer},
-    },
-    v1::{
-        BalanceMachines, BalancedMachines, ChangeHost, ChangedHost, GetStatus, HostList, HostStatus, InitCluster,
-        InitializedCluster, ListHosts, TransferLeadership, TransferredLeadership,
-        cluster_server::{Cluster, ClusterServer},
-    },
+use telegraft_proto::v1::{
+    BalanceMachines, BalancedMachines, ChangeHost, ChangedHost, GetStatus, HostList, HostStatus, InitCluster,
+    InitializedCluster, ListHosts, TransferLeadership, TransferredLeadership,
+    cluster_server::{Cluster, ClusterServer},
 };
 use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
-use tonic::{Request, Response, Status, Streaming, body::Body, service::Routes};
+use tonic::{Request, Response, Status, metadata::MetadataMap, service::Routes};
 
 use super::{
     front::{Front, guard},
@@ -41,6 +32,8 @@ use crate::{
     },
 };
 
+/// The beginning of the paths of the service for other hosts.
+const PEER: &str = "/telegraft.internal.v1.Peer/";
 /// Time limit for closing connections.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -89,18 +82,9 @@ impl Waiting {
         let (stop_peers, peers_stopped) = watch::channel(());
         let refusing = service.clone();
         let guard = axum::middleware::from_fn_with_state(Guard::without_cluster(authenticator), guard::without_cluster);
-        let refuse = |is_peer_port: bool| {
-            let service = refusing.clone();
-            tower::service_fn(move |request: axum::extract::Request| {
-                let refusal = match is_peer_port && !is_introduced(request.headers()) {
-                    true => Refusal::new(Cause::WrongCluster, "this port serves only other hosts"),
-                    false => service.refusal(),
-                };
-                std::future::ready(Ok::<_, Infallible>(Status::from(refusal).into_http::<Body>()))
-            })
-        };
+        let refuse = move || ready(refusing.refusal());
         let router = Routes::new(ClusterServer::new(service.clone())).into_axum_router().layer(guard);
-        let router = router.fallback_service(refuse(false));
+        let router = router.fallback(refuse);
         let told = service.newcomer.clone();
         let health = Router::new().route("/livez", get(async || "ok\n")).route(
             "/readyz",
@@ -112,9 +96,8 @@ impl Waiting {
         let clients = Incoming::new(client, ports.client.clone(), listen::FIRST_BYTE);
         let monitoring = Incoming::new(http, ports.http.clone(), listen::BETWEEN_REQUESTS);
         let others = Incoming::new(peer, ports.peer.clone(), listen::FIRST_BYTE);
-        // Other hosts relay their clients' calls to this address if a member has had it.
-        let for_peers = Routes::new(PeerServer::new(service)).into_axum_router().fallback_service(refuse(true));
-        let for_peers = Routes::from(for_peers).prepare();
+        let refuse = move |request| ready(service.refuse_peer(request));
+        let for_peers = Routes::from(Router::new().fallback(refuse)).prepare();
         let tasks = vec![
             tokio::spawn(listen::serve_clients(
                 clients,
@@ -144,6 +127,33 @@ impl Waiting {
 impl Service {
     fn refusal(&self) -> Refusal {
         Refusal::new(Cause::NoCluster, self.newcomer.why())
+    }
+
+    /// The refusal of a call on the peer port. No message is read.
+    fn refuse_peer(&self, request: axum::extract::Request) -> Refusal {
+        let (head, _) = request.into_parts();
+        match head.uri.path().strip_prefix(PEER) {
+            Some("Raft") => {
+                if let Some(address) = claimed_address(&MetadataMap::from_headers(head.headers)) {
+                    self.newcomer.is_called_by(address);
+                }
+                self.refusal()
+            }
+            Some("Join") if self.newcomer.member().is_some() => {
+                Refusal::new(Cause::Stopping, "it is a member and is still starting")
+            }
+            Some("Join") => {
+                let message = "it belongs to no cluster yet. If that host was a member before, its data folder is missing: is \
+                               the disk mounted? Only if it is new and there is no cluster, create one there with \
+                               `telegraft cluster init`";
+                Refusal::new(Cause::NoCluster, message)
+            }
+            None if !is_introduced(&head.headers) => {
+                Refusal::new(Cause::WrongCluster, "this port serves only other hosts")
+            }
+            // Other hosts also relay their clients' calls to this address if a member has had it.
+            _ => self.refusal(),
+        }
     }
 }
 
@@ -186,64 +196,5 @@ impl Cluster for Service {
 
     async fn balance(&self, _: Request<BalanceMachines>) -> Result<Response<BalancedMachines>, Status> {
         Err(self.refusal().into())
-    }
-}
-
-#[tonic::async_trait]
-impl Peer for Service {
-    async fn raft(&self, request: Request<Streaming<RaftFrames>>) -> Result<Response<RaftEnd>, Status> {
-        if let Some(address) = claimed_address(request.metadata()) {
-            self.newcomer.is_called_by(address);
-        }
-        Err(self.refusal().into())
-    }
-
-    type ForwardStream = tokio_stream::Empty<Result<ForwardReply, Status>>;
-
-    async fn forward(&self, _: Request<Streaming<ForwardRequest>>) -> Result<Response<Self::ForwardStream>, Status> {
-        Err(self.refusal().into())
-    }
-
-    async fn transfer(&self, _: Request<TransferRequest>) -> Result<Response<TransferReply>, Status> {
-        Err(self.refusal().into())
-    }
-
-    async fn condition(&self, _: Request<ConditionRequest>) -> Result<Response<ConditionReply>, Status> {
-        Err(self.refusal().into())
-    }
-
-    type SnapshotStream = tokio_stream::Empty<Result<SnapshotChunk, Status>>;
-
-    async fn snapshot(&self, _: Request<SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
-        Err(self.refusal().into())
-    }
-
-    async fn members(&self, _: Request<MembersRequest>) -> Result<Response<MembersReply>, Status> {
-        Err(self.refusal().into())
-    }
-
-    async fn state_for(&self, _: Request<StateForRequest>) -> Result<Response<SnapshotInfo>, Status> {
-        Err(self.refusal().into())
-    }
-
-    async fn read(&self, _: Request<ReadRequest>) -> Result<Response<ReadReply>, Status> {
-        Err(self.refusal().into())
-    }
-
-    async fn needed_modules(&self, _: Request<NeededModulesRequest>) -> Result<Response<NeededModulesReply>, Status> {
-        Err(self.refusal().into())
-    }
-
-    async fn services(&self, _: Request<ServicesRequest>) -> Result<Response<ServicesReply>, Status> {
-        Err(self.refusal().into())
-    }
-
-    async fn join(&self, _: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
-        if self.newcomer.member().is_some() {
-            return Err(Refusal::new(Cause::Stopping, "it is a member and is still starting").into());
-        }
-        let message = "it belongs to no cluster yet. If that host was a member before, its data folder is missing: is the disk \
-                       mounted? Only if it is new and there is no cluster, create one there with `telegraft cluster init`";
-        Err(Refusal::new(Cause::NoCluster, message).into())
     }
 }

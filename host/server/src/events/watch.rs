@@ -78,10 +78,6 @@ pub struct OfMethod {
 impl OfMethod {
     /// Has the module select the topics, and begins the subscription. Also returns the number of the replies' field
     /// for the position.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client.
     pub async fn subscribe(
         self,
         calls: &Named,

@@ -26,10 +26,6 @@ const READ_BYTES_MAX: u64 = 8 << 20;
 static TURN: Semaphore = Semaphore::const_new(1);
 
 /// Reads applied entries before an index, or the newest ones if that is 0, on a thread that does not carry Raft's messages.
-///
-/// # Errors
-///
-/// Returns the refusal to send to the client.
 pub async fn read(machine: Arc<Machine>, before: Index, limit: usize) -> Result<LogEntries, Refusal> {
     machine.reads.check_member()?;
     let turn = TURN.acquire().await;

@@ -19,7 +19,7 @@ use futures::{
     FutureExt as _, Stream, StreamExt as _,
     stream::{self, BoxStream, FuturesUnordered},
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use prost::Message as _;
 use telegraft_directory::Permission;
 use telegraft_proto::v1::{
@@ -111,13 +111,9 @@ impl Outbox {
         Self(Arc::new(Mutex::new(Waiting { replies, charge, answered: 0, taken: 0, is_stalled: false })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.0.lock()
-    }
-
     /// Counts a reply that is to be sent. Returns it, or a refusal in its place if the connection has no room for it.
     fn add(&self, mut reply: StreamReply) -> StreamReply {
-        let (mut waiting, bytes) = (self.lock(), reply.encoded_len() as u64);
+        let (mut waiting, bytes) = (self.0.lock(), reply.encoded_len() as u64);
         waiting.answered += 1;
         if bytes <= CALL_BYTES {
             waiting.charge.force(bytes);
@@ -130,7 +126,7 @@ impl Outbox {
 
     /// Replaces the replies by an error if some have waited since the last call, and none was taken.
     fn end_if_unread(&self) {
-        let mut waiting = self.lock();
+        let mut waiting = self.0.lock();
         if waiting.is_stalled {
             let seconds = UNREAD_INTERVAL.as_secs();
             let message = format!("no reply was read for {seconds} s: the calls without one may have been applied");
@@ -143,7 +139,7 @@ impl Outbox {
     /// The stream for the transport. `tasks` end when it is dropped.
     fn into_replies(self, tasks: JoinSet<()>) -> Replies {
         Box::pin(stream::poll_fn(move |context| {
-            let (_owned, mut waiting) = (&tasks, self.lock());
+            let (_owned, mut waiting) = (&tasks, self.0.lock());
             let reply = std::task::ready!(waiting.replies.poll_next_unpin(context));
             if let Some(Ok(reply)) = &reply {
                 waiting.charge.shrink(reply.encoded_len() as u64);
@@ -350,7 +346,7 @@ mod tests {
         let outbox = Outbox::new(stream::repeat(Ok(StreamReply::default())).boxed(), charge);
         let mut replies = outbox.clone().into_replies(JoinSet::new());
         for (answered, checks, continues) in [(0, 3, true), (9, 1, true), (9, 1, true), (9, 2, false)] {
-            outbox.lock().answered = answered;
+            outbox.0.lock().answered = answered;
             (0..checks).for_each(|_| outbox.end_if_unread());
             assert_eq!(replies.next().now_or_never().flatten().unwrap().is_ok(), continues);
         }

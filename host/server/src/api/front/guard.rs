@@ -12,7 +12,6 @@ use telegraft_directory::Permission::{
     self, Access, Audit, Backup, Describe, Hosts, Inspect, Machines, Modules, Read, Restore, Sql, Write,
 };
 use telegraft_proto::MACHINE_METADATA;
-use tonic::Status;
 
 use crate::{
     access::{
@@ -99,10 +98,6 @@ fn need(path: &str) -> Need {
 }
 
 /// Checks a call, and adds [`Who`] has made it to its extensions. Returns what this host has verified, if anything.
-///
-/// # Errors
-///
-/// Returns the refusal to send to the client.
 pub async fn admit(guard: &Guard, request: &mut Request) -> Result<Option<Proven>, Refusal> {
     let need = need(request.uri().path());
     if need == Need::Public {
@@ -145,19 +140,21 @@ pub async fn admit(guard: &Guard, request: &mut Request) -> Result<Option<Proven
 }
 
 /// Checks a call to a host that has no directory yet.
-pub async fn without_cluster(State(guard): State<Guard>, mut request: Request, next: Next) -> Response {
+pub async fn without_cluster(
+    State(guard): State<Guard>,
+    mut request: Request,
+    next: Next,
+) -> Result<Response, Refusal> {
     let has_token = Credentials::of(request.headers(), None).has_created_token();
-    let refusal = match admit(&guard, &mut request).await {
-        Ok(_) => return next.run(request).await,
-        Err(_) if !guard.settings().required => return next.run(request).await,
+    match admit(&guard, &mut request).await {
         // Its holder must not conclude that the token is wrong.
-        Err(_) if has_token => Refusal::new(
+        Err(_) if guard.settings().required && has_token => Err(Refusal::new(
             Cause::NoCluster,
             "this host is starting or belongs to no cluster yet, so it knows only the admins in its settings",
-        ),
-        Err(refusal) => refusal,
-    };
-    Status::from(refusal).into_http()
+        )),
+        Err(refusal) if guard.settings().required => Err(refusal),
+        _ => Ok(next.run(request).await),
+    }
 }
 
 #[cfg(test)]

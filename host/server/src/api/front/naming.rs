@@ -57,9 +57,8 @@ enum Use {
 
 /// For the path of each of the host's own methods that name a machine: the number of that field, and its use.
 static FIELDS: LazyLock<HashMap<String, (u32, Use)>> = LazyLock::new(|| {
-    let methods = descriptors::POOL.services().flat_map(|service| service.methods().collect::<Vec<_>>());
-    let with_field = methods.filter_map(|method| {
-        let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
+    let with_field = descriptors::methods().into_iter().filter_map(|(name, method)| {
+        let path = format!("/{name}");
         let by_name = BY_NAME.iter().find(|(listed, _)| *listed == path);
         let (field, used) = by_name.map_or(("machine", Use::Replica), |(_, used)| ("name", *used));
         Some((path, (method.input().get_field_by_name(field)?.number(), used)))

@@ -33,7 +33,8 @@ const TARGET: &str = "telegraft::calls";
 /// Gives the host's own methods their meters, so that those of modules cannot take their place.
 pub fn add_own_methods() {
     for (name, method) in descriptors::methods() {
-        METHODS.get(&name, || Some(Streams { client: method.client_streaming(), server: method.server_streaming() }));
+        let streams = Streams { client: method.is_client_streaming(), server: method.is_server_streaming() };
+        METHODS.get(&name, || Some(streams));
     }
 }
 

@@ -10,7 +10,6 @@ use axum::{
     response::Response,
 };
 use telegraft_config::settings::Plaintext;
-use tonic::Status;
 
 use crate::{
     host::state::HostState,
@@ -34,21 +33,21 @@ pub fn name(extensions: &http::Extensions) -> Option<Arc<str>> {
     extensions.get::<Remote>()?.host_certificate_name().cloned()
 }
 
-async fn check(State(host): State<Arc<HostState>>, request: Request, next: Next) -> Response {
+async fn check(State(host): State<Arc<HostState>>, request: Request, next: Next) -> Result<Response, Refusal> {
     let refuse = |why: String| {
         if host.ports.peer.may_log() {
             tracing::warn!("a call from another host was refused: {why}");
         }
-        Status::from(Refusal::new(Cause::NoMember, why)).into_http()
+        Err(Refusal::new(Cause::NoMember, why))
     };
     let Some(name) = name(request.extensions()) else {
         if host.ports.peer.tls().is_some_and(|tls| tls.settings.plaintext != Plaintext::Refuse) {
-            return next.run(request).await;
+            return Ok(next.run(request).await);
         }
         return refuse("a call between hosts needs a certificate".to_owned());
     };
     // Without an id only `Join` is served, and the directory checks its name.
-    let Some(id) = claimed_id(request.headers()) else { return next.run(request).await };
+    let Some(id) = claimed_id(request.headers()) else { return Ok(next.run(request).await) };
     let mut names = CertificateNames::of(&host);
     // A stream of Raft messages is answered when it ends. Meanwhile this host may learn who the member is.
     let mut answer = std::pin::pin!(next.run(request));
@@ -60,7 +59,7 @@ async fn check(State(host): State<Arc<HostState>>, request: Request, next: Next)
         tokio::select! {
             biased;
             () = names.changed(), if !is_settled => {}
-            answer = &mut answer => return answer,
+            answer = &mut answer => return Ok(answer),
         }
     }
 }

@@ -5,12 +5,12 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use axum::{body::Body, extract::Request, response::Response};
 use http_body_util::BodyExt as _;
-use tonic::{Status, metadata::MetadataMap};
+use tonic::metadata::MetadataMap;
 
 use crate::{
     access::who::Who,
@@ -55,35 +55,22 @@ impl ForOthers {
     }
 
     /// Answers a call that another host has forwarded.
-    pub async fn answer(self, host: Arc<HostState>, mut request: Request) -> Response {
+    pub async fn answer(self, host: Arc<HostState>, mut request: Request) -> Result<Response, Refusal> {
         self.0.under_way.fetch_add(1, Relaxed);
         let under_way = UnderWay(self.clone());
         let metadata = MetadataMap::from_headers(std::mem::take(request.headers_mut()));
-        let caller = identify(&metadata, &host);
+        let caller = identify(&metadata, &host)?;
         request.extensions_mut().insert(Who::forwarded(&metadata));
         *request.headers_mut() = metadata.into_headers();
-        if let Ok(caller) = &caller {
-            // The caller may know of a machine that was just created.
-            let mut directory = host.directory.subscribe();
-            let knows = directory.wait_for(|state| state.index >= caller.as_of);
-            let _ = tokio::time::timeout(DIRECTORY_PATIENCE, knows).await;
-        }
-        let answered = match (caller, self.0.clients.get()) {
-            (Err(refusal), _) => Err(refusal),
-            (_, None) => Err(Refusal::new(Cause::Stopping, "this host is starting: try again")),
-            (_, Some(front)) => Ok(front.call(request.map(tonic::body::Body::new)).await),
+        // The caller may know of a machine that was just created.
+        host.directory.until(Instant::now() + DIRECTORY_PATIENCE, |state| state.index >= caller.as_of).await;
+        let starting = || Refusal::new(Cause::Stopping, "this host is starting: try again");
+        let Ok(response) = self.0.clients.get().ok_or_else(starting)?.call(request.map(tonic::body::Body::new)).await;
+        // The call ends with its body.
+        let counted = move |frame| {
+            let _ = &under_way;
+            frame
         };
-        match answered {
-            Ok(Ok(response)) => response.map(|body| {
-                // The call ends with its body.
-                let counted = move |frame| {
-                    let _ = &under_way;
-                    frame
-                };
-                Body::new(body.map_frame(counted))
-            }),
-            Ok(Err(never)) => match never {},
-            Err(refusal) => Status::from(refusal).into_http(),
-        }
+        Ok(response.map(|body| Body::new(body.map_frame(counted))))
     }
 }

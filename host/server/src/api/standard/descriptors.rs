@@ -8,8 +8,8 @@ use std::{
 
 use prost::Message as _;
 use prost_reflect::{
-    DescriptorPool,
-    prost_types::{FileDescriptorProto, FileDescriptorSet, MethodDescriptorProto},
+    DescriptorPool, MethodDescriptor,
+    prost_types::{FileDescriptorProto, FileDescriptorSet},
 };
 
 /// The descriptor sets that clients may ask for: the services, and the details of errors.
@@ -38,9 +38,7 @@ pub fn is_health(method: &str) -> bool {
 
 /// Whether a request's path is that of one of the host's own methods that stream their replies.
 pub fn streams_replies(path: &str) -> bool {
-    let Some((service, name)) = path.trim_start_matches('/').split_once('/') else { return false };
-    let streams = |method: prost_reflect::MethodDescriptor| method.name() == name && method.is_server_streaming();
-    POOL.get_service_by_name(service).is_some_and(|service| service.methods().any(streams))
+    method(&POOL, path.trim_start_matches('/')).is_some_and(|method| method.is_server_streaming())
 }
 
 /// Whether a request's path is that of reflection.
@@ -68,19 +66,19 @@ pub fn services() -> Vec<String> {
 }
 
 /// The host's own methods, each with its full name.
-pub fn methods() -> Vec<(String, MethodDescriptorProto)> {
-    let mut methods = Vec::new();
-    for file in files() {
-        for service in &file.service {
-            let name = full_name(&file, service.name());
-            methods.extend(service.method.iter().map(|method| (format!("{name}/{}", method.name()), method.clone())));
-        }
-    }
-    methods
+pub fn methods() -> Vec<(String, MethodDescriptor)> {
+    let all = POOL.services().flat_map(|service| service.methods().collect::<Vec<_>>());
+    all.map(|method| (format!("{}/{}", method.parent_service().full_name(), method.name()), method)).collect()
+}
+
+/// Finds a method by its full name.
+pub fn method(pool: &DescriptorPool, full_name: &str) -> Option<MethodDescriptor> {
+    let (service, name) = full_name.split_once('/')?;
+    pool.get_service_by_name(service)?.methods().find(|method| method.name() == name)
 }
 
 /// Full names of the services that a file defines.
-pub fn services_of(file: &FileDescriptorProto) -> Vec<String> {
+fn services_of(file: &FileDescriptorProto) -> Vec<String> {
     file.service.iter().map(|service| full_name(file, service.name())).collect()
 }
 
@@ -141,10 +139,7 @@ fn full_name(file: &FileDescriptorProto, name: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use prost_reflect::{
-        DescriptorPool,
-        prost_types::{DescriptorProto, ServiceDescriptorProto},
-    };
+    use prost_reflect::prost_types::{DescriptorProto, ServiceDescriptorProto};
 
     use super::*;
 

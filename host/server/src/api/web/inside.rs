@@ -59,11 +59,8 @@ impl Inside {
             head.headers.insert("grpc-timeout", left);
         }
         let call = self.front.call(Request::from_parts(head, body));
-        match until(self.deadline(), call).await {
-            Ok(Ok(response)) => response,
-            Ok(Err(never)) => match never {},
-            Err(late) => late.into_http(),
-        }
+        let Ok(response) = until(self.deadline(), call).await.unwrap_or_else(|late| Ok(late.into_http()));
+        response
     }
 
     /// The client's deadline.

@@ -171,10 +171,7 @@ impl Methods {
 }
 
 fn method_in(pool: &DescriptorPool, method: &str) -> Result<MethodDescriptor, Refusal> {
-    let found = method
-        .split_once('/')
-        .and_then(|(service, name)| pool.get_service_by_name(service)?.methods().find(|method| method.name() == name));
-    found.ok_or_else(|| not_served(method))
+    descriptors::method(pool, method).ok_or_else(|| not_served(method))
 }
 
 fn not_served(method: &str) -> Refusal {
