@@ -84,6 +84,8 @@ pub struct Node<S: Storage, R> {
     proposals: Vec<Write<R>>,
     /// Reads of the current turn, which are requested together.
     readers: Vec<R>,
+    /// The index that the core acknowledges for an append of this turn which only announced a commit index.
+    announced: Option<Index>,
     contradictions: Contradictions,
 }
 
@@ -101,6 +103,7 @@ impl<S: Storage, R: Responder> Node<S, R> {
             unwritten: None,
             proposals: Vec::new(),
             readers: Vec::new(),
+            announced: None,
             contradictions: Contradictions::default(),
             raft,
             config,
@@ -239,21 +242,7 @@ impl<S: Storage, R: Responder> Node<S, R> {
             }
             Input::Restored => self.order.restored(ports),
             Input::Peer(message) if quiescence::is_wake_up(&message) => {}
-            // A message the core refuses makes an impossible claim, and changed nothing: the runner reports it.
-            Input::Peer(message) => {
-                self.quiescence.hear(&message);
-                if self.leases.admits(&message, self.raft.term()) {
-                    if message.kind == MessageKind::TransferLeader {
-                        self.leases.transfer_begun(self.raft.term());
-                    }
-                    let (from, kind, last) = (message.from, message.kind, quiescence::is_last_heartbeat(&message));
-                    match self.raft.step(message) {
-                        Ok(()) if last && self.raft.leader() == from && self.is_idle() => self.quiescence.begin(),
-                        Ok(()) => {}
-                        Err(why) => self.contradictions.refused(from, kind, why),
-                    }
-                }
-            }
+            Input::Peer(message) => self.step(message),
             Input::Unreachable(peer) => {
                 self.quiescence.lose_peer();
                 self.raft.report_unreachable(peer);
@@ -279,6 +268,29 @@ impl<S: Storage, R: Responder> Node<S, R> {
             }
         }
         Ok(())
+    }
+
+    /// Passes a peer's message to the core. One that the core refuses makes an impossible claim, and has changed nothing: the runner
+    /// reports it.
+    fn step(&mut self, message: Message) {
+        self.quiescence.hear(&message);
+        if !self.leases.admits(&message, self.raft.term()) {
+            return;
+        }
+        if message.kind == MessageKind::TransferLeader {
+            self.leases.transfer_begun(self.raft.term());
+        }
+        let Message { from, kind, index, .. } = message;
+        let (is_last, is_empty) = (quiescence::is_last_heartbeat(&message), message.entries.is_empty());
+        let committed = self.raft.commit_index();
+        match self.raft.step(message) {
+            Ok(()) if is_last && self.raft.leader() == from && self.is_idle() => self.quiescence.begin(),
+            Ok(()) if kind == MessageKind::Append && is_empty && self.raft.commit_index() > committed => {
+                self.announced = Some(index);
+            }
+            Ok(()) => {}
+            Err(why) => self.contradictions.refused(from, kind, why),
+        }
     }
 
     /// Whether an input wakes a quiescent node, because its processing may need ticks.
@@ -433,7 +445,20 @@ impl<S: Storage, R: Responder> Node<S, R> {
         leaves && conf.voters.len() == 2 && conf.voters.contains(&me)
     }
 
-    fn carry_out(&mut self, ready: Ready, ports: &mut impl Ports) -> Result<(), NodeFault> {
+    /// An append that only announces a commit index needs no response: its entries have had theirs. To Raft, this is a network that
+    /// loses messages. If the leader needs a response after all, it repeats the append after its next heartbeat.
+    fn drop_needless_responses(&mut self, ready: &mut Ready) {
+        let announced = self.announced.take();
+        let is_needless =
+            |m: &Message| m.kind == MessageKind::AppendResponse && !m.reject && Some(m.index) == announced;
+        // Only one: the entries may have arrived in this turn too.
+        if let Some(at) = ready.messages_after_append.iter().position(is_needless) {
+            ready.messages_after_append.remove(at);
+        }
+    }
+
+    fn carry_out(&mut self, mut ready: Ready, ports: &mut impl Ports) -> Result<(), NodeFault> {
+        self.drop_needless_responses(&mut ready);
         // The core lets a candidate ask for votes before its own vote is durable, since that vote counts only then. But
         // a node that crashed in between could campaign in that term again, on a shorter log, and count the responses
         // to both requests.

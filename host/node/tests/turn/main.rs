@@ -121,6 +121,8 @@ struct World {
     disks_work: BTreeMap<NodeId, bool>,
     cut_off: Option<NodeId>,
     gets_no_appends: Option<NodeId>,
+    /// The kinds of the messages that have arrived.
+    arrived: Vec<MessageKind>,
     answers: Answers,
 }
 
@@ -152,6 +154,7 @@ impl World {
             disks_work: (1..=3).map(|id| (id, true)).collect(),
             cut_off: None,
             gets_no_appends: None,
+            arrived: Vec::new(),
             answers: Answers::default(),
         }
     }
@@ -196,6 +199,7 @@ impl World {
                 let lost = [message.from, message.to].iter().any(|id| self.cut_off == Some(*id))
                     || (message.kind == MessageKind::Append && self.gets_no_appends == Some(message.to));
                 if !lost && self.nodes.contains_key(&message.to) {
+                    self.arrived.push(message.kind);
                     self.give(message.to, Input::Peer(message));
                 }
             }
@@ -232,6 +236,11 @@ impl World {
 
     fn read(&mut self, id: NodeId, number: u32) {
         self.give(id, Input::Read(Client(number, self.answers.clone())));
+    }
+
+    /// The number of messages of this kind that have arrived.
+    fn count(&self, kind: MessageKind) -> usize {
+        self.arrived.iter().filter(|arrived| **arrived == kind).count()
     }
 
     fn answers(&self) -> Vec<(u32, WriteOutcome)> {
@@ -532,4 +541,34 @@ fn a_snapshot_is_in_the_machine_before_it_is_in_the_log() {
     assert_eq!(node.raft().applied_index(), 10);
     let acknowledged = asked.messages.iter().filter(|m| m.kind == MessageKind::AppendResponse).map(|m| m.index).max();
     assert_eq!(acknowledged, Some(11));
+}
+
+#[test]
+fn a_follower_acknowledges_entries_and_not_their_commit() {
+    let mut world = World::new(100);
+    let leader = world.elect(&[1, 2, 3]);
+    world.arrived.clear();
+    world.write(leader, 7);
+    world.settle();
+    assert_eq!([MessageKind::Append, MessageKind::AppendResponse].map(|kind| world.count(kind)), [4, 2]);
+    assert!(world.nodes.values().all(|(node, ..)| node.raft().applied_index() == 2));
+}
+
+#[test]
+fn a_follower_responds_once_to_entries_that_arrive_with_their_commit_and_again_to_a_probe() {
+    let mut world = World::new(100);
+    let leader = world.elect(&[1, 2, 3]);
+    let (follower, term) = (leader % 3 + 1, world.nodes[&leader].0.raft().term());
+    let append = Message { term, log_term: term, ..Message::new(MessageKind::Append, leader, follower) };
+    let entries = vec![Entry { term, index: 2, kind: EntryKind::Normal, data: Bytes::new() }];
+    let empty = Message { index: 2, commit: 2, ..append.clone() };
+    let both = [Message { index: 1, commit: 1, entries, ..append }, empty.clone()];
+    let (node, asked, disk) = world.nodes.get_mut(&follower).unwrap();
+    node.turn(NOW, both.map(Input::Peer), asked).unwrap();
+    disk.write(asked.writes.pop_front().unwrap());
+    for input in [Input::Persisted { count: 1 }, Input::Peer(empty)] {
+        node.turn(NOW, [input], asked).unwrap();
+        let responses: Vec<_> = asked.messages.drain(..).map(|message| (message.kind, message.index)).collect();
+        assert_eq!(responses, [(MessageKind::AppendResponse, 2)]);
+    }
 }

@@ -1,6 +1,6 @@
 //! The messages of the next frame to a peer. Owns which of them can wait, and which are not needed any more.
 //!
-//! A leader announces each new commit index in an append without entries, which the follower acknowledges. Under load the
+//! A leader announces each new commit index in an append without entries. Under load the
 //! next append follows at once and has the index too. So an empty append waits a moment for other messages, and is left
 //! out if another append follows it. To Raft, this is a network that delays and loses messages.
 
