@@ -348,6 +348,7 @@ impl<S: Storage, R: Responder> Node<S, R> {
             let heartbeat = Message::new(MessageKind::Heartbeat, me, *id);
             ports.send(quiescence::last_heartbeat(Message { term: self.raft.term(), commit: last, ..heartbeat }));
         }
+        self.raft.postpone_heartbeat();
         self.quiescence.begin();
     }
 
@@ -445,9 +446,11 @@ impl<S: Storage, R: Responder> Node<S, R> {
         leaves && conf.voters.len() == 2 && conf.voters.contains(&me)
     }
 
-    /// An append that only announces a commit index needs no response: its entries have had theirs. To Raft, this is a network that
-    /// loses messages. If the leader needs a response after all, it repeats the append after its next heartbeat.
+    /// An append that only announces a commit index needs no response: its entries have had theirs. Nor does the last
+    /// heartbeat. To Raft, this is a network that loses messages. If the leader needs a response after all, it repeats the append
+    /// after its next heartbeat.
     fn drop_needless_responses(&mut self, ready: &mut Ready) {
+        ready.messages.retain(|message| !quiescence::answers_last_heartbeat(message));
         let announced = self.announced.take();
         let is_needless =
             |m: &Message| m.kind == MessageKind::AppendResponse && !m.reject && Some(m.index) == announced;

@@ -18,7 +18,7 @@ use telegraft_raft::{
     defects::{self, Defect},
 };
 
-/// The `context` of a leader's last heartbeat. Nodes that do not know it respond as usual.
+/// The `context` of a leader's last heartbeat. It needs no response, but may get one.
 const QUIESCE: &[u8] = b"quiesce";
 
 /// The `context` of a response to no heartbeat, which wakes a leader and is not passed to its core. Nodes that do not know it
@@ -133,6 +133,10 @@ pub(crate) fn last_heartbeat(heartbeat: Message) -> Message {
 
 pub(crate) fn is_last_heartbeat(message: &Message) -> bool {
     message.kind == MessageKind::Heartbeat && message.context == QUIESCE
+}
+
+pub(crate) fn answers_last_heartbeat(message: &Message) -> bool {
+    message.kind == MessageKind::HeartbeatResponse && message.context == QUIESCE
 }
 
 /// Whether a quiescent node stays quiescent after this message.

@@ -55,6 +55,11 @@ impl<S: Storage> Raft<S> {
         }
     }
 
+    /// Begins the interval between two heartbeats again, because the caller has sent one itself.
+    pub fn postpone_heartbeat(&mut self) {
+        self.heartbeat_elapsed = 0;
+    }
+
     /// Steps down if no quorum was heard from since the last check (thesis §6.2).
     fn check_quorum(&mut self) {
         let me = self.config.id;

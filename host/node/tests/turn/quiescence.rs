@@ -151,3 +151,21 @@ fn a_leader_stays_awake_for_a_follower_that_responds_and_is_behind() {
         assert_eq!(world.quiescent(), [1, 2, 3]);
     }
 }
+
+#[test]
+fn a_group_that_wakes_for_single_writes_gets_no_responses_to_its_last_heartbeats() {
+    let mut world = World::new(100);
+    let leader = world.elect(&[1, 2, 3]);
+    let term = world.nodes[&leader].0.raft().term();
+    world.tick(20);
+    world.nodes.values_mut().for_each(|(node, ..)| node.quiesce_after(0));
+    world.arrived.clear();
+    for number in 0..30 {
+        world.write(leader, number);
+        world.settle();
+        world.tick(20);
+        assert_eq!(world.quiescent(), [1, 2, 3]);
+    }
+    assert_eq!(world.count(MessageKind::HeartbeatResponse), 0);
+    assert_eq!((world.answers().len(), world.nodes[&leader].0.raft().term()), (30, term));
+}
