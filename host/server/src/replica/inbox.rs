@@ -1,6 +1,6 @@
 //! The bounded queues into a node's turns, and the channels for the answers.
 
-use std::{sync::Arc, time::Instant};
+use std::{ops::Deref, sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, unbounded};
@@ -9,7 +9,7 @@ use telegraft_raft::{ConfChangeV2, Entry, Index, NodeId, Snapshot, SnapshotMeta}
 use tokio::sync::{Notify, oneshot};
 
 pub use super::queue::Refused;
-use super::{queue, state::GroupState};
+use super::{queue::Queue, state::GroupState};
 use crate::leadership::successor::Unfit;
 
 /// Maximum number of peers' messages that wait for a turn. When it is reached, the peers' streams wait.
@@ -166,19 +166,23 @@ pub enum MachineWork {
     Restore(Box<Snapshot>),
 }
 
-/// The receiving ends of a node's queues.
-pub struct Inboxes {
+/// A node's queues. They are one allocation, because with many groups each further one is a cache miss for every message.
+pub struct Queues {
+    group: Arc<GroupState>,
     /// Rung when a queue has a new item.
     pub bell: Bell,
     /// Messages from peers, and reports about peers.
-    pub peers: queue::Receiver<Input<Waiter>>,
+    pub peers: Queue<Input<Waiter>>,
     /// Clients' writes.
-    pub writes: queue::Receiver<QueuedWrite>,
+    pub writes: Queue<QueuedWrite>,
     /// Clients' reads.
-    pub reads: queue::Receiver<QueuedRead>,
+    pub reads: Queue<QueuedRead>,
     /// Operators' requests to transfer leadership.
-    pub transfers: queue::Receiver<HandOver>,
+    pub transfers: Queue<HandOver>,
 }
+
+/// The receiving end of a node's queues. Dropping it closes them.
+pub struct Inboxes(Arc<Queues>);
 
 impl Inboxes {
     /// Frees the buffers of a node that has become quiescent.
@@ -190,50 +194,56 @@ impl Inboxes {
     }
 }
 
-/// The sending ends of a node's queues: the rest of the host uses it to reach the node. Cheap to clone.
-#[derive(Clone)]
-pub struct NodeHandle {
-    group: Arc<GroupState>,
-    bell: Bell,
-    peers: queue::Sender<Input<Waiter>>,
-    writes: queue::Sender<QueuedWrite>,
-    reads: queue::Sender<QueuedRead>,
-    transfers: queue::Sender<HandOver>,
+impl Deref for Inboxes {
+    type Target = Queues;
+
+    fn deref(&self) -> &Queues {
+        &self.0
+    }
 }
+
+impl Drop for Inboxes {
+    fn drop(&mut self) {
+        self.peers.close();
+        self.writes.close();
+        self.reads.close();
+        self.transfers.close();
+    }
+}
+
+/// The sending end of a node's queues: the rest of the host uses it to reach the node. Cheap to clone.
+#[derive(Clone)]
+pub struct NodeHandle(Arc<Queues>);
 
 impl NodeHandle {
     /// Creates the queues of a group's node.
     pub fn new(group: Arc<GroupState>) -> (Self, Inboxes) {
-        let (peers, peer_inbox) = queue::bounded(PEER_INBOX_MAX);
-        let (writes, write_inbox) = queue::bounded(CLIENT_INBOX_MAX);
-        let (reads, read_inbox) = queue::bounded(CLIENT_INBOX_MAX);
-        let (transfers, transfer_inbox) = queue::bounded(TRANSFER_INBOX_MAX);
-        let bell = Bell::default();
-        let inboxes = Inboxes {
-            bell: bell.clone(),
-            peers: peer_inbox,
-            writes: write_inbox,
-            reads: read_inbox,
-            transfers: transfer_inbox,
-        };
-        (Self { group, bell, peers, writes, reads, transfers }, inboxes)
+        let queues = Arc::new(Queues {
+            group,
+            bell: Bell::default(),
+            peers: Queue::new(PEER_INBOX_MAX),
+            writes: Queue::new(CLIENT_INBOX_MAX),
+            reads: Queue::new(CLIENT_INBOX_MAX),
+            transfers: Queue::new(TRANSFER_INBOX_MAX),
+        });
+        (Self(queues.clone()), Inboxes(queues))
     }
 
     /// The group's state.
     pub fn group(&self) -> &Arc<GroupState> {
-        &self.group
+        &self.0.group
     }
 
     /// Whether the node is quiescent, so that it ignores ticks.
     pub fn is_quiescent(&self) -> bool {
-        self.group.is_quiescent()
+        self.0.group.is_quiescent()
     }
 
     /// Passes a peer's message, or a report about a peer, to the node. Waits while the queue is full, which slows down
     /// the peer's stream.
     pub async fn peer(&self, input: Input<Waiter>) -> Result<(), Refused> {
-        self.peers.send(input).await?;
-        self.bell.ring();
+        self.0.peers.send(input).await?;
+        self.0.bell.ring();
         Ok(())
     }
 
@@ -241,8 +251,8 @@ impl NodeHandle {
     /// stops first.
     pub fn write(&self, data: Bytes, deadline: Instant) -> Result<oneshot::Receiver<Answer<WriteOutcome>>, Refused> {
         let (sender, receiver) = oneshot::channel();
-        self.writes.try_send(QueuedWrite { data, deadline, waiter: Waiter::Write(sender) })?;
-        self.bell.ring();
+        self.0.writes.try_send(QueuedWrite { data, deadline, waiter: Waiter::Write(sender) })?;
+        self.0.bell.ring();
         Ok(receiver)
     }
 
@@ -269,8 +279,8 @@ impl NodeHandle {
     /// request.
     pub fn read(&self, deadline: Instant) -> Result<oneshot::Receiver<Answer<ReadOutcome>>, Refused> {
         let (sender, receiver) = oneshot::channel();
-        self.reads.try_send(QueuedRead { deadline, waiter: Waiter::Read(sender) })?;
-        self.bell.ring();
+        self.0.reads.try_send(QueuedRead { deadline, waiter: Waiter::Read(sender) })?;
+        self.0.bell.ring();
         Ok(receiver)
     }
 
@@ -278,8 +288,8 @@ impl NodeHandle {
     /// [`GroupState::leadership`](super::state::GroupState::leadership) shows when that host leads.
     pub async fn hand_over(&self, to: Option<NodeId>) -> Result<Result<NodeId, Unfit>, Refused> {
         let (answer, receiver) = oneshot::channel();
-        self.transfers.try_send(HandOver { to, answer })?;
-        self.bell.ring();
+        self.0.transfers.try_send(HandOver { to, answer })?;
+        self.0.bell.ring();
         receiver.await.map_err(|_| Refused::Stopped)
     }
 }
