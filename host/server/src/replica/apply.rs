@@ -108,8 +108,10 @@ pub async fn apply_loop(
             MachineWork::Restore(snapshot) => applier.restore(&snapshot)?,
         }
         group.files.set_busy(false);
-        // Other machines may be waiting for this thread.
-        tokio::task::yield_now().await;
+        // Other machines may be waiting for this thread. Without further work, they get it at the top of the loop.
+        if !(inbox.returned.is_empty() && inbox.receiver.is_empty()) {
+            tokio::task::yield_now().await;
+        }
     }
 }
 
