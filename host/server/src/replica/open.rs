@@ -130,7 +130,7 @@ impl OpenMachines {
             let state = self.lock();
             let surplus = state.open.len().saturating_sub(KEPT_OPEN);
             let idle_after =
-                |group: &GroupState| if group.applied_index() > NEW_ENTRIES_MAX { IDLE_AFTER } else { NEW_IDLE_AFTER };
+                |group: &GroupState| if group.applied_ahead() > NEW_ENTRIES_MAX { IDLE_AFTER } else { NEW_IDLE_AFTER };
             let idle = state.open.values().filter(|group| group.files.idle_for() >= idle_after(group));
             idle.take(surplus).for_each(|group| group.files.ask_to_close());
         }
