@@ -30,7 +30,7 @@ use telegraft_raft::{CatchUp, Entry, EntryKind, Index, Message, MessageKind, Nod
 use tokio::sync::mpsc;
 
 use super::{
-    inbox::{Done, HandOver, Inboxes, MachineWork, PEER_INBOX_MAX, QueuedRead, QueuedWrite, Waiter},
+    inbox::{Done, HandOver, Inboxes, MachineWork, PEER_INBOX_MAX, Waiter},
     integrity::damaged_log,
     log::GroupLog,
     state::{GroupState, Leadership},
@@ -57,10 +57,6 @@ const TICKS_CAUGHT_UP_MAX: u32 = 2;
 const TURNS_IN_A_ROW_MAX: u32 = 4;
 /// Interval at which the peers' progress is published.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
-
-fn lease_clock() -> Result<Duration, Fault> {
-    since_boot().map_err(Fault::Clock)
-}
 
 /// Carries out what the node requests: its connections to log, machine and peers.
 pub struct HostPorts {
@@ -196,7 +192,7 @@ impl<S: LogReader> Turn<S> {
 
             // Read the clock after the inputs: a read that arrived during a pause of this process must not be judged by
             // a time before the pause.
-            let lease_now = lease_clock()?;
+            let lease_now = since_boot().map_err(Fault::Clock)?;
             if let Err(fault) = self.turn(lease_now, now) {
                 return Box::pin(self.after(fault)).await;
             }
@@ -322,13 +318,21 @@ impl<S: LogReader> Turn<S> {
         if has_ticked || !self.node.is_confirming_reads() {
             for _ in 0..READS_PER_TURN_MAX {
                 let Some(read) = self.inboxes.reads.take() else { break };
-                self.take_read(read, now);
+                if read.deadline <= now {
+                    read.waiter.expired();
+                } else {
+                    self.inbox.push(Input::Read(read.waiter));
+                }
             }
         }
         if has_ticked || self.is_batch_due() {
             for _ in 0..WRITES_PER_TURN_MAX {
                 let Some(write) = self.inboxes.writes.take() else { break };
-                self.take_write(write, now);
+                if write.deadline <= now {
+                    write.waiter.expired();
+                } else {
+                    self.inbox.push(Input::Write(Write { data: write.data, responder: write.waiter }));
+                }
             }
         }
     }
@@ -339,22 +343,6 @@ impl<S: LogReader> Turn<S> {
         // A quiescent node gets no tick that would end the wait, and may have pending writes whose entries were replaced.
         let is_busy = self.node.is_replicating() || waiting < self.node.pending_writes();
         waiting >= WRITES_HELD_MAX || !is_busy || self.node.is_quiescent()
-    }
-
-    fn take_write(&mut self, write: QueuedWrite, now: Instant) {
-        if write.deadline <= now {
-            write.waiter.expired();
-        } else {
-            self.inbox.push(Input::Write(Write { data: write.data, responder: write.waiter }));
-        }
-    }
-
-    fn take_read(&mut self, read: QueuedRead, now: Instant) {
-        if read.deadline <= now {
-            read.waiter.expired();
-        } else {
-            self.inbox.push(Input::Read(read.waiter));
-        }
     }
 
     fn hand_over(&mut self, order: HandOver) {
