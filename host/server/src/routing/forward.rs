@@ -97,43 +97,25 @@ impl Forward {
             return Some(queue.clone());
         }
         let (queue, jobs) = mpsc::channel(QUEUE_MAX);
-        let line = Line { host: self.host.clone(), peer: peer.clone() };
-        spawn_task("forward", self.faults.clone(), line.run(jobs));
+        spawn_task("forward", self.faults.clone(), forward_to(self.host.clone(), peer.clone(), jobs));
         lines.insert(id, (peer, queue.clone()));
         Some(queue)
     }
 }
 
-/// The task that forwards writes to one peer.
-struct Line {
-    host: Arc<HostState>,
-    peer: Arc<PeerState>,
-}
-
-impl Line {
-    /// Opens a stream whenever there is a write to send, until `jobs` is closed.
-    async fn run(self, mut jobs: mpsc::Receiver<Job>) {
-        while let Some(first) = jobs.recv().await {
-            match self.open().await {
-                Some((requests, replies)) => {
-                    Exchange::new(requests).carry(first, replies, &mut jobs).await;
-                }
-                None => {
-                    let _ = first.answer.send(Forwarded::NotSent);
-                    // The writes that arrived meanwhile fail too. The next write tries to open a stream again.
-                    while let Ok(job) = jobs.try_recv() {
-                        let _ = job.answer.send(Forwarded::NotSent);
-                    }
-                }
-            }
-        }
-    }
-
-    /// Opens a stream. If the leader does not accept it at once, the write returns to its caller for another attempt.
-    async fn open(&self) -> Option<(mpsc::Sender<ForwardRequest>, Streaming<ForwardReply>)> {
+/// Forwards writes to one peer until `jobs` is closed. Opens a stream whenever there is a write to send.
+async fn forward_to(host: Arc<HostState>, peer: Arc<PeerState>, mut jobs: mpsc::Receiver<Job>) {
+    while let Some(first) = jobs.recv().await {
         let (requests, stream) = mpsc::channel(REQUESTS_UNDER_WAY_MAX);
-        let replies = Call::over(&self.host, self.peer.channel.clone()).forward(ReceiverStream::new(stream)).await;
-        Some((requests, replies.ok()?))
+        let opened = Call::over(&host, peer.channel.clone()).forward(ReceiverStream::new(stream)).await.ok();
+        if let Some(replies) = opened {
+            Exchange::new(requests).carry(first, replies, &mut jobs).await;
+            continue;
+        }
+        // The leader has not accepted the stream at once. This write and those that arrived meanwhile return for another attempt.
+        for job in std::iter::once(first).chain(std::iter::from_fn(|| jobs.try_recv().ok())) {
+            let _ = job.answer.send(Forwarded::NotSent);
+        }
     }
 }
 
@@ -157,23 +139,15 @@ impl Exchange {
     /// Forwards jobs until the stream breaks or `jobs` is closed. Then tells all waiting callers that their answers are
     /// lost.
     async fn carry(mut self, first: Job, mut replies: Streaming<ForwardReply>, jobs: &mut mpsc::Receiver<Job>) {
-        let mut next = Some(first);
-        loop {
-            if let Some(job) = next.take()
-                && self.send(job, &mut replies).await.is_err()
-            {
-                break;
-            }
-            tokio::select! {
+        let mut state = self.send(first, &mut replies).await;
+        while state.is_ok() {
+            state = tokio::select! {
                 job = jobs.recv() => match job {
-                    Some(job) => next = Some(job),
+                    Some(job) => self.send(job, &mut replies).await,
                     None => break,
                 },
-                reply = replies.message() => match reply {
-                    Ok(Some(reply)) => self.settle(reply),
-                    _ => break,
-                },
-            }
+                reply = replies.message() => self.settle(reply),
+            };
             // A caller whose deadline has passed is removed when the leader answers. If the leader does not, remove it
             // here.
             if self.callers.len() > self.drop_gone_at {
@@ -204,22 +178,20 @@ impl Exchange {
         tokio::select! {
             biased;
             sent = self.requests.send(request) => sent.map_err(|_| Broken),
-            reply = replies.message() => match reply {
-                Ok(Some(reply)) => {
-                    self.settle(reply);
-                    // The stream did not take the request, so it has not left this host.
-                    if let Some(answer) = self.callers.remove(&self.next_id) {
-                        let _ = answer.send(Forwarded::NotSent);
-                    }
-                    Ok(())
+            reply = replies.message() => {
+                self.settle(reply)?;
+                // The stream did not take the request, so it has not left this host.
+                if let Some(answer) = self.callers.remove(&self.next_id) {
+                    let _ = answer.send(Forwarded::NotSent);
                 }
-                _ => Err(Broken),
-            },
+                Ok(())
+            }
         }
     }
 
-    fn settle(&mut self, reply: ForwardReply) {
-        let Some(answer) = self.callers.remove(&reply.id) else { return };
+    fn settle<E>(&mut self, reply: Result<Option<ForwardReply>, E>) -> Result<(), Broken> {
+        let Ok(Some(reply)) = reply else { return Err(Broken) };
+        let Some(answer) = self.callers.remove(&reply.id) else { return Ok(()) };
         let forwarded = match reply.outcome {
             Some(Outcome::Payload(payload)) => Forwarded::Answered(Ok((reply.index, payload))),
             Some(Outcome::Failure(failure)) if failure.not_leader => Forwarded::NotLeader,
@@ -227,5 +199,6 @@ impl Exchange {
             None => Forwarded::Lost,
         };
         let _ = answer.send(forwarded);
+        Ok(())
     }
 }
