@@ -91,8 +91,7 @@ pub async fn take_now(machines: &Arc<Machines>, machine: Arc<Machine>) -> Result
     // If the client leaves now, this ends all the same: no other one may be taken meanwhile.
     let taking = tokio::spawn(async move {
         let _turn = turn;
-        let folder = machine.snapshots.clone();
-        let newest = blocking(move || folder.list()).await?.pop();
+        let newest = in_folder(&machine, SnapshotFolder::list).await?.pop();
         if let Some(info) = newest.filter(|info| info.index == machine.group.applied_index()) {
             return Ok(Some((info, true)));
         }
@@ -145,8 +144,7 @@ async fn take_and_compact(machines: &Arc<Machines>, machine: &Machine) -> Result
 
 /// Publishes the newest snapshot that a machine has had since before this host's start.
 async fn publish_newest(machine: &Machine) -> Result<(), MachineFault> {
-    let folder = machine.snapshots.clone();
-    if let Some(info) = blocking(move || folder.list()).await?.pop() {
+    if let Some(info) = in_folder(machine, SnapshotFolder::list).await?.pop() {
         machine.group.snapshots.publish(snapshot_of(&info), 0);
     }
     Ok(())
@@ -212,44 +210,39 @@ fn bytes_of(info: &SnapshotInfo) -> u64 {
 
 /// Takes a snapshot and publishes it. Returns `None` if that was not possible at this moment.
 async fn take(machine: &Machine, database_bytes: u64) -> Result<Option<SnapshotInfo>, MachineFault> {
-    let (folder, reader, group) = (machine.snapshots.clone(), machine.reader.clone(), machine.group.clone());
+    let (reader, group) = (machine.reader.clone(), machine.group.clone());
     let left = machine.host.left_by_copies();
     let applied_bytes = machine.group.positions.applied_bytes.load(Relaxed);
     let begun = Instant::now();
-    let taken = blocking(move || {
+    let taken = in_folder(machine, move |folder| {
         // Another host may have needed one until now, and the disk may have no space for another. The new one is about as
         // large as the newest, unless the database has outgrown that.
         let newest = folder.list()?.last().map_or(0, bytes_of);
         let kept = if folder.check_space(newest.max(database_bytes), left).is_ok() { KEPT } else { 1 };
-        keep_newest(&folder, &group, kept)?;
+        keep_newest(folder, &group, kept)?;
         folder.take(&reader, left)
     });
     let taken = match taken.await {
         // If only a kept state is damaged, the machine is better off without it than without its data.
         Err(fault) if fault.kind == FaultKind::Damaged && !machine.replica.transfers.runs_elsewhere().await => {
-            let (folder, reader) = (machine.snapshots.clone(), machine.reader.clone());
-            blocking(move || folder.take_undamaged(&reader, left)).await
+            let reader = machine.reader.clone();
+            in_folder(machine, move |folder| folder.take_undamaged(&reader, left)).await
         }
         taken => taken,
     };
     let Some(info) = taken? else { return Ok(None) };
-    let Some(meta) = machine.node.snapshot_meta(info.index).await else {
-        // The group's members have changed since.
-        let folder = machine.snapshots.clone();
-        return blocking(move || folder.remove(info.index)).await.map(|()| None);
+    // There is none if the group's members have changed since.
+    let meta = machine.node.snapshot_meta(info.index).await;
+    let Some(meta) = meta.filter(|_| !machine.group.status.has_unusable_data()) else {
+        return in_folder(machine, move |folder| folder.remove(info.index)).await.map(|()| None);
     };
-    if machine.group.status.has_unusable_data() {
-        let folder = machine.snapshots.clone();
-        return blocking(move || folder.remove(info.index)).await.map(|()| None);
-    }
     let info = SnapshotInfo {
         term: meta.term,
         conf_state: Some(conf_state::to_proto(meta.conf_state)),
         directory_index: machine.host.directory.current().index,
         ..info
     };
-    let (folder, completed) = (machine.snapshots.clone(), info.clone());
-    blocking(move || folder.complete(&completed)).await?;
+    let info = in_folder(machine, move |folder| folder.complete(&info).map(|()| info)).await?;
     let (bytes, milliseconds) = (bytes_of(&info), begun.elapsed().as_millis());
     tracing::info!(group = machine.group.id, index = info.index, bytes, milliseconds, "a snapshot was taken");
     machine.group.snapshots.publish(snapshot_of(&info), applied_bytes);
@@ -258,8 +251,10 @@ async fn take(machine: &Machine, database_bytes: u64) -> Result<Option<SnapshotI
 
 /// Removes all but the `kept` newest snapshots, and the log's entries before them.
 async fn compact(machines: &Machines, machine: &Machine, kept: usize) -> Result<(), MachineFault> {
-    let (group, folder) = (machine.group.clone(), machine.snapshots.clone());
-    let Some(through) = blocking(move || keep_newest(&folder, &group, kept)).await? else { return Ok(()) };
+    let group = machine.group.clone();
+    let Some(through) = in_folder(machine, move |folder| keep_newest(folder, &group, kept)).await? else {
+        return Ok(());
+    };
     let group = &machine.group;
     // After a power loss, the machine may need the entries that it has applied since it was last made durable. A
     // busy one is far enough already, and its writes do not have to wait for a sync.
@@ -308,10 +303,13 @@ fn snapshot_of(info: &SnapshotInfo) -> Snapshot {
     Snapshot { meta: SnapshotMeta { conf_state, index: info.index, term: info.term }, data: in_files(info) }
 }
 
-async fn blocking<T: Send + 'static>(
-    run: impl FnOnce() -> Result<T, MachineFault> + Send + 'static,
+/// Works on a machine's snapshots, on a thread that may wait for the disk.
+async fn in_folder<T: Send + 'static>(
+    machine: &Machine,
+    run: impl FnOnce(&SnapshotFolder) -> Result<T, MachineFault> + Send + 'static,
 ) -> Result<T, MachineFault> {
-    let ended = spawn_blocking(run).await;
+    let folder = machine.snapshots.clone();
+    let ended = spawn_blocking(move || run(&folder)).await;
     ended.map_err(|error| MachineFault::new("the thread for a snapshot has ended").caused_by(error))?
 }
 
