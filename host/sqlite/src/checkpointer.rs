@@ -2,12 +2,16 @@
 //! its own copies most pages into the database file. The writer copies only those of its last transaction, and can then begin the
 //! WAL from its start: SQLite does that only in a transaction that began with all pages copied and no reader in the WAL.
 //!
+//! That transaction should be small. The one that is open when the thread ends is as large as any, so a second thread copies it,
+//! and the writer is left with what it writes during that short time.
+//!
 //! The state changes after a commit of the writer:
 //!
 //! | from | to | when |
 //! |---|---|---|
 //! | idle, blocked, finishing | copying | the WAL has grown by [`Sizes::begin`] |
-//! | copying | finishing | the thread has ended, or the WAL has grown by [`Sizes::max`] and the writer has waited for it |
+//! | copying | copying | the first thread has ended, and the commit has left more than [`Sizes::step`] |
+//! | copying | finishing | otherwise, the thread has ended, or the WAL has grown by [`Sizes::max`] and the writer has waited for it |
 //! | copying | blocked | the same, but a read has kept the thread from getting further than the last attempt |
 //! | finishing | blocked | reads have kept the WAL from beginning at its start for [`FINISHING_COMMITS`] |
 //! | finishing, blocked | idle | the WAL has begun from its start |
@@ -128,14 +132,16 @@ impl Checkpointer {
             State::Copying(copier, _) => {
                 // A thread that also has to copy the pages behind a long read gets more time.
                 let behind = last.map_or(0, |attempt| attempt.pages - attempt.copied);
-                if copier.has_ended() || new >= self.sizes.max().max(behind / 2) {
-                    return self.take_over(conn, pages, new);
+                let is_full = new >= self.sizes.max().max(behind / 2);
+                if copier.has_ended() || is_full {
+                    let may_repeat = copier.is_first && !is_full;
+                    return self.take_over(conn, pages, new, may_repeat);
                 }
                 if new >= self.sizes.hurry() {
                     copier.hurry();
                 }
             }
-            _ if new >= self.sizes.max() => return self.take_over(conn, pages, new),
+            _ if new >= self.sizes.max() => return self.take_over(conn, pages, new, false),
             _ if new >= self.sizes.begin => {
                 self.state = match self.start_copier(conn, new) {
                     Some(copier) => State::Copying(copier, last),
@@ -171,20 +177,26 @@ impl Checkpointer {
             let _slot = slot;
             run_job(&path, &job)
         });
-        Some(Copier { thread: thread.ok()?, hurry })
+        Some(Copier { thread: thread.ok()?, hurry, is_first: true })
     }
 
-    /// Has the writer continue where the thread ends, if there is one. `new` of the WAL's `pages` came after the last attempt.
-    fn take_over(&mut self, conn: &Connection, pages: i64, new: i64) -> Result<bool, MachineFault> {
+    /// Has the writer continue where the thread ends, if there is one; or a second thread, if it `may_repeat` and much is left.
+    /// `new` of the WAL's `pages` came after the last attempt.
+    fn take_over(&mut self, conn: &Connection, pages: i64, new: i64, may_repeat: bool) -> Result<bool, MachineFault> {
         let copied = self.wait()?;
         self.was_outrun = new >= self.sizes.hurry();
-        match self.state.attempt() {
-            Some(last) if copied == Some(last.copied) => {
-                self.state = State::Blocked(Attempt { pages, ..last });
-                Ok(false)
-            }
-            _ => self.finish(conn, pages, FINISHING_COMMITS),
+        let last = self.state.attempt();
+        if let Some(last) = last.filter(|last| copied == Some(last.copied)) {
+            self.state = State::Blocked(Attempt { pages, ..last });
+        } else if may_repeat
+            && copied.is_some_and(|copied| pages - copied > self.sizes.step())
+            && let Some(copier) = self.start_copier(conn, new)
+        {
+            self.state = State::Copying(Copier { is_first: false, ..copier }, last);
+        } else {
+            return self.finish(conn, pages, FINISHING_COMMITS);
         }
+        Ok(false)
     }
 
     /// Copies the remaining pages on the writer's connection, for the attempt that began at `pages`.
@@ -208,6 +220,8 @@ impl Drop for Checkpointer {
 struct Copier {
     thread: JoinHandle<Copied>,
     hurry: Arc<AtomicBool>,
+    /// Whether a second thread may follow it.
+    is_first: bool,
 }
 
 impl Copier {

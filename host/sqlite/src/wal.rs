@@ -58,7 +58,7 @@ impl Sizes {
     }
 
     /// The pages between two pauses. Fewer are not worth another pass.
-    fn step(self) -> i64 {
+    pub(crate) fn step(self) -> i64 {
         (self.begin / STEPS).max(1)
     }
 }

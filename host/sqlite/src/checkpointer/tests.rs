@@ -114,6 +114,37 @@ fn a_thread_copies_most_pages_and_the_writer_the_rest_and_the_wal_begins_from_it
 }
 
 #[test]
+fn a_large_last_transaction_is_left_to_a_second_thread_but_not_to_a_third_or_beyond_the_limit() {
+    let (small, large, beyond) = (1, 100_000, 2 * CHECKPOINT_BYTES as i64);
+    for transactions in [&[small][..], &[large, small], &[large, large], &[beyond]] {
+        // It only claims to have copied all pages, so the WAL cannot begin from its start before the writer finishes.
+        let mut rig = Rig::new(|_, job| Ok(Some(job.length.pages())));
+        rig.next_states::<1>();
+        for bytes in transactions {
+            assert_eq!(rig.state(), "copying", "{transactions:?}");
+            while !rig.checkpointer.awaits_commit() {
+                thread::sleep(Duration::from_millis(1));
+            }
+            rig.conn.execute("INSERT INTO t VALUES (zeroblob(?1))", [bytes]).unwrap();
+            let is_durable = rig.checkpointer.after_commit(&rig.conn).unwrap();
+            assert_eq!(is_durable, rig.file_has_all_rows(), "{transactions:?}");
+        }
+        assert_eq!(rig.state(), "finishing", "{transactions:?}");
+    }
+}
+
+#[test]
+fn the_failure_of_a_second_thread_is_reported_instead_of_durability() {
+    static IS_SECOND: AtomicBool = AtomicBool::new(false);
+    let mut rig = Rig::new(|_, job| match IS_SECOND.swap(true, Relaxed) {
+        false => Ok(Some(job.length.pages())),
+        true => Err(MachineFault::new("the sync has failed")),
+    });
+    rig.next_states::<1>();
+    assert!(rig.next_state().is_err());
+}
+
+#[test]
 fn the_writer_finishes_as_soon_as_a_short_read_has_ended() {
     let mut rig = Rig::new(copy);
     let reader = rig.begin_read();
@@ -181,7 +212,8 @@ fn the_writer_waits_for_a_thread_at_the_limit_and_later_for_one_with_the_pages_b
             Ok(None)
         });
         let attempt = Attempt { pages, copied: pages - behind };
-        rig.checkpointer.state = State::Copying(Copier { thread, hurry: Arc::default() }, Some(attempt));
+        rig.checkpointer.state =
+            State::Copying(Copier { thread, hurry: Arc::default(), is_first: true }, Some(attempt));
         while !rig.write().unwrap() {}
         assert!((new_max..new_max + 20).contains(&(rig.checkpointer.length.pages() - pages)));
     }
