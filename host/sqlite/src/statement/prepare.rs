@@ -6,7 +6,7 @@ use rusqlite::{CachedStatement, ErrorCode, Statement};
 use super::{classify::classify, context::Context};
 use crate::{
     bounds::{COMPILING_STEPS_CACHED_MAX, SQL_BYTES_MAX},
-    cost::{compiling::of_text, reach::REACH_MIN},
+    cost::{compiling::of_text, reach::REACH_MIN, tokens::Part},
     errors::SqlEnd,
     names::refuse_text,
     policy,
@@ -67,22 +67,29 @@ impl<'d> Prepared<'d> {
             _ => classify(context, e),
         })?;
         let ddl = context.policy.saw_ddl();
-        let kind = Kind { read_only: statement.readonly(), ddl, makes_index: ddl && context.policy.makes_index() };
+        let is_idle = is_idle_write(&statement);
+        let read_only = statement.readonly() && !is_idle;
+        let kind = Kind { read_only, ddl, makes_index: ddl && context.policy.makes_index() };
         let offset = context.offset(sql)?;
         let mut prepared = Prepared { statement: Some(statement), keep: false, kind, offset };
         if prepared.statement().is_explain() != 0 {
             return Err(SqlEnd::Guest(StoreError::Denied("EXPLAIN is not available to a module".to_owned())));
         }
-        if !kind.read_only && context.policy.mode() == policy::Mode::Select {
+        // In a read the authorizer refuses writes, but it is not asked about an idle one.
+        let mode = context.policy.mode();
+        if (!kind.read_only && mode == policy::Mode::Select) || (is_idle && mode == policy::Mode::Read) {
             return Err(SqlEnd::Guest(StoreError::Denied(SELECT_WRITES.to_owned())));
         }
         if kind.read_only && prepared.statement().column_count() == 0 {
             return Err(SqlEnd::Guest(StoreError::Invalid("the statement is empty".to_owned())));
         }
         // Do not cache DDL or a PRAGMA, because the authorizer must see them each time, nor a statement whose planning
-        // must be charged each time.
-        prepared.keep =
-            !ddl && !context.policy.checks_keys() && text + reached <= COMPILING_STEPS_CACHED_MAX && planning == 0;
+        // must be charged each time. An idle write may have work to do the next time.
+        prepared.keep = !ddl
+            && !is_idle
+            && !context.policy.checks_keys()
+            && text + reached <= COMPILING_STEPS_CACHED_MAX
+            && planning == 0;
         Ok(prepared)
     }
 
@@ -102,6 +109,19 @@ impl<'d> Prepared<'d> {
         }
         Ok(())
     }
+}
+
+/// Whether this is a write that has nothing to do in the present schema, and that SQLite therefore calls read-only: `DROP TRIGGER
+/// IF EXISTS`, `CREATE TRIGGER IF NOT EXISTS`, or `REINDEX` without an index. Other statements without columns are read-only
+/// too, and must not run: `VACUUM temp`, and a PRAGMA or COMMIT that the host has left in the cache.
+fn is_idle_write(statement: &Statement<'_>) -> bool {
+    if !statement.readonly() || statement.column_count() != 0 {
+        return false;
+    }
+    // SQLite has no text if it has found no statement.
+    let text = statement.expanded_sql().unwrap_or_default();
+    let parts = Part::all(&text).unwrap_or_default();
+    parts.iter().find(|part| !part.is_sign(b';')).is_some_and(|first| first.is_any(&["CREATE", "DROP", "REINDEX"]))
 }
 
 /// Compiles a statement. Also returns the cost of its planning: for every thousand times that SQLite considers a
