@@ -2,6 +2,7 @@
 
 use std::{
     fmt,
+    num::NonZeroU64,
     sync::{
         Arc, Mutex,
         atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed},
@@ -9,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use prost::Message;
+use prost::{Message, bytes::Bytes};
 use telegraft_proto::v1::{CallReply, Consistency, ReadCall, WriteCall, stream_call::Call};
 use tokio::time::Instant;
 use tonic::{
@@ -29,6 +30,9 @@ const EXPIRY_ENTRIES: u64 = 32_768;
 const LOCATION_AGE_MAX: Duration = Duration::from_secs(5);
 /// The pause after the first failed attempt, and the longest one. Each is twice as long as the one before.
 pub(crate) const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// A retry needs a tenth of the call's time limit, or this long. One that is cut short hides the host's answer, and leaves a write
+/// in doubt.
+const RETRY_TIME: Duration = Duration::from_millis(500);
 /// Longer time limits count as this one, so that a deadline cannot overflow.
 pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
@@ -52,6 +56,16 @@ impl Default for Options {
         let (timeout, attempt_timeout) = (Duration::from_secs(30), Duration::from_secs(2));
         Self { token: None, tls: None, timeout, attempt_timeout, stream: false }
     }
+}
+
+/// The ids of a write, for a caller that repeats it from another client or process. The repetition gets the original reply
+/// within the machine's next 65,536 entries. After those it is a new write.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WriteId {
+    /// Name of the session: 1 to 64 bytes.
+    pub client_id: String,
+    /// Number of the write, unique within the session.
+    pub request_id: NonZeroU64,
 }
 
 /// A client of one machine. Clones are cheap, and share the connections and [`Client::index`].
@@ -195,15 +209,23 @@ impl Client {
     /// The module's rejection, a refusal that no retry can change, or the last failure before the time limit.
     /// [`Error::applied`] says whether the write has taken effect.
     pub async fn write<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Error> {
-        let call = WriteCall {
-            machine: self.machine.name.clone(),
-            method: method.to_owned(),
-            payload: request.encode_to_vec().into(),
-            client_id: self.cluster.client_id.clone(),
-            request_id: self.cluster.last_request_id.fetch_add(1, Relaxed) + 1,
-            ..WriteCall::default()
+        decoded(self.write_bytes(method, request.encode_to_vec().into(), None).await?, Applied::Yes)
+    }
+
+    /// Like [`Client::write`], with encoded messages. The reply has the write's index. Without `id`, the write is a new one in
+    /// the client's own session.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Client::write`].
+    pub async fn write_bytes(&self, method: &str, payload: Bytes, id: Option<WriteId>) -> Result<CallReply, Error> {
+        let (client_id, request_id) = match id {
+            Some(id) => (id.client_id, id.request_id.get()),
+            None => (self.cluster.client_id.clone(), self.cluster.last_request_id.fetch_add(1, Relaxed) + 1),
         };
-        decoded(self.call(Call::Write(call)).await?, Applied::Yes)
+        let (machine, method) = (self.machine.name.clone(), method.to_owned());
+        self.call(Call::Write(WriteCall { machine, method, payload, client_id, request_id, ..WriteCall::default() }))
+            .await
     }
 
     /// Has a read answered. `method` is a full name, such as `kv.v1.Kv/Get`.
@@ -212,17 +234,22 @@ impl Client {
     ///
     /// The module's rejection, a refusal that no retry can change, or the last failure before the time limit.
     pub async fn read<R: Message + Default>(&self, method: &str, request: &impl Message) -> Result<R, Error> {
-        let call = ReadCall {
-            machine: self.machine.name.clone(),
-            method: method.to_owned(),
-            payload: request.encode_to_vec().into(),
-            ..ReadCall::default()
-        };
+        decoded(self.read_bytes(method, request.encode_to_vec().into()).await?, Applied::No)
+    }
+
+    /// Like [`Client::read`], with encoded messages. The reply has the index that it reflects.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Client::read`].
+    pub async fn read_bytes(&self, method: &str, payload: Bytes) -> Result<CallReply, Error> {
+        let call =
+            ReadCall { machine: self.machine.name.clone(), method: method.to_owned(), payload, ..ReadCall::default() };
         let reply = self.call(Call::Read(call)).await?;
         if let Some(oldest) = &self.oldest_read {
             oldest.fetch_min(reply.index, Relaxed);
         }
-        decoded(reply, Applied::No)
+        Ok(reply)
     }
 
     pub(crate) fn time_limit(&self) -> Duration {
@@ -232,7 +259,8 @@ impl Client {
     async fn call(&self, mut call: Call) -> Result<CallReply, Error> {
         let deadline = Instant::now() + self.time_limit();
         let (mut limit, mut pause) = (self.cluster.options.attempt_timeout.min(TIMEOUT_MAX), PAUSES.0);
-        let mut in_doubt = false;
+        let retry_time = (self.time_limit() / 10).min(RETRY_TIME);
+        let (mut in_doubt, mut previous) = (false, None);
         loop {
             let begun = Instant::now();
             let (host, mut error) = match self.attempt(&mut call, in_doubt, deadline.min(begun + limit)).await {
@@ -259,9 +287,14 @@ impl Client {
             self.move_on(host, &error);
             let wait =
                 pause.mul_f64(rand::random_range(0.5..1.0)).saturating_add(error.retry_delay.unwrap_or_default());
-            if deadline.saturating_duration_since(Instant::now()) <= wait {
+            // That a host is down says less than what has happened at another one, or before it went down.
+            if let Some(previous) = previous.filter(|_| error.is_of_connecting()) {
+                error = Error { applied: error.applied, ..previous };
+            }
+            if deadline.saturating_duration_since(Instant::now()) <= wait.saturating_add(retry_time) {
                 return Err(error);
             }
+            previous = Some(error);
             if begun.elapsed() >= limit / 2 {
                 limit = (limit * 2).min(TIMEOUT_MAX);
             }

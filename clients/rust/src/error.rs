@@ -73,6 +73,11 @@ impl Error {
         if status.source().is_some() { error.caused_by(status.clone()) } else { error }
     }
 
+    /// Whether the attempt has failed because no connection could be opened.
+    pub(crate) fn is_of_connecting(&self) -> bool {
+        std::iter::successors(self.source(), |&cause| cause.source()).any(|cause| cause.is::<ConnectError>())
+    }
+
     /// Whether another attempt may have another result. The client has already made such attempts until its time limit.
     pub fn is_transient(&self) -> bool {
         use Code::{Aborted, Cancelled, DeadlineExceeded, Internal, Unavailable, Unknown};

@@ -22,8 +22,8 @@ use crate::{
     stream::{Stream, ended},
 };
 
-/// Maximum size of a reply, in bytes.
-const REPLY_BYTES_MAX: usize = 64 << 20;
+/// Maximum size of a reply, in bytes: the highest `reply_bytes` of a machine, and room for the fields around it.
+const REPLY_BYTES_MAX: usize = 65 << 20;
 /// Larger calls are sent separately: one that is too large for the host would end the stream for all others.
 const STREAMED_BYTES_MAX: usize = 32 << 10;
 /// Interval of pings, and their time limit. They find connections that have broken silently.

@@ -15,13 +15,13 @@ mod seen;
 mod stream;
 mod subscription;
 
-pub use client::{Client, Options};
+pub use client::{Client, Options, WriteId};
 pub use error::{Applied, Error, OptionsError};
 // Generated stubs use these, so that a program needs no other dependency for them.
 pub use prost;
 pub use prost_types;
 pub use subscription::{Step, Subscription, Topics, Update, WithState};
-pub use telegraft_proto::v1::{Consistency, Event, RowChange, WatchEvents};
+pub use telegraft_proto::v1::{CallReply, Consistency, Event, RowChange, WatchEvents};
 pub use tonic::{
     Code,
     transport::{Certificate, Channel, ClientTlsConfig, Identity},
