@@ -8,8 +8,7 @@ use telegraft_proto::{
     MACHINE_METADATA,
     v1::{
         GetStatus, HostStatus, access_client::AccessClient, cluster_client::ClusterClient, events_client::EventsClient,
-        machines_client::MachinesClient, modules_client::ModulesClient, telegraft_client::TelegraftClient,
-        webhooks_client::WebhooksClient,
+        machines_client::MachinesClient, modules_client::ModulesClient, webhooks_client::WebhooksClient,
     },
 };
 use tonic::{
@@ -85,6 +84,8 @@ impl Target {
 
 /// A connection to one host, and the deadline of its calls.
 pub struct Connection {
+    /// The host's address, as it was given.
+    pub address: String,
     /// The HTTP/2 connection; clones share it.
     pub channel: Channel,
     /// Deadline of each call.
@@ -103,7 +104,7 @@ impl Connection {
         Self::open(address, timeout).await.map_err(|(why, _)| why)
     }
 
-    /// A connection for a subscription, which must notice a host that has vanished. It is opened on first use, and again after
+    /// A connection for a subscription or for retries, which notices a host that has vanished. It is opened on first use, and again after
     /// it has broken.
     ///
     /// # Errors
@@ -112,7 +113,7 @@ impl Connection {
     pub fn lasting(address: &str, target: &Target) -> Result<Self, String> {
         let endpoint = endpoint(address)?.http2_keep_alive_interval(KEEP_ALIVE).keep_alive_timeout(KEEP_ALIVE);
         let channel = secure::lazy_channel(endpoint, target.timeout.usual().min(CONNECT_TIMEOUT_MAX));
-        Ok(Self { channel, timeout: target.timeout, machine: target.machine.clone() })
+        Ok(Self { address: address.to_owned(), channel, timeout: target.timeout, machine: target.machine.clone() })
     }
 
     /// A failure comes with whether its text has advice about TLS.
@@ -123,7 +124,7 @@ impl Connection {
             Some(advice) => (format!("{}; {advice}", root_cause(&error)), true),
             None => (root_cause(&error), false),
         })?;
-        Ok(Self { channel, timeout, machine: String::new() })
+        Ok(Self { address: address.to_owned(), channel, timeout, machine: String::new() })
     }
 
     /// Whether a host's client port answers. The kernel of a frozen host still accepts connections.
@@ -181,11 +182,6 @@ impl Connection {
             request.metadata_mut().insert(MACHINE_METADATA, machine);
         }
         request
-    }
-
-    /// A client for writes and reads by method name.
-    pub fn telegraft(&self) -> TelegraftClient<Channel> {
-        TelegraftClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
     }
 
     /// A client for operations on modules.

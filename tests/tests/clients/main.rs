@@ -4,6 +4,7 @@
 
 mod beacon;
 mod checks;
+mod command_line;
 mod driver;
 mod kv;
 mod proxy;

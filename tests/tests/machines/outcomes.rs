@@ -1,7 +1,12 @@
 //! What the command line says about a change whose reply does not come in time, and what an unfinished creation leaves.
 
 use anyhow::{Result, ensure};
-use serde_json::{Value, json};
+use prost::Message as _;
+use serde_json::Value;
+use telegraft_proto::{
+    beacon::{Script, Step, step::Action},
+    v1::WriteCall,
+};
 use telegraft_tests::{
     cluster::{Cluster, Plan},
     command::{at, telegraft},
@@ -70,15 +75,17 @@ async fn an_activation_and_a_rollback_wait_longer_than_the_host() -> Result<()> 
     patiently(&["machine", "limits", "--set", "sql_steps=1000000000"]).await?;
     // The host gives up on this write, which then delays the next entry.
     let slow = "WITH RECURSIVE s(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM s WHERE i < 6000000) SELECT max(i) FROM s";
-    let slow = json!({ "steps": [{ "sql": slow }] }).to_string();
+    let steps = vec![Step { action: Some(Action::Sql(slow.to_owned())), ..Step::default() }];
+    let payload = Script { steps }.encode_to_vec().into();
+    let slow = WriteCall { method: "beacon.v1.Beacon/Run".to_owned(), payload, ..WriteCall::default() };
 
-    at(host, &["call", "Run", &slow]).await?;
+    let _ = host.request(slow.clone(), PATIENCE).await;
     let activated = run(&["module", "activate", &digests[1]]).await?;
     let history = patiently(&["machine", "history"]).await?;
     ensure!(activated["index"] == history["entries"][0]["index"], "{activated}, {history}");
     ensure!(activated["module"]["name"] == "beacon" && activated["module"]["active"] == true, "{activated}");
 
-    at(host, &["call", "Run", &slow]).await?;
+    let _ = host.request(slow, PATIENCE).await;
     let back = run(&["module", "rollback", "--discard-since-activation", "--yes"]).await?;
     ensure!(back["module"]["digest"] == digests[0] && back["from_digest"] == digests[1], "{back}");
     ensure!(back["data"] == "kept-state" && back["commands_lost"] == 2, "{back}");

@@ -1,10 +1,9 @@
-//! `telegraft request`, `query` and `call`: send one write or read, with JSON in and out.
+//! `telegraft request`, `query` and `call`: send one write or read, with JSON in and out. The Rust client makes the attempts.
 
-use std::{path::Path, str::FromStr};
+use std::{iter, num::NonZeroU64, path::Path, str::FromStr};
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::Bytes;
 use clap::Args;
-use http::uri::PathAndQuery;
 use serde_json::{Value, json};
 use telegraft_cli_base::{
     connect::{Connection, Target},
@@ -14,14 +13,11 @@ use telegraft_cli_base::{
     operation::Operation,
     output::Output,
     streams::stderr_line,
+    token,
 };
-use telegraft_proto::v1::{CallReply, Consistency, ReadCall, WriteCall};
-use tonic::{
-    Request, Status,
-    client::Grpc,
-    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
-    metadata::MetadataValue,
-};
+use telegraft_client::{Client, Error, Options, WriteId};
+use telegraft_proto::v1::{CallReply, Consistency};
+use tonic::{Code, Status, TimeoutExpired};
 
 /// Longest session name that the API accepts.
 const CLIENT_ID_BYTES_MAX: usize = 64;
@@ -100,8 +96,13 @@ pub struct CallArgs {
 }
 
 impl Session {
+    /// `None` leaves the session to the client.
+    fn id(&self) -> Option<WriteId> {
+        Some(WriteId { client_id: self.client_id.clone()?, request_id: NonZeroU64::new(self.request_id?)? })
+    }
+
     /// A write of the method in this session.
-    fn write(&self, method: &str) -> Operation {
+    fn operation(&self, method: &str) -> Operation {
         let advice = match self.client_id {
             Some(_) => {
                 "repeat it with the same --client-id and --request-id, which does not apply it twice within the machine's next \
@@ -146,14 +147,6 @@ impl FromStr for Level {
 }
 
 impl Level {
-    fn text(self) -> String {
-        match self {
-            Self::Local => "local".to_owned(),
-            Self::Linearizable => "linearizable".to_owned(),
-            Self::AtLeast(index) => format!("at-least:{index}"),
-        }
-    }
-
     fn fields(self) -> (Consistency, u64) {
         match self {
             Self::Local => (Consistency::Local, 0),
@@ -228,7 +221,7 @@ fn check_unary(Method { name, streams, .. }: &Method) -> Result<(), Failure> {
     if *streams { Err(Failure::usage(advice())) } else { Ok(()) }
 }
 
-/// Sends a write with `ClientRequest`.
+/// Sends a write.
 pub async fn request(target: &Target, args: &RequestArgs, output: Output) -> Result<(), Failure> {
     let connection = target.connect().await?;
     let (name, payload, method) = args.body.payload(&connection, &args.raw).await?;
@@ -237,20 +230,11 @@ pub async fn request(target: &Target, args: &RequestArgs, output: Output) -> Res
             "{name} is a read: use `telegraft query`, or `telegraft call`, which takes both"
         )));
     }
-    let call = WriteCall {
-        machine: connection.machine.clone(),
-        method: name.clone(),
-        payload,
-        client_id: args.session.client_id.clone().unwrap_or_default(),
-        request_id: args.session.request_id.unwrap_or_default(),
-        expires_index: 0,
-        origin: String::new(),
-    };
-    let reply = args.session.write(&name).run(connection.telegraft().client_request(connection.request(call))).await?;
+    let reply = write(target, &connection, &name, payload, &args.session).await?;
     print_reply(reply, method.as_ref(), output)
 }
 
-/// Sends a read with `ClientQuery`.
+/// Sends a read.
 pub async fn query(target: &Target, args: &QueryArgs, output: Output) -> Result<(), Failure> {
     let connection = target.connect().await?;
     let (name, payload, method) = args.body.payload(&connection, &args.raw).await?;
@@ -259,17 +243,63 @@ pub async fn query(target: &Target, args: &QueryArgs, output: Output) -> Result<
             "{name} is a write: use `telegraft request`, or `telegraft call`, which takes both"
         )));
     }
-    let (consistency, min_index) = args.freshness.fields();
-    let call = ReadCall {
-        machine: connection.machine.clone(),
-        method: name.clone(),
-        payload,
-        consistency: consistency.into(),
-        min_index,
-        origin: String::new(),
+    print_reply(read(&connection, &name, payload, &args.freshness).await?, method.as_ref(), output)
+}
+
+/// Sends a write or a read, whichever the method is.
+pub async fn call(target: &Target, args: &CallArgs, output: Output) -> Result<(), Failure> {
+    let connection = target.connect().await?;
+    let (name, payload, method) = args.body.payload(&connection, &Raw { raw: None }).await?;
+    let reply = if method.as_ref().is_some_and(|method| method.query) {
+        read(&connection, &name, payload, &args.freshness).await?
+    } else {
+        write(target, &connection, &name, payload, &args.session).await?
     };
-    let reply = connection.telegraft().client_query(connection.request(call)).await;
-    print_reply(reply.map_err(|status| Failure::of_read(&name, &status))?.into_inner(), method.as_ref(), output)
+    print_reply(reply, method.as_ref(), output)
+}
+
+/// Has a write applied once. Retries go only to the hosts that the user has named.
+async fn write(
+    target: &Target,
+    connection: &Connection,
+    method: &str,
+    payload: Bytes,
+    session: &Session,
+) -> Result<CallReply, Failure> {
+    let others = target.hosts.iter().filter(|address| **address != connection.address);
+    let others: Vec<_> = others.filter_map(|address| Connection::lasting(address, target).ok()).collect();
+    let (client, operation) = (client(connection, &others)?, session.operation(method));
+    let reply = operation.wait(client.write_bytes(method, payload, session.id())).await;
+    reply.map_err(|error| operation.failure(&status(error)))
+}
+
+/// Has a read answered by the connected host, because `local` means that host's state.
+async fn read(
+    connection: &Connection,
+    method: &str,
+    payload: Bytes,
+    freshness: &Freshness,
+) -> Result<CallReply, Failure> {
+    let (consistency, min_index) = freshness.fields();
+    let client = client(connection, &[])?.with_consistency(consistency);
+    client.observe(min_index);
+    client.read_bytes(method, payload).await.map_err(|error| Failure::of_read(method, &status(error)))
+}
+
+/// A client that calls `first`, and the others after a failure.
+fn client(first: &Connection, others: &[Connection]) -> Result<Client, Failure> {
+    // A slow attempt is not given up: a read would begin again, and a session does not keep a long reply.
+    let timeout = first.timeout.usual();
+    let options = Options { token: token::text(), timeout, attempt_timeout: timeout, ..Options::default() };
+    // The names are not addresses, so the client stays with a host that has answered, and that one forwards to the leader.
+    let channels = iter::once(first).chain(others).map(|host| (format!("host {}", host.address), host.channel.clone()));
+    Ok(Client::with_channels(channels, options).map_err(anyhow::Error::from)?.machine(&first.machine))
+}
+
+/// The client's own deadline reads like that of any other command.
+fn status(error: Error) -> Status {
+    let is_late = error.reason.is_empty() && error.code == Code::DeadlineExceeded;
+    if is_late { Status::from_error(Box::new(TimeoutExpired(()))) } else { error.into() }
 }
 
 fn print_reply(reply: CallReply, method: Option<&Method>, output: Output) -> Result<(), Failure> {
@@ -280,100 +310,15 @@ fn print_reply(reply: CallReply, method: Option<&Method>, output: Output) -> Res
     if output.json {
         return output.json(&json!({ "index": reply.index, "reply": answer }));
     }
-    print_answer(&answer, output)?;
-    stderr_line(format_args!("index {}", reply.index));
-    Ok(())
-}
-
-fn print_answer(answer: &Value, output: Output) -> Result<(), Failure> {
     match answer {
-        Value::String(bytes) => output.line(bytes),
+        Value::String(bytes) => output.line(&bytes),
         message => {
-            let text = serde_json::to_string_pretty(message);
+            let text = serde_json::to_string_pretty(&message);
             output.line(&text.map_err(|error| Failure::refused(format!("cannot print the reply: {error}")))?);
         }
     }
+    stderr_line(format_args!("index {}", reply.index));
     Ok(())
-}
-
-/// Calls the method of the module's own service, as any gRPC client does.
-pub async fn call(target: &Target, args: &CallArgs, output: Output) -> Result<(), Failure> {
-    let connection = target.connect().await?;
-    let text = json_text(&args.body.message)?;
-    let method = typed(&connection, &args.body.method).await?;
-    check_unary(&method)?;
-    let mut request = connection.request(method.encode(&text)?);
-    if let Some(client_id) = &args.session.client_id {
-        set_metadata(&mut request, "telegraft-client-id", client_id)?;
-        set_metadata(&mut request, "telegraft-request-id", &args.session.request_id.unwrap_or_default().to_string())?;
-    }
-    if let Some(level) = args.freshness.consistency {
-        set_metadata(&mut request, "telegraft-consistency", &level.text())?;
-    }
-    let path = PathAndQuery::try_from(format!("/{}", method.name))
-        .map_err(|error| Failure::usage(format!("{} is not a valid gRPC path: {error}", method.name)))?;
-    let mut client = Grpc::new(connection.channel.clone()).max_decoding_message_size(usize::MAX);
-    let reply = async {
-        client.ready().await.map_err(|error| Status::unavailable(telegraft_ports::chain(&error)))?;
-        client.unary(request, path, Bare).await
-    };
-    let write = args.session.write(&method.name);
-    let failure = |status| if method.query { Failure::of_read(&method.name, &status) } else { write.failure(&status) };
-    let reply = write.wait(reply).await.map_err(failure)?;
-    let index = reply.metadata().get("telegraft-index").and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
-    let answer = method.decode(reply.into_inner())?;
-    if output.json {
-        return output.json(&json!({ "index": index, "reply": answer }));
-    }
-    print_answer(&answer, output)?;
-    if let Some(index) = index {
-        stderr_line(format_args!("index {index}"));
-    }
-    Ok(())
-}
-
-fn set_metadata<T>(request: &mut Request<T>, key: &'static str, value: &str) -> Result<(), Failure> {
-    let value = MetadataValue::try_from(value)
-        .map_err(|_| Failure::usage(format!("{value:?} is not valid in gRPC metadata: use ASCII")))?;
-    request.metadata_mut().insert(key, value);
-    Ok(())
-}
-
-/// A codec that passes messages as bytes. The descriptors encode and decode them.
-struct Bare;
-
-impl Codec for Bare {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Bare;
-    type Decoder = Bare;
-
-    fn encoder(&mut self) -> Bare {
-        Bare
-    }
-
-    fn decoder(&mut self) -> Bare {
-        Bare
-    }
-}
-
-impl Encoder for Bare {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, item: Bytes, target: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        target.put(item);
-        Ok(())
-    }
-}
-
-impl Decoder for Bare {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, source: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(source.copy_to_bytes(source.remaining())))
-    }
 }
 
 #[cfg(test)]
@@ -381,9 +326,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_level_parses_what_it_prints() {
-        for level in [Level::Local, Level::Linearizable, Level::AtLeast(42)] {
-            assert_eq!(level.text().parse(), Ok(level));
+    fn a_level_is_parsed() {
+        let levels =
+            [("local", Level::Local), ("linearizable", Level::Linearizable), ("at-least:42", Level::AtLeast(42))];
+        for (text, level) in levels {
+            assert_eq!(text.parse(), Ok(level));
         }
         for text in ["", "strong", "at-least", "at-least:", "at-least:x", "local:3"] {
             assert!(text.parse::<Level>().is_err(), "{text}");

@@ -130,8 +130,13 @@ impl<W: Write> Saving<'_, W> {
     /// Asks for a machine's backup. `None` if the machine no longer has this name.
     async fn begin(&self, machine: &MachineInfo, doing: &str) -> Result<Option<Streaming<BackupPart>>, Failure> {
         // With the machine's name in the metadata, a host without a replica forwards the call.
-        let Connection { channel, timeout, .. } = self.connection;
-        let own = Connection { channel: channel.clone(), timeout: *timeout, machine: machine.name.clone() };
+        let Connection { address, channel, timeout, .. } = self.connection;
+        let own = Connection {
+            address: address.clone(),
+            channel: channel.clone(),
+            timeout: *timeout,
+            machine: machine.name.clone(),
+        };
         let (begun, mut is_reported) = (Instant::now(), false);
         loop {
             let request = own.request_within(BackupMachine { machine: machine.name.clone() }, TIMEOUT);
