@@ -1,9 +1,11 @@
-//! Calls to hosts: single calls to one host, and a session, whose writes the Rust client retries until they are answered.
+//! Calls to hosts: single attempts at one host, and writes that the Rust client retries until they are answered.
 
-use std::{collections::HashMap, error::Error as _, future::Future, net::SocketAddr, time::Duration};
+use std::{
+    collections::HashMap, error::Error as _, future::Future, net::SocketAddr, num::NonZeroU64, slice, time::Duration,
+};
 
 use prost::Message;
-use telegraft_client::{Client, Options};
+use telegraft_client::{Client, Options, WriteId};
 use telegraft_proto::{
     chat::chat_client::ChatClient,
     v1::{
@@ -89,7 +91,16 @@ impl HostClient {
         answered(within, client.status(GetStatus { digest })).await
     }
 
-    /// Sends a write with all fields set by the caller. The deadline is sent with the call.
+    /// Has a write applied once through this host.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`write()`].
+    pub async fn write(&self, call: WriteCall, within: Duration) -> Result<CallReply, Status> {
+        write(slice::from_ref(self), 0, call, within).await
+    }
+
+    /// Sends a write once, with all fields set by the caller. The deadline is sent with the call.
     ///
     /// # Errors
     ///
@@ -185,22 +196,40 @@ impl Session {
         message: &impl Message,
         within: Duration,
     ) -> Result<Answer<T>, Status> {
-        // The names are not addresses, so the client does not go to the leader, and the hosts have to forward.
-        let names: Vec<String> = hosts.iter().map(|host| format!("{} at {}", self.name, host.address)).collect();
+        let names = names(&self.name, hosts);
         let (client, names) = match &mut self.client {
             Some(kept) if kept.1 == names => &*kept,
-            other => {
-                let channels = names.iter().cloned().zip(hosts.iter().map(HostClient::channel));
-                let client =
-                    Client::with_channels(channels, Options { attempt_timeout: ATTEMPT, ..Options::default() });
-                let client = client.map_err(|error| Status::unavailable(error.to_string()))?;
-                &*other.insert((client.machine(&self.machine), names))
-            }
+            other => &*other.insert((client(&names, hosts, ATTEMPT)?.machine(&self.machine), names)),
         };
         client.prefer(&names[first % names.len()]);
         let message = client.with_timeout(within).write(method, message).await?;
         Ok(Answer { message, index: client.index() })
     }
+}
+
+/// Has a write applied once, beginning at `hosts[first]`. The client sets its expiry, and its session if it has none. An attempt
+/// may take all of `within`.
+///
+/// # Errors
+///
+/// An error that a retry could not change; otherwise the last attempt's error.
+pub async fn write(hosts: &[HostClient], first: usize, call: WriteCall, within: Duration) -> Result<CallReply, Status> {
+    let names = names("a write", hosts);
+    let client = client(&names, hosts, within)?.machine(&call.machine).with_timeout(within);
+    client.prefer(&names[first % names.len()]);
+    let id = NonZeroU64::new(call.request_id).map(|request_id| WriteId { client_id: call.client_id, request_id });
+    Ok(client.write_bytes(&call.method, call.payload, id).await?)
+}
+
+/// Names for a client's hosts. They are not addresses, so the client does not go to the leader, and the hosts have to forward.
+fn names(caller: &str, hosts: &[HostClient]) -> Vec<String> {
+    hosts.iter().map(|host| format!("{caller} at {}", host.address)).collect()
+}
+
+fn client(names: &[String], hosts: &[HostClient], attempt_timeout: Duration) -> Result<Client, Status> {
+    let channels = names.iter().cloned().zip(hosts.iter().map(HostClient::channel));
+    let client = Client::with_channels(channels, Options { attempt_timeout, ..Options::default() });
+    client.map_err(|error| Status::unavailable(error.to_string()))
 }
 
 /// Whether a retry may succeed, because there was no answer, or because the host could not serve the call at that time.

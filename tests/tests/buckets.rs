@@ -89,7 +89,7 @@ async fn fill(cluster: &mut Cluster) -> Result<()> {
     for key in 0..PART_BYTES >> 16 {
         let payload = PutRequest { key: key.to_string(), value: vec![7; 1 << 16].into() }.encode_to_vec().into();
         let put = WriteCall { method: "kv.v1.Kv/Put".to_owned(), payload, ..WriteCall::default() };
-        until("a write", PATIENCE, async || Ok(cluster.client(1)?.request(put.clone(), PATIENCE).await?)).await?;
+        cluster.client(1)?.write(put, PATIENCE).await?;
     }
     Ok(())
 }

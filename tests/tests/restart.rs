@@ -164,7 +164,7 @@ async fn tear_logs(cluster: &mut Cluster, round: u64) -> Result<()> {
         WriteCall { method: "kv.v1.Kv/Put".to_owned(), payload, ..WriteCall::default() }
     };
     let (host, kept) = (cluster.client(1)?, put(format!("kept-{round}")));
-    until("a write", PATIENCE, async || Ok(host.request(kept.clone(), PATIENCE).await?)).await?;
+    host.write(kept, PATIENCE).await?;
     let disks = cluster.ids().into_iter().map(|id| cluster.host(id)?.disk()).collect::<Result<Vec<_>>>()?;
     let failpoint = Failpoint { file: FileKind::LogWal, call: Call::Sync, failure: Failure::KillBefore };
     disks.iter().try_for_each(|disk| disk.set(failpoint, 0))?;

@@ -77,7 +77,7 @@ async fn put_large(cluster: &Cluster, keys: Range<u32>) -> Result<()> {
     for key in keys {
         let payload = PutRequest { key: key.to_string(), value: vec![7; 1 << 16].into() }.encode_to_vec().into();
         let put = WriteCall { method: "kv.v1.Kv/Put".to_owned(), payload, ..WriteCall::default() };
-        until("a write", PATIENCE, async || Ok(cluster.client(1)?.request(put.clone(), PATIENCE).await?)).await?;
+        cluster.client(1)?.write(put, PATIENCE).await?;
     }
     Ok(())
 }

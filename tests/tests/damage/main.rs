@@ -173,7 +173,7 @@ async fn write_large_values(cluster: &mut Cluster) -> Result<Vec<Vec<u8>>> {
     for value in &values {
         let payload = PutRequest { key: "key".to_owned(), value: value.clone().into() }.encode_to_vec().into();
         let put = WriteCall { method: "kv.v1.Kv/Put".to_owned(), payload, ..WriteCall::default() };
-        until("a write", PATIENCE, async || Ok(cluster.client(1)?.request(put.clone(), PATIENCE).await?)).await?;
+        cluster.client(1)?.write(put, PATIENCE).await?;
     }
     cluster.wait_until_applied().await?;
     Ok(values)
@@ -232,7 +232,7 @@ async fn put(cluster: &Cluster, machine: &str, value: &[u8]) -> Result<()> {
     let payload = PutRequest { key: "key".to_owned(), value: value.to_vec().into() }.encode_to_vec().into();
     let (method, machine) = ("kv.v1.Kv/Put".to_owned(), machine.to_owned());
     let put = WriteCall { method, machine, payload, ..WriteCall::default() };
-    until("a write", PATIENCE, async || Ok(cluster.client(1)?.request(put.clone(), PATIENCE).await?)).await?;
+    cluster.client(1)?.write(put, PATIENCE).await?;
     Ok(())
 }
 

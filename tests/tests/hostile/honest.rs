@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Result, ensure};
 use telegraft_proto::v1::{Consistency, ReadCall, WriteCall};
 use telegraft_tests::{
-    client::{HostClient, may_try_again},
+    client::{self, HostClient},
     polling::{PATIENCE, until},
 };
 use tokio::task::JoinHandle;
@@ -174,7 +174,7 @@ async fn read(host: &HostClient) -> Result<u64, Status> {
     number.map_err(|_| Status::internal(format!("not a number: {:?}", reply.payload)))
 }
 
-/// Writes one row through any host, without retries.
+/// Writes one row through any host.
 async fn write(hosts: &[HostClient], session: &str, number: u64) -> Result<(), Status> {
     let call = WriteCall {
         method: KEEP.to_owned(),
@@ -183,16 +183,5 @@ async fn write(hosts: &[HostClient], session: &str, number: u64) -> Result<(), S
         request_id: number,
         ..Default::default()
     };
-    let begun = std::time::Instant::now();
-    let first = usize::try_from(number).unwrap_or_default();
-    for host in hosts.iter().cycle().skip(first % hosts.len().max(1)) {
-        match host.request(call.clone(), PATIENCE).await {
-            Ok(_) => break,
-            Err(status) if may_try_again(&status) && begun.elapsed() < PATIENCE => {
-                tokio::time::sleep(telegraft_tests::polling::INTERVAL).await;
-            }
-            Err(status) => return Err(status),
-        }
-    }
-    Ok(())
+    client::write(hosts, usize::try_from(number).unwrap_or_default(), call, PATIENCE).await.map(drop)
 }

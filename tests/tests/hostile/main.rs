@@ -12,7 +12,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use telegraft_attacks::HOSTILE;
 use telegraft_proto::v1::{ActivateModule, CallReply, Consistency, ReadCall, WriteCall};
 use telegraft_tests::{
-    client::{HostClient, may_try_again},
+    client::HostClient,
     cluster::{Agreement, Cluster, Plan},
     compiled,
     polling::until,
@@ -180,15 +180,7 @@ async fn check_equal_and_running(cluster: &mut Cluster) -> Result<()> {
 async fn command(host: &HostClient, client_id: &str) -> Result<Vec<u8>, Status> {
     let call =
         WriteCall { method: ATTACK.to_owned(), client_id: client_id.to_owned(), request_id: 1, ..Default::default() };
-    let begun = std::time::Instant::now();
-    loop {
-        match host.request(call.clone(), ATTACK_WITHIN).await {
-            Err(status) if may_try_again(&status) && begun.elapsed() < ATTACK_WITHIN => {
-                tokio::time::sleep(telegraft_tests::polling::INTERVAL).await;
-            }
-            answer => return answer.map(|reply| reply.payload.to_vec()),
-        }
-    }
+    Ok(host.write(call, ATTACK_WITHIN).await?.payload.to_vec())
 }
 
 /// Sends the attack as a read. Returns the index at which it ran, or 0 if it failed and the index is unknown.

@@ -4,21 +4,9 @@
 use super::*;
 
 async fn put(host: &HostClient, key: &str) -> Result<u64> {
-    let request = PutRequest { key: key.to_owned(), value: b"value".to_vec().into() };
-    Ok(write_kv(host, "kv.v1.Kv/Put", request.encode_to_vec()).await?)
-}
-
-async fn write_kv(host: &HostClient, method: &str, payload: Vec<u8>) -> Result<u64, Status> {
-    let begun = Instant::now();
-    loop {
-        let call = WriteCall { method: method.to_owned(), payload: payload.clone().into(), ..Default::default() };
-        match host.request(call, Duration::from_secs(5)).await {
-            Err(status) if may_try_again(&status) && begun.elapsed() < PATIENCE => {
-                tokio::time::sleep(telegraft_tests::polling::INTERVAL).await;
-            }
-            answer => return answer.map(|reply| reply.index),
-        }
-    }
+    let payload = PutRequest { key: key.to_owned(), value: b"value".to_vec().into() }.encode_to_vec().into();
+    let call = WriteCall { method: "kv.v1.Kv/Put".to_owned(), payload, ..Default::default() };
+    Ok(host.write(call, PATIENCE).await?.index)
 }
 
 /// Checks that a read is refused, because the host's machine is halted.

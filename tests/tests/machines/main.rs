@@ -52,15 +52,8 @@ async fn history_of(host: &HostClient) -> Result<Vec<HistoryEntry>> {
 
 /// Retries a write on transient errors, until it is answered.
 async fn write(host: &HostClient, method: &str, payload: &str) -> Result<telegraft_proto::v1::CallReply, Status> {
-    let begun = Instant::now();
-    loop {
-        match probe::write(host, method, payload).await {
-            Err(status) if may_try_again(&status) && begun.elapsed() < PATIENCE => {
-                tokio::time::sleep(telegraft_tests::polling::INTERVAL).await;
-            }
-            answer => return answer,
-        }
-    }
+    let call = WriteCall { method: method.to_owned(), payload: payload.to_owned().into(), ..Default::default() };
+    host.write(call, PATIENCE).await
 }
 
 async fn number(host: &HostClient, sql: &str, index: u64) -> Result<i64> {

@@ -1,11 +1,6 @@
 //! The host's log, and the commands `logs`, `top` and `debug bundle`.
 
-use std::{
-    fs,
-    process::Stdio,
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
-    time::Duration,
-};
+use std::{fs, process::Stdio, time::Duration};
 
 use telegraft_proto::v1::{ReadCall, WriteCall};
 use telegraft_tests::{host, process};
@@ -26,10 +21,8 @@ fn hostile(name: &str) -> Result<&'static [u8]> {
 
 /// Has a hostile module run its attack as a command. Returns the entry's index.
 async fn attack(cluster: &Cluster) -> Result<u64> {
-    static ATTACKS: AtomicU64 = AtomicU64::new(1);
-    let (method, client_id, request_id) = (ATTACK.to_owned(), "attack".to_owned(), ATTACKS.fetch_add(1, Relaxed));
-    let call = WriteCall { method, client_id, request_id, ..WriteCall::default() };
-    until("the attack", PATIENCE, async || Ok(cluster.client(2)?.request(call.clone(), PATIENCE).await?.index)).await
+    let call = WriteCall { method: ATTACK.to_owned(), ..WriteCall::default() };
+    Ok(cluster.client(2)?.write(call, PATIENCE).await?.index)
 }
 
 fn spawn(mut command: Command) -> Result<Child> {
