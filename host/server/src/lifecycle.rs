@@ -2,7 +2,7 @@
 
 use std::{
     path::{Path, PathBuf},
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     thread::JoinHandle,
     time::{Duration, Instant},
 };
@@ -48,7 +48,7 @@ use crate::{
         signals::{Stop, exit_at_once},
         systemd,
     },
-    replica::{Replica, Shared, groups::Groups, log::LogThread, start, tasks::Pools},
+    replica::{Shared, groups::Groups, log::LogThread, start, tasks::Pools},
     routing::forward::Forward,
     snapshots::{fetch::Fetches, take},
     telemetry::{guests, http, slow, traces},
@@ -464,14 +464,7 @@ async fn explained(fault: Fault, data_dir: &Path) -> anyhow::Error {
 /// Waits until all writes that other hosts forwarded to this one are answered, and no more have arrived for as long as
 /// those hosts need to learn of the new leader.
 async fn answer_forwarded(host: &HostState, machines: &Machines) {
-    let is_busy = || {
-        let replicas = machines.replicas();
-        let positions = |replica: &Arc<Replica>| {
-            let positions = &replica.group.positions;
-            positions.forwarded.load(Relaxed) + positions.pending.load(Relaxed)
-        };
-        replicas.iter().any(|replica| positions(replica) > 0)
-    };
+    let is_busy = || machines.replicas().iter().any(|replica| replica.group.positions.has_unanswered_writes());
     let mut quiet_since = Instant::now();
     while quiet_since.elapsed() < host.settings.raft.heartbeat {
         if is_busy() {

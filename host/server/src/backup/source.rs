@@ -2,7 +2,7 @@
 
 use std::{
     io::{BufWriter, Write as _},
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -57,7 +57,7 @@ impl Source {
             Self::Here(machine) => {
                 // An outdated state must not count as the newest.
                 machine.until_current(deadline).await?;
-                Ok(match machine.group.positions.work.load(Relaxed) {
+                Ok(match machine.group.positions.work.get() {
                     // There was none since the host's start.
                     0 => machine.group.applied_index(),
                     newest => newest,

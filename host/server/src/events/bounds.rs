@@ -27,17 +27,17 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The subscribers of a host.
 pub struct Subscribers {
     /// Their bounds.
-    pub settings: EventSettings,
+    settings: EventSettings,
     /// Number of subscribers, including those whose streams come from other hosts.
-    pub count: AtomicU64,
+    count: AtomicU64,
     /// Size of their selections of topics, in bytes.
-    pub selected_bytes: AtomicU64,
+    selected_bytes: AtomicU64,
     /// Size of the events in their queues, in bytes.
-    pub queued_bytes: AtomicU64,
+    queued_bytes: AtomicU64,
     /// Number of events that were sent to clients since the start.
-    pub sent: AtomicU64,
+    sent: AtomicU64,
     /// Number of reads of events from databases since the start.
-    pub reads: AtomicU64,
+    reads: AtomicU64,
     turns: Arc<Semaphore>,
 }
 
@@ -56,6 +56,23 @@ impl Subscribers {
         let turns = Arc::new(Semaphore::new((settings.machine.query_threads / 2).max(1)));
         let (count, selected_bytes, queued_bytes, sent, reads) = Default::default();
         Arc::new(Self { settings: settings.events.clone(), count, selected_bytes, queued_bytes, sent, reads, turns })
+    }
+
+    /// The metrics of subscribers: the name after `telegraft_`, the help text and the value of each.
+    pub fn metrics(&self) -> [(&'static str, &'static str, u64); 5] {
+        let bytes = self.queued_bytes.load(Relaxed) + self.selected_bytes.load(Relaxed);
+        [
+            ("subscribers", "Subscribers of events on this host.", self.count.load(Relaxed)),
+            ("subscribers_max", "The setting events.subscribers_max.", self.settings.subscribers_max),
+            ("subscriber_bytes", "Size of the queues and topics of all subscribers.", bytes),
+            ("events_sent_total", "Events that this host has sent to subscribers.", self.sent.load(Relaxed)),
+            ("event_reads_total", "Reads of earlier events from databases, for subscribers.", self.reads.load(Relaxed)),
+        ]
+    }
+
+    /// Counts events that were sent to a client.
+    pub fn count_sent(&self, events: usize) {
+        self.sent.fetch_add(events as u64, Relaxed);
     }
 
     /// Admits a subscriber.

@@ -1,10 +1,7 @@
 //! The task of a hub, which runs while the machine has subscribers. It has them report their progress, and ends their
 //! subscriptions if this host no longer gets the machine's entries, so that they move to another one.
 
-use std::{
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use super::{
     hub::{Hub, ended},
@@ -51,7 +48,7 @@ async fn tick(hub: &Hub) -> Result<(), Refusal> {
         let leader = group.leader();
         // Hosts hear from each other regularly, even if all their groups are quiescent.
         let is_led = if leader == host.id() { !group.is_cut_off(host) } else { host.verdict(leader) == Verdict::Up };
-        let is_behind = group.positions.commit.load(Relaxed) > through;
+        let is_behind = group.positions.commit.get() > through;
         stuck = if has_moved || (is_led && !is_behind) { 0 } else { stuck + 1 };
         if stuck >= STUCK_TICKS_MAX {
             return Err(match is_led {

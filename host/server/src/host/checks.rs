@@ -1,9 +1,6 @@
 //! The checks that decide whether this host should get the requests of a group. Owns their names and their order.
 
-use std::{
-    sync::atomic::Ordering::Relaxed,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use telegraft_node::Contradiction;
 use telegraft_raft::NodeId;
@@ -34,7 +31,7 @@ impl GroupState {
 
     /// Why a new replica has no data yet; `None` unless it waits for a snapshot. Its commit index does not show that.
     pub fn awaits_first_state(&self) -> Option<String> {
-        (self.positions.snapshots_announced.load(Relaxed) > 0 && self.applied_index() == 0)
+        (self.snapshots.was_announced() && self.applied_index() == 0)
             .then(|| "this host is still copying the machine's data from another one".to_owned())
     }
 

@@ -236,7 +236,7 @@ mod tests {
         let lines = tracing_subscriber::fmt().with_writer(File::create(&log).unwrap()).finish();
         let logging = tracing::subscriber::set_default(lines);
         // It compares the clocks before it first waits.
-        let _ = tokio::time::timeout(Duration::ZERO, watch(reader, group.applied.subscribe())).await;
+        let _ = tokio::time::timeout(Duration::ZERO, watch(reader, group.watch_applied())).await;
         drop(logging);
         let logged = fs::read_to_string(&log).unwrap();
         assert!(logged.contains(expected), "{logged:?}");

@@ -4,7 +4,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -46,7 +46,7 @@ impl Rates {
             return false;
         }
         let measure = |replica: &Arc<Replica>| {
-            let (id, last) = (replica.group.id, replica.group.positions.last.load(Relaxed));
+            let (id, last) = (replica.group.id, replica.group.positions.last.get());
             let entries = self.of_group.get(&id).map_or(0, |(before, _)| last.saturating_sub(*before));
             (id, (last, (entries as f64 / time.as_secs_f64()) as u32))
         };

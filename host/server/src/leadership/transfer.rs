@@ -63,7 +63,7 @@ impl Transfers {
 
     /// Transfers leadership to `to`, or to any suitable host, whichever host leads now.
     pub async fn transfer(&self, to: Option<NodeId>, deadline: Instant) -> Result<Transferred, Refusal> {
-        let mut leadership = self.group.leadership.subscribe();
+        let mut leadership = self.group.watch_leadership();
         loop {
             let now = *leadership.borrow_and_update();
             if deadline <= Instant::now() {
@@ -86,7 +86,7 @@ impl Transfers {
     /// Transfers leadership if this host leads, and returns `None` if it does not. For requests that other hosts
     /// forward.
     pub async fn transfer_here(&self, to: Option<NodeId>, deadline: Instant) -> Option<Result<Transferred, Refusal>> {
-        let before = *self.group.leadership.borrow();
+        let before = self.group.leadership();
         let chosen = match self.node.hand_over(to).await {
             Err(_) => {
                 let message = "this host is stopping, or busy with other transfers: try again";
@@ -143,7 +143,7 @@ impl Transfers {
 
     /// Returns the transfer if it happened although the leader's answer was lost. Without `to`, any new leader counts.
     fn seen(&self, asked: Leadership, to: Option<NodeId>) -> Option<Transferred> {
-        let now = *self.group.leadership.borrow();
+        let now = self.group.leadership();
         let done = now.leader != 0 && now.leader != asked.leader && to.is_none_or(|to| to == now.leader);
         done.then_some(Transferred { leader: now.leader, term: now.term, previous: asked.leader })
     }
@@ -183,7 +183,7 @@ impl Transfers {
     /// Transfers leadership to another voter whenever this host leads although its machine has halted, or although it should
     /// not lead. If there is no suitable voter this host keeps leading, since one may come back. Runs as long as the group.
     pub async fn pass_on_while_unfit(self) {
-        let mut leadership = self.group.leadership.subscribe();
+        let mut leadership = self.group.watch_leadership();
         let mut unfit = self.host.leading.unfit();
         loop {
             tokio::select! {
@@ -241,7 +241,7 @@ impl Transfers {
 
     /// Waits until another host leads. Returns `None` if none does at the `end`.
     async fn until_another_leads(&self, end: Instant) -> Option<Leadership> {
-        let mut leadership = self.group.leadership.subscribe();
+        let mut leadership = self.group.watch_leadership();
         let moved = leadership.wait_for(|now| now.leader != 0 && now.leader != self.host.id());
         Some(*tokio::time::timeout_at(end.into(), moved).await.ok()?.ok()?)
     }

@@ -1,9 +1,6 @@
 //! Writes and reads of one machine. Owns the checks that every call passes, whichever service it came by.
 
-use std::{
-    sync::atomic::Ordering::Relaxed,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use telegraft_ports::Cause as Rejected;
@@ -140,7 +137,7 @@ impl Named {
             self.origin
         );
         // A read may have been answered before this host has published the commit index.
-        let index = self.group.positions.commit.load(Relaxed).max(self.group.applied_index());
+        let index = self.group.positions.commit.get().max(self.group.applied_index());
         Refusal::new(Cause::OtherOrigin, message)
             .with_metadata(ORIGIN_KEY, &self.origin)
             .with_metadata(INDEX_KEY, index)

@@ -7,7 +7,7 @@
 use std::{
     fs::{self, File},
     path::Path,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -176,14 +176,14 @@ pub async fn catch_up(machines: Arc<Machines>) {
 async fn seek_state(host: &HostState, group: &GroupState) {
     let positions = &group.positions;
     for id in host.peer_ids() {
-        let first = positions.first.load(Relaxed);
+        let first = positions.first.get();
         // A host that has no such state prepares one when it is asked.
         let Ok(state) = fetch_state(host, id, first).await else { continue };
         let index = state.meta.index;
-        if (first.saturating_sub(1)..=positions.commit.load(Relaxed)).contains(&index) {
+        if (first.saturating_sub(1)..=positions.commit.get()).contains(&index) {
             tracing::info!(index, from = id, "a state of the directory has arrived");
             group.replacement.give(state);
-            let _ = group.applied.subscribe().wait_for(|applied| *applied >= index).await;
+            let _ = group.watch_applied().wait_for(|applied| *applied >= index).await;
             return;
         }
     }

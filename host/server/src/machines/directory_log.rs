@@ -2,10 +2,7 @@
 //! for hosts that are behind, and the log is compacted. A host that gets such a state fetches the files of the modules that
 //! it lacks.
 
-use std::{
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use prost::Message as _;
 use telegraft_directory::DIRECTORY_GROUP;
@@ -34,8 +31,8 @@ async fn compact(machines: &Machines) {
     let (state, group) = (machines.shared.host.directory.current(), &machines.directory.group);
     let (snapshots, positions) = (&group.snapshots, &group.positions);
     let before = snapshots.index();
-    let applied_bytes = positions.applied_bytes.load(Relaxed);
-    let entries = state.index.saturating_sub(before.max(positions.first.load(Relaxed)));
+    let applied_bytes = positions.applied_bytes.get();
+    let entries = state.index.saturating_sub(before.max(positions.first.get()));
     let settings = &machines.shared.host.settings.snapshots;
     let is_due = snapshots.is_wanted()
         || entries >= settings.entries.min(ENTRIES_MAX)

@@ -10,10 +10,7 @@
 //!
 //! A machine that has lost its data on this host continues in the same way, from any state that its log can follow.
 
-use std::{
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use futures::StreamExt as _;
 use telegraft_machine::{engine_name, files_of, is_first_engine};
@@ -68,9 +65,9 @@ fn decide<T>(Machine { group, reader, .. }: &Machine, by: impl FnOnce(&Standing<
         waits_for: group.status.waits_for(),
         is_halted: group.status.halted().is_some(),
         applied: group.applied_index(),
-        first: group.positions.first.load(Relaxed),
-        commit: group.positions.commit.load(Relaxed),
-        last: group.positions.last.load(Relaxed),
+        first: group.positions.first.get(),
+        commit: group.positions.commit.get(),
+        last: group.positions.last.get(),
     })
 }
 
@@ -117,7 +114,7 @@ async fn leave_first_engine(machines: &Arc<Machines>, Machine { host, group, rea
 async fn seek_state(machine: &Machine, fetches: &Fetches) {
     let group = &machine.group;
     for id in machine.host.peer_ids() {
-        let (engine, first_index) = (engine_name().to_owned(), group.positions.first.load(Relaxed));
+        let (engine, first_index) = (engine_name().to_owned(), group.positions.first.get());
         let request = StateForRequest { group: group.id, engine, first_index };
         let Ok(info) = Call::to(&machine.host, id).state_for(request).await else { continue };
         if !decide(machine, |replica| replica.can_use(info.index)) {

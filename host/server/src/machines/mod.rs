@@ -301,7 +301,7 @@ impl Machines {
         let firing =
             Firing { host: host.clone(), group: group.clone(), machine: reader.clone(), writes: writes.clone() };
         replica.add_task(spawn_task("alarms", faults.clone(), firing.run(next_us)));
-        replica.add_task(spawn_task("clock", faults.clone(), clock::watch(reader, group.applied.subscribe())));
+        replica.add_task(spawn_task("clock", faults.clone(), clock::watch(reader, group.watch_applied())));
         let checkpoints = checkpoints::propose_checkpoints(host.clone(), group, writes, self.checkpoint_turn.clone());
         replica.add_task(spawn_task("checkpoint", faults.clone(), checkpoints));
         self.failed.lock().remove(&record.group);

@@ -7,7 +7,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -68,13 +68,13 @@ impl Machines {
             _ => Halt::Other,
         };
         // A replica that has lost its data has applied what its snapshots and its compacted log had.
-        let known_applied = group.snapshots.index().max(group.positions.first.load(Relaxed).saturating_sub(1));
+        let known_applied = group.snapshots.index().max(group.positions.first.get().saturating_sub(1));
         let applied_index = if halt == Halt::Data { applied_index.max(known_applied) } else { applied_index };
         Some(ReplicaStanding {
             halt: halt.into(),
             crashed_at: crash.map_or(0, |crash| crash.entry),
             applied_index,
-            last_index: group.positions.last.load(Relaxed),
+            last_index: group.positions.last.get(),
             resumed,
             ..known
         })

@@ -4,7 +4,7 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -65,7 +65,7 @@ pub async fn watch_directory(host: Arc<HostState>, groups: Groups) {
 
 /// Changes a group's members while this host leads it. Runs as long as the group.
 pub async fn follow_directory(host: Arc<HostState>, group: Arc<GroupState>, node: NodeHandle, groups: Groups) {
-    let mut leadership = group.leadership.subscribe();
+    let mut leadership = group.watch_leadership();
     // When the current move got its permit, and the permit while it counts.
     let mut moving = None;
     // Where the log ended at the last checks.
@@ -85,7 +85,7 @@ pub async fn follow_directory(host: Arc<HostState>, group: Arc<GroupState>, node
             Some((begun, permit)) => drop(permit.take_if(|_| begun.elapsed() > MOVE_TIME_MAX)),
         }
         choose_pace(&host, &group, moving.as_ref().is_none_or(|(begun, _)| begun.elapsed() <= MOVE_TIME_MAX));
-        ends.push_front(group.positions.last.load(Relaxed));
+        ends.push_front(group.positions.last.get());
         ends.truncate(INTERVALS_BEHIND_MAX);
         let step = || next_step(&host, &group, ends.back().copied().unwrap_or_default());
         let is_due = group.leads() && step().is_some();
@@ -130,7 +130,7 @@ fn choose_pace(host: &HostState, group: &GroupState, is_young: bool) {
 /// Whether the machine has so much data that it moves by snapshot.
 fn is_large(host: &HostState, group: &GroupState) -> bool {
     // The newest writes are not in the database's file yet.
-    let bytes = database_bytes(&host.settings, group.id).max(group.positions.applied_bytes.load(Relaxed));
+    let bytes = database_bytes(&host.settings, group.id).max(group.positions.applied_bytes.get());
     bytes >= SNAPSHOT_BYTES_MIN
 }
 
@@ -220,7 +220,7 @@ fn next_step(host: &HostState, group: &GroupState, needed: Index) -> Option<Step
     let learners = group.members().learners;
     let counted = |id| Some(group.match_index(id)).filter(|has| *has >= needed || !learners.contains(&id));
     let match_index = |id| host.peer(id).filter(|peer| peer.connected()).map(|_| counted(id).unwrap_or(0));
-    let (members, last_index) = (&group.members(), group.positions.last.load(Relaxed));
+    let (members, last_index) = (&group.members(), group.positions.last.get());
     let step =
         Leader { id: host.id(), members, last_index, match_index: &match_index }.next_step(&wanted(host, group)?)?;
     // Such a move would begin without a permit, together with all others, when that host is back.

@@ -8,7 +8,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -112,7 +112,7 @@ pub async fn needed_here(machines: &Machines, request: NeededModulesRequest) -> 
         // If any may be needed, nothing is removed, and there is no reason to wait.
         may_need_any = may_need_any || !has_applied_all(&machine).await;
         digests.extend(machine.reader.module_digests().iter().filter(|digest| asked.contains(*digest)));
-        if machine.group.positions.first.load(Relaxed) <= machine.reader.modules_removed() {
+        if machine.group.positions.first.get() <= machine.reader.modules_removed() {
             may_need_any = true;
             if bytes >= host.settings.snapshots.log_bytes.min(machines.database_bytes(record.group)) {
                 machine.group.snapshots.forget();
@@ -126,8 +126,8 @@ pub async fn needed_here(machines: &Machines, request: NeededModulesRequest) -> 
 /// Waits until a machine has applied the entries that its log has now. Returns whether it has.
 async fn has_applied_all(machine: &Machine) -> bool {
     let group = &machine.group;
-    let last = group.positions.last.load(Relaxed);
-    let mut applied = group.applied.subscribe();
+    let last = group.positions.last.get();
+    let mut applied = group.watch_applied();
     let ended = tokio::time::timeout(APPLY_PATIENCE, applied.wait_for(|index| *index >= last));
     group.status.halted().is_none() && ended.await.is_ok_and(|reached| reached.is_ok())
 }

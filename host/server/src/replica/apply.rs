@@ -6,10 +6,7 @@ use std::{
     collections::VecDeque,
     mem,
     pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
-    },
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -195,7 +192,7 @@ impl Applier {
             Asked::Save => {
                 self.enter().await;
                 self.show()?;
-                self.group.positions.durable.store(self.machine.make_durable()?, Relaxed);
+                self.group.positions.durable.set(self.machine.make_durable()?);
             }
         }
         Ok(())
@@ -234,7 +231,7 @@ impl Applier {
         if let Some(next_alarm) = &self.next_alarm {
             next_alarm.observe();
         }
-        self.group.positions.durable.store(self.machine.durable_index(), Relaxed);
+        self.group.positions.durable.set(self.machine.durable_index());
         let visible = self.machine.visible_index();
         if self.group.applied.send_if_modified(|now| mem::replace(now, visible) != visible) {
             self.commit_due = None;
@@ -281,7 +278,7 @@ impl Applier {
     /// Returns the entries that are next: those that were held, and then `entries`. If another host's state has arrived,
     /// continues from it, and leaves out the entries whose effects it has.
     fn after_replacement(&mut self, entries: Vec<Entry>) -> Result<Vec<Entry>, Fault> {
-        let first_index = self.group.positions.first.load(Relaxed);
+        let first_index = self.group.positions.first.get();
         let Due { state, skipped, entries } = self.backlog.due(entries, first_index, self.machine.applied_index());
         if let Some(snapshot) = state {
             self.replace_state(&snapshot)?;
@@ -303,7 +300,7 @@ impl Applier {
         let Self { machine, group, .. } = self;
         machine.restore(snapshot)?;
         tracing::info!(index = snapshot.meta.index, "the machine was restored from another host's snapshot");
-        group.positions.work.fetch_max(snapshot.meta.index, Relaxed);
+        group.positions.work.raise_to(snapshot.meta.index);
         group.ahead.applied(machine.applied_index());
         // A machine that had halted may be able to continue from the new state.
         self.publish();
@@ -317,16 +314,16 @@ fn apply(machine: &mut dyn Machine, entries: &[Entry], group: &GroupState) -> Re
         guests::watched(group.logger(), Source::Command, || machine.apply_until(entries, begun + SLICE))?;
     let time = begun.elapsed();
     METERS.apply.record(time);
-    count(&group.positions.apply_us, micros(time));
+    group.positions.apply_us.add(micros(time));
     telemetry::entries::applied(entries.iter().take(outcomes.len()), time);
     let waits = is_cut || machine.halted().is_some() || machine.missing().is_some();
     if outcomes.len() > entries.len() || (outcomes.len() < entries.len() && !waits) {
         return Err(Fault::Unanswered { answered: outcomes.len(), entries: entries.len() });
     }
-    count(&group.positions.entries_applied, outcomes.len() as u64);
-    count(&group.positions.apply_batches, 1);
+    group.positions.entries_applied.add(outcomes.len() as u64);
+    group.positions.apply_batches.add(1);
     let bytes = entries.iter().take(outcomes.len()).map(|entry| entry.data.len() as u64).sum();
-    count(&group.positions.applied_bytes, bytes);
+    group.positions.applied_bytes.add(bytes);
     entries.iter().take(outcomes.len()).for_each(|entry| note(entry, group));
     let applied = entries.iter().zip(outcomes);
     let applied = applied.map(|(entry, outcome)| AppliedEntry { index: entry.index, term: entry.term, outcome });
@@ -341,14 +338,10 @@ fn note(entry: &Entry, group: &GroupState) {
     let short = entry.data.len() <= VERIFICATION_BYTES_MAX;
     let body = if short { Command::decode(entry.data.clone()).ok().and_then(|command| command.body) } else { None };
     match body {
-        Some(Body::Checkpoint(_)) => group.positions.checkpoint.store(entry.index, Relaxed),
+        Some(Body::Checkpoint(_)) => group.positions.checkpoint.set(entry.index),
         Some(Body::DigestReport(_)) => {}
-        _ => group.positions.work.store(entry.index, Relaxed),
+        _ => group.positions.work.set(entry.index),
     }
-}
-
-fn count(counter: &AtomicU64, by: u64) {
-    counter.fetch_add(by, Relaxed);
 }
 
 #[cfg(test)]

@@ -285,7 +285,7 @@ impl NodeHandle {
     }
 
     /// Asks the node to transfer leadership, and returns the host that it chose.
-    /// [`GroupState::leadership`](super::state::GroupState::leadership) shows when that host leads.
+    /// [`GroupState::leadership()`] shows when that host leads.
     pub async fn hand_over(&self, to: Option<NodeId>) -> Result<Result<NodeId, Unfit>, Refused> {
         let (answer, receiver) = oneshot::channel();
         self.0.transfers.try_send(HandOver { to, answer })?;

@@ -5,7 +5,6 @@ use std::{
     io,
     sync::{
         Arc,
-        atomic::Ordering::Relaxed,
         mpsc::{Receiver, Sender, channel},
     },
     thread::JoinHandle,
@@ -156,7 +155,7 @@ fn run(mut writer: Box<dyn LogWriter>, inbox: &Receiver<Job>) -> Result<(), Faul
             writes.clear();
         }
         for (from, count) in origins.drain(..) {
-            from.group.positions.log_writes.fetch_add(1, Relaxed);
+            from.group.positions.log_writes.add(1);
             from.done.send(Done::Persisted(count));
         }
         compacted.drain(..).try_for_each(|(group, through)| writer.compact(group, through))?;

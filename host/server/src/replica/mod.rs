@@ -4,7 +4,7 @@
 //! | module | owns |
 //! |---|---|
 //! | `state` | what the rest of the host sees of a group |
-//! | `status`, `files`, `gate`, `visible`, `engines` | parts of that: whether the machine runs, open files, the gate for writes, what reads see, the voters' engines |
+//! | `status`, `positions`, `files`, `gate`, `visible`, `engines` | parts of that: whether the machine runs, log positions and counters, open files, the gate for writes, what reads see, the voters' engines |
 //! | `start`, `tasks`, `groups` | how a node is prepared; its tasks; all groups by number |
 //! | `turn`, `ticks`, `inbox`, `queue` | a node's turns, their clock, and the queues into them |
 //! | `log`, `reader` | the log thread; the log as a node reads it |
@@ -21,6 +21,7 @@ pub mod integrity;
 pub mod log;
 mod open;
 mod pool;
+mod positions;
 mod queue;
 mod reader;
 pub mod start;
@@ -31,10 +32,7 @@ mod ticks;
 mod turn;
 mod visible;
 
-use std::{
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Instant,
-};
+use std::{sync::Arc, time::Instant};
 
 use parking_lot::Mutex;
 use telegraft_directory::{DIRECTORY_GROUP, first_leader};
@@ -134,7 +132,7 @@ impl Replica {
         }
         damaged_log::check_if_recorded(host, &group, &reader);
         group.status.observe(machine.as_ref());
-        group.positions.first.store(reader.first_index(), Relaxed);
+        group.positions.first.set(reader.first_index());
 
         // Reading the log does not disturb the turns or the log thread: a reader sees only what has been written.
         let log_reader = Arc::new(reader.clone());

@@ -14,11 +14,14 @@ use std::{
 
 use parking_lot::Mutex;
 use telegraft_ports::MachineFault;
-use telegraft_proto::internal::Resumption;
+use telegraft_proto::{internal::Resumption, v1::log_line::Source};
 use telegraft_raft::{ConfState, Entry, Index, NodeId, Role, Term};
 use tokio::sync::watch;
 
-use super::{engines, files::Files, gate::Gate, integrity::doubts::Doubts, status::StatusWatch, visible::Ahead};
+use super::{
+    engines, files::Files, gate::Gate, integrity::doubts::Doubts, positions::Positions, status::StatusWatch,
+    visible::Ahead,
+};
 use crate::{
     admission::queue_time::QueueTime,
     backup::archive::needs::Archive,
@@ -26,7 +29,7 @@ use crate::{
     membership::moves::MemberChange,
     process::{blame::Blame, crashes::Work},
     snapshots::newest::{Replacement, Snapshots},
-    telemetry::guests::Logger,
+    telemetry::guests::{self, Logger},
 };
 
 /// How long a read that may be stale waits for the machine's open transaction.
@@ -43,54 +46,6 @@ pub struct Leadership {
     pub term: Term,
 }
 
-/// Counters and log positions, for status and metrics.
-#[derive(Debug, Default)]
-pub struct Positions {
-    /// Index of the oldest entry in the log.
-    pub first: AtomicU64,
-    /// Index of the newest entry in the log.
-    pub last: AtomicU64,
-    /// Index of the newest committed entry.
-    pub commit: AtomicU64,
-    /// Number of snapshots that leaders have announced to this replica since the start.
-    pub snapshots_announced: AtomicU64,
-    /// Number of writes that wait for their answers.
-    pub pending: AtomicU64,
-    /// Number of linearizable reads that wait for confirmation.
-    pub pending_reads: AtomicU64,
-    /// Number of reads that are running on threads.
-    pub reads_running: AtomicU64,
-    /// Number of reads that were canceled since the start.
-    pub reads_canceled: AtomicU64,
-    /// Number of reads that failed on this host since the start.
-    pub reads_failed: AtomicU64,
-    /// Number of writes that other hosts forwarded here and that are not answered yet.
-    pub forwarded: AtomicU64,
-    /// Number of entries applied since the start.
-    pub entries_applied: AtomicU64,
-    /// Size of the entries applied since the start, in bytes.
-    pub applied_bytes: AtomicU64,
-    /// Index up to which the machine's state is known to survive a power loss.
-    pub durable: AtomicU64,
-    /// Number of batches in which the machine applied them.
-    pub apply_batches: AtomicU64,
-    /// Time that applying them took, in microseconds.
-    pub apply_us: AtomicU64,
-    /// Number of reads that have run since the start.
-    pub reads: AtomicU64,
-    /// Number of lines that guests have logged since the start.
-    pub guest_lines: AtomicU64,
-    /// Number of synced writes of the log since the start.
-    pub log_writes: AtomicU64,
-    /// Number of changes of the term that this host has seen.
-    pub term_changes: AtomicU64,
-    /// Index of the newest applied entry other than checkpoints and the answers to them; 0 if there was none since the
-    /// start.
-    pub work: AtomicU64,
-    /// Index of the newest applied checkpoint; 0 if there was none since the start.
-    pub checkpoint: AtomicU64,
-}
-
 /// The state of one Raft group on this host.
 pub struct GroupState {
     /// The group's number in messages between hosts.
@@ -98,9 +53,9 @@ pub struct GroupState {
     /// The orders to resume with which this replica has started.
     pub resumption: Resumption,
     /// The group's leadership.
-    pub leadership: watch::Sender<Leadership>,
+    pub(super) leadership: watch::Sender<Leadership>,
     /// Index of the newest applied entry that reads can see.
-    pub applied: watch::Sender<Index>,
+    pub(super) applied: watch::Sender<Index>,
     /// The newer entries, which the machine has applied but not committed.
     pub(super) ahead: Ahead,
     /// Whether the machine runs, and why not.
@@ -133,6 +88,8 @@ pub struct GroupState {
     pub(super) is_electing: AtomicBool,
     /// On the leader: the newest index known to be in each peer's log.
     match_indexes: Mutex<BTreeMap<NodeId, Index>>,
+    /// Number of lines that guests have logged since the start.
+    guest_lines: AtomicU64,
 }
 
 impl GroupState {
@@ -165,17 +122,28 @@ impl GroupState {
             change: MemberChange::default(),
             is_electing: AtomicBool::new(false),
             match_indexes: Mutex::default(),
+            guest_lines: AtomicU64::default(),
         })
+    }
+
+    /// The group's leadership.
+    pub fn leadership(&self) -> Leadership {
+        *self.leadership.borrow()
+    }
+
+    /// A receiver that is notified when the leadership changes.
+    pub fn watch_leadership(&self) -> watch::Receiver<Leadership> {
+        self.leadership.subscribe()
     }
 
     /// The leader's id, or 0 while none is known.
     pub fn leader(&self) -> NodeId {
-        self.leadership.borrow().leader
+        self.leadership().leader
     }
 
     /// Whether this host leads.
     pub fn leads(&self) -> bool {
-        self.leadership.borrow().role == Role::Leader
+        self.leadership().role == Role::Leader
     }
 
     /// Whether the group is idle and its nodes exchange no heartbeats.
@@ -218,6 +186,11 @@ impl GroupState {
         *self.applied.borrow()
     }
 
+    /// A receiver of [`Self::applied_index`].
+    pub fn watch_applied(&self) -> watch::Receiver<Index> {
+        self.applied.subscribe()
+    }
+
     /// Index of the newest applied entry, even if reads cannot see it yet. A busy machine commits thousands of entries at once, each
     /// replica at another time, so only this index says how far it is.
     pub fn applied_ahead(&self) -> Index {
@@ -241,7 +214,7 @@ impl GroupState {
 
     /// Number of committed entries that are not applied yet.
     pub fn apply_lag(&self) -> u64 {
-        self.positions.commit.load(Relaxed).saturating_sub(self.applied_ahead())
+        self.positions.commit.get().saturating_sub(self.applied_ahead())
     }
 
     /// Halts the machine because its data is damaged, and has it rebuilt.
@@ -262,14 +235,32 @@ impl GroupState {
         }
     }
 
+    /// Runs a read of the machine on this thread, and records it. `query` returns `None` if it was canceled.
+    pub fn run_read<T>(
+        &self,
+        query: impl FnOnce() -> Result<Option<T>, MachineFault>,
+    ) -> Result<Option<T>, MachineFault> {
+        self.files.used();
+        self.positions.reads.add(1);
+        let _running = self.positions.reads_running.begin_one();
+        let _blame = self.blame(Work::Read);
+        let answer = guests::watched(self.logger(), Source::Read, query);
+        match answer {
+            Ok(Some(_)) => {}
+            Ok(None) => self.positions.reads_canceled.add(1),
+            Err(_) => self.positions.reads_failed.add(1),
+        }
+        answer
+    }
+
     /// Has a crash of this thread count against the machine, until the result is dropped.
-    pub fn blame(&self, work: Work) -> Blame {
+    pub(super) fn blame(&self, work: Work) -> Blame {
         Blame::begin(self.id, self.resumption.count, work)
     }
 
     /// The machine as the source of its guests' lines.
     pub fn logger(&self) -> Logger<'_> {
-        Logger { group: self.id, lines: &self.positions.guest_lines }
+        Logger { group: self.id, lines: &self.guest_lines }
     }
 }
 
@@ -280,7 +271,7 @@ mod tests {
     #[test]
     fn entries_in_the_open_transaction_are_no_lag() {
         let group = GroupState::new(1, 100);
-        group.positions.commit.store(6_000, Relaxed);
+        group.positions.commit.set(6_000);
         assert_eq!(group.apply_lag(), 5_900);
         group.ahead.applied(5_990);
         assert_eq!((group.apply_lag(), group.applied_index()), (10, 100));

@@ -224,7 +224,7 @@ impl<S: LogReader> Turn<S> {
             self.share = Share::default();
             return self.node.turn(lease_now, self.inbox.drain(..), &mut self.ports);
         };
-        let (pace, applied) = (self.host.moves.pace(), self.group.positions.applied_bytes.load(Relaxed));
+        let (pace, applied) = (self.host.moves.pace(), self.group.positions.applied_bytes.get());
         let bytes_max = pace.map_or(u64::MAX, |pace| self.share.available(pace, applied, now));
         self.node.limit_catch_up(Some(CatchUp { bytes_max, by_snapshot, is_paused }));
         let turned = self.node.turn(lease_now, self.inbox.drain(..), &mut self.ports);
@@ -368,12 +368,12 @@ impl<S: LogReader> Turn<S> {
             let changed = *published != leadership;
             if changed {
                 let new_term = published.term != leadership.term;
-                self.group.positions.term_changes.fetch_add(u64::from(new_term), Relaxed);
+                self.group.positions.term_changes.add(u64::from(new_term));
                 // The only voter of a group leads in the turn in which it becomes a candidate.
                 let stands = new_term && matches!(leadership.role, Role::Candidate | Role::Leader);
-                METERS.elections.fetch_add(u64::from(stands), Relaxed);
+                METERS.elections.add(u64::from(stands));
                 let is_new = leadership.leader != 0 && (new_term || published.leader != leadership.leader);
-                METERS.leader_changes.fetch_add(u64::from(is_new), Relaxed);
+                METERS.leader_changes.add(u64::from(is_new));
                 let Leadership { role, leader, term } = leadership;
                 tracing::info!(group = self.group.id, ?role, leader, term, "leadership");
                 *published = leadership;
@@ -381,11 +381,11 @@ impl<S: LogReader> Turn<S> {
             changed
         });
         let positions = &self.group.positions;
-        positions.first.store(raft.storage().first_index(), Relaxed);
-        positions.last.store(raft.last_index(), Relaxed);
-        positions.commit.store(raft.commit_index(), Relaxed);
-        positions.pending.store((self.node.pending_writes() + self.inboxes.writes.len()) as u64, Relaxed);
-        positions.pending_reads.store((self.node.pending_reads() + self.inboxes.reads.len()) as u64, Relaxed);
+        positions.first.set(raft.storage().first_index());
+        positions.last.set(raft.last_index());
+        positions.commit.set(raft.commit_index());
+        positions.pending.set((self.node.pending_writes() + self.inboxes.writes.len()) as u64);
+        positions.pending_reads.set((self.node.pending_reads() + self.inboxes.reads.len()) as u64);
         if self.group.set_quiescent(self.node.is_quiescent()) && !self.node.is_quiescent() {
             self.clock.wake(&self.group, &self.inboxes.bell);
         }

@@ -20,7 +20,7 @@ use telegraft_node::ReadOutcome;
 use telegraft_ports::{Cancellation, FaultKind, MachineFault, Queries, chain};
 use telegraft_proto::{
     internal::{Call, Caller, ReadRequest},
-    v1::{Consistency, log_line::Source},
+    v1::Consistency,
 };
 use telegraft_raft::Index;
 use tokio::sync::oneshot;
@@ -30,7 +30,6 @@ use crate::{
     admission::bounds::Bound,
     host::state::HostState,
     process::{
-        crashes::Work,
         faults::{self, Faults},
         priority,
         work_queue::Queue,
@@ -40,7 +39,6 @@ use crate::{
         inbox::{Answer, NodeHandle, Refused},
         state::{GroupState, Leadership},
     },
-    telemetry::guests,
 };
 
 /// Maximum number of reads that wait for a thread. Further reads are refused as overload.
@@ -143,25 +141,13 @@ impl<T> Job<T> {
             return None;
         }
         let _ = self.begun.set(Instant::now());
-        self.group.files.used();
-        let positions = &self.group.positions;
-        positions.reads_running.fetch_add(1, Relaxed);
-        positions.reads.fetch_add(1, Relaxed);
-        let blame = self.group.blame(Work::Read);
-        let answer = guests::watched(self.group.logger(), Source::Read, || query(&self.cancellation));
-        drop(blame);
-        if matches!(answer, Ok(None)) {
-            positions.reads_canceled.fetch_add(1, Relaxed);
-        }
-        positions.reads_running.fetch_sub(1, Relaxed);
-        match answer {
+        match self.group.run_read(|| query(&self.cancellation)) {
             Ok(Some(answer)) => {
                 let _ = self.answer.send(Ok(answer));
                 None
             }
             Ok(None) => None,
             Err(fault) => {
-                positions.reads_failed.fetch_add(1, Relaxed);
                 tracing::error!(name, fault = %chain(&fault), "a read failed on this host");
                 let damaged = (fault.kind == FaultKind::Damaged).then(|| fault.clone());
                 let _ = self.answer.send(Err(fault));
@@ -349,7 +335,7 @@ pub async fn until_linearizable(
     node: &NodeHandle,
     deadline: Instant,
 ) -> Result<(), Refusal> {
-    let mut leadership = group.leadership.subscribe();
+    let mut leadership = group.watch_leadership();
     loop {
         let now = *leadership.borrow_and_update();
         if deadline <= Instant::now() {
@@ -465,7 +451,7 @@ mod tests {
             assert_eq!(fault.is_some(), rebuilds, "{kind:?}");
             let told = receiver.try_recv().unwrap().unwrap_err();
             assert_eq!(Refusal::unread(told).cause.code(), code);
-            assert_eq!(group.positions.reads_failed.load(Relaxed), 1);
+            assert_eq!(group.positions.reads_failed.get(), 1);
         }
     }
 

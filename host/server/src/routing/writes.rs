@@ -3,7 +3,7 @@
 //! twice.
 
 use std::{
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -160,10 +160,10 @@ impl Writes {
             has_session: !command.client_id.is_empty(),
             perhaps_applied: Applied::No,
             clients_expiry: command.expires_index,
-            committed_before: self.group.positions.commit.load(Relaxed),
+            committed_before: self.group.positions.commit.get(),
             halted_patience: Instant::now() + self.host.settings.raft.election_max * HALTED_PATIENCE_TIMEOUTS,
         };
-        let mut leadership = self.group.leadership.subscribe();
+        let mut leadership = self.group.watch_leadership();
         loop {
             if self.group.status.has_forked()
                 && let Some(why) = self.group.status.halted()
@@ -296,12 +296,12 @@ impl Writes {
     /// before this one. They are fewer than half of the entries for which sessions are remembered, and an
     /// `expires_index` leaves that half as a margin.
     fn check_not_expired(&self, expires_index: Index) -> Result<(), Refusal> {
-        if expires_index == 0 || self.group.positions.last.load(Relaxed) < expires_index {
+        if expires_index == 0 || self.group.positions.last.get() < expires_index {
             return Ok(());
         }
         let message = format!("the write has expired: the log has reached its `expires_index`, {expires_index}");
         let mut refusal = self.led(Refusal::new(Cause::WriteExpired, message));
-        refusal.metadata.insert(INDEX_KEY.to_owned(), self.group.positions.commit.load(Relaxed).to_string());
+        refusal.metadata.insert(INDEX_KEY.to_owned(), self.group.positions.commit.get().to_string());
         Err(refusal)
     }
 
@@ -340,7 +340,7 @@ impl Writes {
         if !has_session {
             return call.await;
         }
-        let mut leadership = self.group.leadership.subscribe();
+        let mut leadership = self.group.watch_leadership();
         tokio::select! {
             biased;
             forwarded = call => forwarded,
@@ -405,7 +405,7 @@ impl Writes {
     }
 
     fn overloaded(&self) -> Refusal {
-        let pending = self.group.positions.pending.load(Relaxed);
+        let pending = self.group.positions.pending.get();
         let message = format!("{pending} writes are under way here (requests.pending_max): try again later");
         self.led(self.host.ports.bounds.refuse(Bound::QueueLength, Cause::Overloaded, message))
     }

@@ -9,7 +9,7 @@
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -74,7 +74,7 @@ impl Fetches {
     /// Begins to fetch the snapshot of a message, unless one is being fetched for this group, or too many are.
     pub fn begin(&self, group: u64, message: Message) {
         if let Some(node) = self.groups.get(group) {
-            node.group().positions.snapshots_announced.fetch_add(1, Relaxed);
+            node.group().snapshots.announced();
         }
         let Some(running) = self.enter(group) else { return };
         let this = self.clone();
@@ -128,7 +128,7 @@ impl Fetches {
 
     /// Lets the fetching of a group's snapshot begin; `None` while one is being fetched for this group, or too many are.
     pub(super) fn enter(&self, group: u64) -> Option<Running> {
-        let is_new = self.groups.get(group).is_some_and(|node| node.group().positions.commit.load(Relaxed) == 0);
+        let is_new = self.groups.get(group).is_some_and(|node| node.group().positions.commit.get() == 0);
         let mut running = self.running.lock();
         let alike = running.iter().filter(|(one, was_new)| **one != DIRECTORY_GROUP && **was_new == is_new).count();
         if running.contains_key(&group) || group != DIRECTORY_GROUP && alike >= FETCHES_MAX {
@@ -145,7 +145,7 @@ impl Fetches {
             return pass(&node, message).await;
         };
         // The node only confirms a snapshot that it does not need.
-        let has_it = || node.group().positions.commit.load(Relaxed) >= info.index;
+        let has_it = || node.group().positions.commit.get() >= info.index;
         let folder = self.folder(group);
         if !has_it() {
             let files = self.fetch_files(group, message.from, &folder, &info).await?;
@@ -158,7 +158,7 @@ impl Fetches {
             tracing::info!(group, index = info.index, from = message.from, "a snapshot has arrived");
         }
         // It is committed, so it is valid whoever leads now.
-        let now = *node.group().leadership.borrow();
+        let now = node.group().leadership();
         if now.leader != 0 && now.leader != self.host.id() && now.term >= message.term {
             (message.from, message.term) = (now.leader, now.term);
         }

@@ -20,6 +20,8 @@ pub struct Snapshots {
     newest: Mutex<Option<Snapshot>>,
     /// Whether a follower needs one that this host does not have.
     wanted: AtomicBool,
+    /// Whether a leader has announced one to this replica since the start.
+    announced: AtomicBool,
     /// Whether the log should have no entries from before the newest change of the machine's modules.
     forgets: AtomicBool,
     /// The size of all entries applied since the host's start, when the newest snapshot was taken.
@@ -90,6 +92,16 @@ impl Snapshots {
     /// Whether that was asked for since the last call.
     pub fn takes_forget(&self) -> bool {
         self.forgets.swap(false, Relaxed)
+    }
+
+    /// Records that a leader has announced a snapshot to this replica.
+    pub(super) fn announced(&self) {
+        self.announced.store(true, Relaxed);
+    }
+
+    /// Whether a leader has done so since the start.
+    pub fn was_announced(&self) -> bool {
+        self.announced.load(Relaxed)
     }
 
     /// Whether a new snapshot was asked for.

@@ -4,7 +4,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Weak, atomic::Ordering::Relaxed},
+    sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 
@@ -160,11 +160,11 @@ fn is_due(machines: &Machines, machine: &Machine) -> bool {
     }
     let (settings, snapshots) = (&host.settings.snapshots, &group.snapshots);
     let entries = group.applied_index().saturating_sub(snapshots.index());
-    let applied_bytes = group.positions.applied_bytes.load(Relaxed);
-    let earlier = earlier_bytes(entries, group.positions.entries_applied.load(Relaxed), applied_bytes);
+    let applied_bytes = group.positions.applied_bytes.get();
+    let earlier = earlier_bytes(entries, group.positions.entries_applied.get(), applied_bytes);
     let bytes = snapshots.bytes_since(applied_bytes).saturating_add(earlier);
     // A host that got its state from another one has a log without the beginning.
-    let first = group.positions.first.load(Relaxed);
+    let first = group.positions.first.get();
     let is_missing = first > 1 && snapshots.index() + 1 < first;
     let is_long = |data_bytes| is_log_long(settings, data_bytes, entries, bytes);
     let spare_bytes = host.space.free_bytes().saturating_sub(host.settings.disk.free_alarm);
@@ -212,7 +212,7 @@ fn bytes_of(info: &SnapshotInfo) -> u64 {
 async fn take(machine: &Machine, database_bytes: u64) -> Result<Option<SnapshotInfo>, MachineFault> {
     let (reader, group) = (machine.reader.clone(), machine.group.clone());
     let left = machine.host.left_by_copies();
-    let applied_bytes = machine.group.positions.applied_bytes.load(Relaxed);
+    let applied_bytes = machine.group.positions.applied_bytes.get();
     let begun = Instant::now();
     let taken = in_folder(machine, move |folder| {
         // Another host may have needed one until now, and the disk may have no space for another. The new one is about as
@@ -259,7 +259,7 @@ async fn compact(machines: &Machines, machine: &Machine, kept: usize) -> Result<
     // After a power loss, the machine may need the entries that it has applied since it was last made durable. A
     // busy one is far enough already, and its writes do not have to wait for a sync.
     let begun = Instant::now();
-    while group.positions.durable.load(Relaxed) < through {
+    while group.positions.durable.get() < through {
         if begun.elapsed() > SAVE_PATIENCE {
             return Ok(());
         }
@@ -282,8 +282,7 @@ fn compact_archived(machines: &Machines, machine: &Machine) {
     // The machine may have left this host meanwhile, and returned with a new log.
     if machines.of_group(group.id).is_some_and(|now| std::ptr::eq(Arc::as_ptr(&now), machine)) {
         machines.shared().log.compact(group.id, through);
-        // An idle node would not notice.
-        group.positions.first.fetch_max(through + 1, Relaxed);
+        group.positions.compacted(through);
     }
 }
 

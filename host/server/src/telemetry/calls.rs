@@ -1,7 +1,7 @@
 //! What is recorded of a client's write or read, whichever service it came by: its meters, its span, and a line in the log
 //! if it was slow.
 
-use std::{sync::atomic::Ordering::Relaxed, time::Instant};
+use std::time::Instant;
 
 use opentelemetry::trace::SpanKind;
 use telegraft_raft::Index;
@@ -83,13 +83,13 @@ impl Drop for Recording<'_> {
     fn drop(&mut self) {
         let time = self.begun.elapsed();
         let meters = if self.kind == Kind::Write { &METERS.writes } else { &METERS.reads };
-        meters.ended(self.ending).fetch_add(1, Relaxed);
+        meters.ended(self.ending).add(1);
         meters.time.record(time);
         self.span.set("telegraft.outcome", || self.ending.name());
         if time < slow::threshold() {
             return;
         }
-        METERS.slow_calls.fetch_add(1, Relaxed);
+        METERS.slow_calls.add(1);
         if SLOW_LINES.allows() {
             tracing::warn!(
                 target: slow::TARGET,

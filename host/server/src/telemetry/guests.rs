@@ -80,7 +80,7 @@ pub fn watched<T>(logger: Logger<'_>, source: Source, work: impl FnOnce() -> T) 
 
 /// Counts and logs a slow call. Returns the line for `telegraft logs`, unless there are too many.
 fn report(group: u64, source: Source, SlowCall { index, module, method, time, fuel }: &SlowCall) -> Option<LogLine> {
-    METERS.slow_commands.fetch_add(1, Relaxed);
+    METERS.slow_commands.add(1);
     if !SLOW_LINES.allows() {
         return None;
     }

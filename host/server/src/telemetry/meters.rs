@@ -7,15 +7,32 @@ use std::{
         LazyLock,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
+    time::Duration,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use telegraft_raft::NodeId;
 
 use super::histogram::Histogram;
 
 /// The meters of this process.
 pub static METERS: LazyLock<Meters> = LazyLock::new(Meters::default);
+
+/// A count that only grows.
+#[derive(Debug, Default)]
+pub struct Counter(AtomicU64);
+
+impl Counter {
+    /// Counts so many more.
+    pub fn add(&self, count: u64) {
+        self.0.fetch_add(count, Relaxed);
+    }
+
+    /// The count since the start.
+    pub fn get(&self) -> u64 {
+        self.0.load(Relaxed)
+    }
+}
 
 /// How a client's call has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,14 +65,14 @@ impl Ending {
 /// The meters of clients' writes, or of their reads.
 #[derive(Debug, Default)]
 pub struct CallMeters {
-    ended: [AtomicU64; Ending::ALL.len()],
+    ended: [Counter; Ending::ALL.len()],
     /// Durations of the calls.
     pub time: Histogram,
 }
 
 impl CallMeters {
     /// The number of calls with this ending.
-    pub fn ended(&self, ending: Ending) -> &AtomicU64 {
+    pub fn ended(&self, ending: Ending) -> &Counter {
         &self.ended[ending as usize]
     }
 }
@@ -68,30 +85,31 @@ pub struct Meters {
     /// Clients' reads.
     pub reads: CallMeters,
     /// Number of commands that this host has proposed as a leader.
-    pub proposals: AtomicU64,
+    pub proposals: Counter,
     /// Number of those that it did not see applied.
-    pub proposals_failed: AtomicU64,
+    pub proposals_failed: Counter,
     /// Number of alarms that have fired in entries of this host, as a leader.
-    pub alarms_fired: AtomicU64,
+    pub alarms_fired: Counter,
     /// Number of attempts to fire an alarm that have failed in such entries.
-    pub alarms_failed: AtomicU64,
+    pub alarms_failed: Counter,
     /// Number of elections that this host has stood in.
-    pub elections: AtomicU64,
+    pub elections: Counter,
     /// Number of times that this host has learned of a new leader of a group.
-    pub leader_changes: AtomicU64,
+    pub leader_changes: Counter,
     /// Durations of the log's synced writes.
     pub log_sync: Histogram,
     /// Durations of the batches that machines have applied.
     pub apply: Histogram,
     /// Number of clients' calls that were slow.
-    pub slow_calls: AtomicU64,
+    pub slow_calls: Counter,
     /// Number of guests' calls that were slow.
-    pub slow_commands: AtomicU64,
+    pub slow_commands: Counter,
     /// Number of spans that the collector has accepted.
-    pub spans_exported: AtomicU64,
+    pub spans_exported: Counter,
     /// Number of spans that were lost.
-    pub spans_dropped: AtomicU64,
-    round_trips: Mutex<BTreeMap<NodeId, Histogram>>,
+    pub spans_dropped: Counter,
+    /// Durations of round trips to the other hosts.
+    pub(super) round_trips: Mutex<BTreeMap<NodeId, Histogram>>,
 }
 
 /// Counts a proposal, and counts it as failed if it is dropped before it was applied.
@@ -102,7 +120,7 @@ pub struct Proposal {
 impl Proposal {
     /// Counts a proposal.
     pub fn begin() -> Self {
-        METERS.proposals.fetch_add(1, Relaxed);
+        METERS.proposals.add(1);
         Self { is_applied: false }
     }
 
@@ -115,14 +133,24 @@ impl Proposal {
 impl Drop for Proposal {
     fn drop(&mut self) {
         if !self.is_applied {
-            METERS.proposals_failed.fetch_add(1, Relaxed);
+            METERS.proposals_failed.add(1);
         }
     }
 }
 
 impl Meters {
-    /// Durations of round trips to the other hosts.
-    pub fn round_trips(&self) -> MutexGuard<'_, BTreeMap<NodeId, Histogram>> {
-        self.round_trips.lock()
+    /// Number of clients' writes and reads that the cluster could not carry out.
+    pub fn calls_failed(&self) -> u64 {
+        self.writes.ended(Ending::Failed).get() + self.reads.ended(Ending::Failed).get()
+    }
+
+    /// Records the duration of a round trip to another host.
+    pub fn record_round_trip(&self, peer: NodeId, time: Duration) {
+        self.round_trips.lock().entry(peer).or_default().record(time);
+    }
+
+    /// Forgets the round trips to hosts that have left the cluster.
+    pub fn keep_round_trips(&self, is_peer: impl Fn(NodeId) -> bool) {
+        self.round_trips.lock().retain(|id, _| is_peer(*id));
     }
 }

@@ -3,12 +3,12 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, LazyLock, atomic::AtomicU64},
+    sync::{Arc, LazyLock},
 };
 
 use arc_swap::ArcSwap;
 
-use super::histogram::Histogram;
+use super::{histogram::Histogram, meters::Counter};
 
 /// Maximum number of methods with meters of their own, including the host's. Each has about 25 series.
 const METHODS_MAX: usize = 300;
@@ -68,9 +68,9 @@ pub struct Method {
     /// Which sides are streams.
     pub streams: Streams,
     /// Number of calls that have begun.
-    pub started: AtomicU64,
+    pub started: Counter,
     /// Number of calls that have ended, by status code.
-    pub handled: [AtomicU64; CODES.len()],
+    pub handled: [Counter; CODES.len()],
     /// Durations of the calls.
     pub time: Histogram,
 }

@@ -3,7 +3,7 @@
 
 use std::{
     borrow::Cow,
-    sync::{OnceLock, atomic::Ordering::Relaxed},
+    sync::OnceLock,
     time::{Duration, SystemTime},
 };
 
@@ -84,7 +84,7 @@ async fn export(exporter: SpanExporter, mut queue: mpsc::Receiver<Box<SpanData>>
         }
         failed_before = exported.is_err();
         let meter = if failed_before { &METERS.spans_dropped } else { &METERS.spans_exported };
-        meter.fetch_add(count as u64, Relaxed);
+        meter.add(count as u64);
         if count < BATCH_MAX || failed_before {
             tokio::time::sleep(EXPORT_PAUSE).await;
         }
@@ -182,7 +182,7 @@ impl Drop for Span {
         let (Some(mut data), Some(tracer)) = (self.0.take(), TRACER.get()) else { return };
         data.end_time = SystemTime::now();
         if tracer.spans.try_send(data).is_err() {
-            METERS.spans_dropped.fetch_add(1, Relaxed);
+            METERS.spans_dropped.add(1);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! `telegraft.v1.Telegraft`: writes and reads by method name and bytes.
 
-use std::sync::{Arc, atomic::Ordering::Relaxed};
+use std::sync::Arc;
 
 use telegraft_directory::Permission;
 use telegraft_proto::v1::{
@@ -57,7 +57,7 @@ impl Telegraft for ClientService {
         // The index of a host that the others refuse may be from another cluster's log.
         machine.reads.check_member()?;
         let leader = machine.host.client_address(machine.group.leader());
-        let index = machine.group.positions.commit.load(Relaxed);
+        let index = machine.group.positions.commit.get();
         Ok(Response::new(MachineLocation { index, leader, origin: machine.origin.clone() }))
     }
 

@@ -6,7 +6,7 @@
 pub mod access;
 mod monitor;
 
-use std::{collections::BTreeSet, sync::atomic::Ordering::Relaxed};
+use std::collections::BTreeSet;
 
 use telegraft_directory::{GroupMembers, Permission, State};
 use telegraft_proto::{
@@ -172,7 +172,7 @@ impl Service {
     /// The status of a machine. `digest` is its state digest with the index at which it holds, if it was asked for.
     pub fn machine_status(&self, machine: &Machine, digest: Option<(Index, String)>) -> MachineStatus {
         let (group, reader) = (&machine.group, &machine.reader);
-        let leadership = *group.leadership.borrow();
+        let leadership = group.leadership();
         // The two indexes are equal unless entries were applied between the two reads. A digest means nothing without
         // its index.
         let (effects_index, effects) = reader.effect_digest();
@@ -197,8 +197,8 @@ impl Service {
             leader_id: leadership.leader,
             leader_address: self.host.client_address(leadership.leader),
             term: leadership.term,
-            last_index: group.positions.last.load(Relaxed),
-            commit_index: group.positions.commit.load(Relaxed),
+            last_index: group.positions.last.get(),
+            commit_index: group.positions.commit.get(),
             applied_index,
             module: reader.active().map(|active| module_info(&active.record, true)),
             peers: others.map(|id| self.peer_status(*id, match_index(*id))).collect(),

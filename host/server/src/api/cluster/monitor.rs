@@ -1,7 +1,5 @@
 //! `telegraft.v1.Monitor`: what this host tells `telegraft logs`, `top`, `debug bundle` and the console.
 
-use std::sync::atomic::Ordering::Relaxed;
-
 use telegraft_directory::Permission;
 use telegraft_proto::v1::{
     Diagnosis, GetActivity, GetDiagnosis, GetEntries, GetLogs, GetReplicas, GetSamples, HostActivity, HostSamples,
@@ -18,7 +16,7 @@ use crate::{
         bundle, guests,
         histogram::micros,
         http::{process, ready, samples},
-        meters::{Ending, METERS},
+        meters::METERS,
     },
 };
 
@@ -103,7 +101,7 @@ fn activity(machines: &Machines) -> HostActivity {
         connections: host.ports.client.open(),
         writes: METERS.writes.time.count(),
         reads: METERS.reads.time.count(),
-        failed: [&METERS.writes, &METERS.reads].iter().map(|calls| calls.ended(Ending::Failed).load(Relaxed)).sum(),
+        failed: METERS.calls_failed(),
         log_syncs: METERS.log_sync.count(),
         log_sync_us: METERS.log_sync.sum_us(),
         machines_running: overview.running,
@@ -121,9 +119,9 @@ fn of_machine(machine: &Machine) -> MachineActivity {
         name: machine.host.machine_name(group.id),
         leader_id: group.leader(),
         module: module.unwrap_or_default(),
-        entries: positions.entries_applied.load(Relaxed),
-        apply_us: positions.apply_us.load(Relaxed),
-        reads: positions.reads.load(Relaxed),
+        entries: positions.entries_applied.get(),
+        apply_us: positions.apply_us.get(),
+        reads: positions.reads.get(),
         apply_lag: group.apply_lag(),
         database_bytes,
         database_bytes_max,

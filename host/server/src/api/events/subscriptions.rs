@@ -3,11 +3,7 @@
 //! The transport's encoder would keep a buffer for each stream, and copy each event into it. So a service returns a response
 //! without messages, which carries the real body to `delivery`. The position is the last field of every message.
 
-use std::{
-    convert::Infallible,
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Instant,
-};
+use std::{convert::Infallible, sync::Arc, time::Instant};
 
 use axum::body::Body;
 use bytes::{Bytes, BytesMut};
@@ -80,7 +76,7 @@ pub fn respond<T: Default>(
         };
         Some(match events {
             Ok(events) => {
-                host.subscribers.sent.fetch_add(events.len() as u64, Relaxed);
+                host.subscribers.count_sent(events.len());
                 (frames(&events, form, subscriber.position()), Some((subscriber, host, events)))
             }
             Err(refusal) => (vec![trailers(refusal)], None),

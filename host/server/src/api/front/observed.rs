@@ -2,12 +2,7 @@
 //!
 //! A reply that is not a stream has its error in its head, so such a call ends with the head, and its body is left alone.
 
-use std::{
-    future::poll_fn,
-    pin::Pin,
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Instant,
-};
+use std::{future::poll_fn, pin::Pin, sync::Arc, time::Instant};
 
 use axum::{body::Body, extract::Request, response::Response};
 use http::HeaderMap;
@@ -58,7 +53,7 @@ impl Call {
             let active = machines.running_as(machine)?.reader.active()?;
             active.service.method(name).map(|method| Streams { client: false, server: method.stream.is_some() })
         });
-        method.started.fetch_add(1, Relaxed);
+        method.started.add(1);
         let id = RequestId::of(headers);
         let (span, trace) = match traces::are_on() {
             false => (Span::default(), Trace::Off),
@@ -117,7 +112,7 @@ impl Drop for Call {
     fn drop(&mut self) {
         let (time, number) = (self.begun.elapsed(), self.code as usize);
         let (Some(handled), Some(&code)) = (self.method.handled.get(number), CODES.get(number)) else { return };
-        handled.fetch_add(1, Relaxed);
+        handled.add(1);
         self.method.time.record(time);
         self.span.set_number("rpc.grpc.status_code", number as u64);
         // The codes that OpenTelemetry's conventions for gRPC count as errors of the server.

@@ -1,9 +1,6 @@
 //! The leader's end of a stream of forwarded writes. Owns the replies, and how a reply carries a refusal.
 
-use std::{
-    pin::Pin,
-    sync::{Arc, atomic::Ordering::Relaxed},
-};
+use std::{pin::Pin, sync::Arc};
 
 use bytes::Bytes;
 use telegraft_proto::internal::{ForwardFailure, ForwardReply, ForwardRequest, forward_reply::Outcome};
@@ -17,7 +14,6 @@ use crate::{
     api::request::deadline_in,
     machines::Machines,
     refusal::{Cause, Refusal},
-    replica::state::GroupState,
     routing::from_peers::command_of,
     telemetry::context::{Context, Parent, Trace},
 };
@@ -67,7 +63,7 @@ pub fn serve(
             tokio::spawn(async move {
                 // A host on which the group does not run cannot lead it.
                 let replica = machines.replica_soon(group).await;
-                let under_way = replica.as_ref().map(|replica| UnderWay::begin(replica.group.clone()));
+                let under_way = replica.as_ref().map(|replica| replica.group.positions.begin_forwarded());
                 let answer = match &replica {
                     Some(replica) => context.around(replica.writes.submit_here(command, deadline)).await,
                     None => None,
@@ -78,22 +74,6 @@ pub fn serve(
         }
     });
     Box::pin(ReceiverStream::new(receiver))
-}
-
-/// Counts a forwarded write until it is answered, so that a host that is stopping can wait for it.
-struct UnderWay(Arc<GroupState>);
-
-impl UnderWay {
-    fn begin(group: Arc<GroupState>) -> Self {
-        group.positions.forwarded.fetch_add(1, Relaxed);
-        Self(group)
-    }
-}
-
-impl Drop for UnderWay {
-    fn drop(&mut self) {
-        self.0.positions.forwarded.fetch_sub(1, Relaxed);
-    }
 }
 
 /// The reply to the request `id`. There is no `answer` if this host does not lead.

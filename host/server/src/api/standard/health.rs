@@ -68,7 +68,7 @@ impl Reporter {
         loop {
             // Damage can replace it.
             let main = self.machines.main();
-            let watched = main.map(|main| (main.group.leadership.subscribe(), main.group.status.subscribe()));
+            let watched = main.map(|main| (main.group.watch_leadership(), main.group.status.subscribe()));
             self.look();
             let changed = async {
                 let Some((mut leadership, mut status)) = watched else { return std::future::pending().await };

@@ -2,7 +2,7 @@
 //! it stops and before it removes a replica. The host that a client asks to drop a machine looks at the result.
 
 use std::{
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -73,7 +73,7 @@ impl Archiver {
     async fn archive_rest(&self, record: &MachineRecord, deadline: Instant) {
         let (Some(location), Some(machine)) = (&self.location, self.machines.of_group(record.group)) else { return };
         let (group, place) = (&machine.group, Place::of(location, &machine.host, record));
-        let committed = || group.positions.commit.load(Relaxed).max(group.applied_ahead());
+        let committed = || group.positions.commit.get().max(group.applied_ahead());
         let mut progress = Progress { draft_suffix: format!("-{:08x}", rand::random::<u32>()), ..Progress::default() };
         let mut last = committed();
         let archive = async {
@@ -112,7 +112,7 @@ impl Archiver {
         let here = self.machines.of_group(record.group);
         let before = newest_write(&self.machines, &record, begun + CATCH_UP_TIME_MAX.min(timeout / 4)).await;
         let changed = change.await?;
-        let after = here.map_or(0, |machine| machine.group.positions.work.load(Relaxed));
+        let after = here.map_or(0, |machine| machine.group.positions.work.get());
 
         let deadline = (Instant::now() + REMOVAL_TIME_MAX).min(begun + STOP_TIME_MAX.min(timeout / 4 * 3));
         let place = Place::of(location, host, &record);

@@ -2,10 +2,7 @@
 //!
 //! The machine decides which alarm an entry fires, if any. So nothing here can make an alarm fire early or twice, only late.
 
-use std::{
-    sync::{Arc, atomic::Ordering::Relaxed},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use telegraft_machine::MachineReader;
@@ -55,7 +52,7 @@ impl Firing {
 
     /// Fires the alarms that are due, or waits until something has changed.
     async fn fire_next(&self, next_us: &mut watch::Receiver<Option<u64>>) {
-        let (mut leadership, mut status) = (self.group.leadership.subscribe(), self.group.status.subscribe());
+        let (mut leadership, mut status) = (self.group.watch_leadership(), self.group.status.subscribe());
         if !self.can_propose() {
             tokio::select! {
                 _ = leadership.changed() => {}
@@ -94,15 +91,15 @@ impl Firing {
                 return;
             }
             entries = entries.min(alarms.count.saturating_sub(alarms.parked)).max(1);
-            let before_us = self.group.positions.apply_us.load(Relaxed);
+            let before_us = self.group.positions.apply_us.get();
             let attempts = join_all((0..entries).map(|_| self.fire_one())).await;
             let attempts = attempts.into_iter().filter(|was_attempted| *was_attempted).count() as u64;
-            let time = Duration::from_micros(self.group.positions.apply_us.load(Relaxed).saturating_sub(before_us));
+            let time = Duration::from_micros(self.group.positions.apply_us.get().saturating_sub(before_us));
             entries = next_round(entries, attempts, time);
             if attempts > 0 {
                 pause = PAUSE_MIN;
             } else {
-                let mut leadership = self.group.leadership.subscribe();
+                let mut leadership = self.group.watch_leadership();
                 let _ = tokio::time::timeout(pause, leadership.changed()).await;
                 pause = (pause * 2).min(PAUSE_MAX);
             }
@@ -121,7 +118,7 @@ impl Firing {
             }
             Some(Ok(_)) | None => return false,
         };
-        counter.fetch_add(1, Relaxed);
+        counter.add(1);
         true
     }
 }

@@ -59,7 +59,7 @@ impl Deliveries {
 
     /// Waits until events after a position have left the window. Only an entry removes events, so an idle machine is not read.
     async fn until_outside(&self, machine: &Machine, position: Position) -> OutsideWindow {
-        let (mut applied, mut seen) = (machine.group.applied.subscribe(), position.complete_through());
+        let (mut applied, mut seen) = (machine.group.watch_applied(), position.complete_through());
         loop {
             sleep(WINDOW_INTERVAL).await;
             let _ = applied.wait_for(|index| *index > seen).await.map(drop);
@@ -140,7 +140,7 @@ impl Delivery {
 
     async fn deliver(&mut self) -> Stop {
         let (all, machine) = (self.all.clone(), self.machine.clone());
-        let mut applied = machine.group.applied.subscribe();
+        let mut applied = machine.group.watch_applied();
         loop {
             let after = self.position();
             machine.group.refresh().await;

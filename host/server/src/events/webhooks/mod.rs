@@ -82,7 +82,7 @@ fn start_and_stop(
     let mut now = BTreeMap::new();
     for (id, webhook) in &state.webhooks {
         let Some(machine) = machines.of_group(webhook.group) else { continue };
-        let (leadership, replica) = (*machine.group.leadership.borrow(), Arc::downgrade(&machine));
+        let (leadership, replica) = (machine.group.leadership(), Arc::downgrade(&machine));
         if leadership.role != Role::Leader {
             continue;
         }

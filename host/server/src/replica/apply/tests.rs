@@ -177,7 +177,7 @@ fn a_machine_that_lacks_a_module_applies_the_rest_when_it_is_there() {
     let running =
         apply_loop(machine, inbox, done, group.clone(), mpsc::channel(8).0, None, (OpenMachines::new(1), None));
     runtime.block_on(async {
-        let mut applied = group.applied.subscribe();
+        let mut applied = group.watch_applied();
         tokio::select! {
             ended = running => panic!("{ended:?}"),
             all = applied.wait_for(|index| *index == 6) => assert!(all.is_ok()),
@@ -204,7 +204,7 @@ fn checkpoints_and_their_answers_are_no_work() {
     let seen = |index, body: Option<Body>| {
         let data = Bytes::from(Command { time_us: u64::MAX, body, ..Command::default() }.encode_to_vec());
         note(&Entry { term: 1, index, kind: EntryKind::Normal, data }, &group);
-        (group.positions.work.load(Relaxed), group.positions.checkpoint.load(Relaxed))
+        (group.positions.work.get(), group.positions.checkpoint.get())
     };
     let digest = Bytes::from_static(&[0xff; 32]);
     assert_eq!(seen(1, Some(Body::Call(Call::default()))), (1, 0));
@@ -214,5 +214,5 @@ fn checkpoints_and_their_answers_are_no_work() {
     let long = Call { payload: Bytes::from_static(&[0; VERIFICATION_BYTES_MAX]), ..Call::default() };
     assert_eq!(seen(4, Some(Body::Call(long))), (4, 2));
     note(&Entry { term: 2, index: 5, kind: EntryKind::Normal, data: Bytes::new() }, &group);
-    assert_eq!(group.positions.work.load(Relaxed), 4, "a new leader's empty entry");
+    assert_eq!(group.positions.work.get(), 4, "a new leader's empty entry");
 }

@@ -11,7 +11,7 @@
 //! [`Machine::halted`]: telegraft_ports::Machine::halted
 
 use std::{
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -55,13 +55,13 @@ pub async fn propose_checkpoints(host: Arc<HostState>, group: Arc<GroupState>, w
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // Checkpoints of other leaders count too: what matters is when the newest one was applied.
     let (mut newest, mut since) = (0, Instant::now());
-    let (mut applied, mut leadership) = (group.applied.subscribe(), group.leadership.subscribe());
+    let (mut applied, mut leadership) = (group.watch_applied(), group.watch_leadership());
     loop {
         look.tick().await;
         applied.mark_unchanged();
         leadership.mark_unchanged();
         let positions = &group.positions;
-        let (work, checkpoint) = (positions.work.load(Relaxed), positions.checkpoint.load(Relaxed));
+        let (work, checkpoint) = (positions.work.get(), positions.checkpoint.get());
         if checkpoint != newest {
             (newest, since) = (checkpoint, Instant::now());
         }
@@ -100,8 +100,8 @@ async fn wait_for_turn(host: &HostState, group: &GroupState, turn: &Turn) {
         let _turn = turn.0.lock().await;
         tokio::time::sleep(host.settings.machine.digest_interval / PER_INTERVAL_MAX).await;
     };
-    let last = group.positions.checkpoint.load(Relaxed).saturating_add(ENTRIES_BETWEEN_MAX);
-    let mut applied = group.applied.subscribe();
+    let last = group.positions.checkpoint.get().saturating_add(ENTRIES_BETWEEN_MAX);
+    let mut applied = group.watch_applied();
     tokio::select! {
         () = turn => {}
         _ = applied.wait_for(|index| *index >= last) => {}

@@ -1,23 +1,7 @@
 //! The metrics of the bounds against overload (docs/operating/overload.md).
 
-use std::sync::atomic::Ordering::Relaxed;
-
 use super::page::{Page, labels};
-use crate::{admission::bounds::Bounds, events::bounds::Subscribers};
-
-/// Adds the metrics of subscribers (docs/clients/events.md) to a page.
-pub fn render_subscribers(all: &Subscribers, page: &mut Page) {
-    let bytes = all.queued_bytes.load(Relaxed) + all.selected_bytes.load(Relaxed);
-    for (name, help, value) in [
-        ("subscribers", "Subscribers of events on this host.", all.count.load(Relaxed)),
-        ("subscribers_max", "The setting events.subscribers_max.", all.settings.subscribers_max),
-        ("subscriber_bytes", "Size of the queues and topics of all subscribers.", bytes),
-        ("events_sent_total", "Events that this host has sent to subscribers.", all.sent.load(Relaxed)),
-        ("event_reads_total", "Reads of earlier events from databases, for subscribers.", all.reads.load(Relaxed)),
-    ] {
-        page.one(&format!("telegraft_{name}"), help, value);
-    }
-}
+use crate::admission::bounds::Bounds;
 
 /// Adds the metrics to a page.
 pub fn render(bounds: &Bounds, page: &mut Page) {

@@ -1,7 +1,7 @@
 //! The metrics of the host's work, whose number does not depend on the number of machines: gRPC methods, clients' calls,
 //! consensus, and counts of machines.
 
-use std::sync::{Arc, atomic::Ordering::Relaxed};
+use std::sync::Arc;
 
 use super::page::{Labels, Page, labels};
 use crate::{
@@ -22,7 +22,7 @@ pub fn render(machines: &Machines, overview: &Overview, page: &mut Page) {
 }
 
 fn of_machines(all: &Overview, page: &mut Page) {
-    for (name, help, value) in [
+    page.rows([
         ("machines", "Machines that run on this host.", all.running),
         ("machines_open", "Machines whose databases are open.", all.open),
         ("machines_leading", "Machines that this host leads.", all.leading),
@@ -39,16 +39,14 @@ fn of_machines(all: &Overview, page: &mut Page) {
         ("machines_not_shown", "Machines whose metrics are left out (telemetry.metrics_machines_max).", all.not_shown),
         ("machines_with_parked_alarms", "Machines with alarms that have failed too often.", all.with_parked_alarms),
         ("machines_apply_lag_max", "The most committed entries that a machine has yet to apply.", all.apply_lag_max),
-    ] {
-        page.one(&format!("telegraft_{name}"), help, value);
-    }
+    ]);
     let help = "The largest part of its limit database_bytes that the data of a machine takes.";
     page.one("telegraft_machines_database_usage_max_ratio", help, all.database_usage_max);
 }
 
 fn of_logs(machines: &Machines, page: &mut Page) {
     let settings = &machines.shared().host.settings;
-    for (name, help, value) in [
+    page.rows([
         ("log_bytes", "Size of the logs of all machines on this host.", machines.log_bytes()),
         (
             "snapshot_due_bytes",
@@ -57,15 +55,13 @@ fn of_logs(machines: &Machines, page: &mut Page) {
         ),
         ("snapshot_due_entries", "The setting snapshots.entries; for each 32 MiB of data.", settings.snapshots.entries),
         ("disk_free_min_bytes", "The setting disk.free_min.", settings.disk.free_min),
-    ] {
-        page.one(&format!("telegraft_{name}"), help, value);
-    }
+    ]);
 }
 
 fn of_calls(page: &mut Page) {
     let kinds = [("write", &METERS.writes), ("read", &METERS.reads)];
     let ended = kinds.iter().flat_map(|(kind, meters)| {
-        let value = |ending| meters.ended(ending).load(Relaxed);
+        let value = |ending| meters.ended(ending).get();
         Ending::ALL.map(|ending| (labels(&[("kind", kind), ("outcome", ending.name())]), value(ending)))
     });
     let help = "Clients' calls of this host's machines, also in streams. rejected: by the machine, or invalid; failed: the \
@@ -73,32 +69,28 @@ fn of_calls(page: &mut Page) {
     page.many("telegraft_calls_total", help, ended);
     let times = kinds.map(|(kind, meters)| (labels(&[("kind", kind)]), &meters.time));
     page.histograms("telegraft_call_seconds", "Duration of clients' calls of this host's machines.", times);
-    for (name, help, counter) in [
+    page.counters([
         ("slow_calls", "Clients' calls that took telemetry.slow_time or longer.", &METERS.slow_calls),
         ("slow_commands", "Commands and reads in which a module ran that long.", &METERS.slow_commands),
         ("module_alarms_fired", "Alarms that have fired while this host led.", &METERS.alarms_fired),
         ("module_alarms_failed", "Attempts of alarms that have failed while this host led.", &METERS.alarms_failed),
         ("spans_exported", "Spans that the collector of traces has accepted.", &METERS.spans_exported),
         ("spans_dropped", "Spans that were lost, because the collector is slow or down.", &METERS.spans_dropped),
-    ] {
-        page.one(&format!("telegraft_{name}_total"), help, counter.load(Relaxed));
-    }
+    ]);
 }
 
 fn of_consensus(page: &mut Page) {
-    for (name, help, counter) in [
+    page.counters([
         ("elections", "Elections in which this host was a candidate, in all groups.", &METERS.elections),
         ("leader_changes", "New leaders that this host has learned of, in all groups.", &METERS.leader_changes),
         ("proposals", "Commands that this host has proposed as a leader.", &METERS.proposals),
         ("proposals_failed", "Proposals that were not applied while their callers waited.", &METERS.proposals_failed),
-    ] {
-        page.one(&format!("telegraft_{name}_total"), help, counter.load(Relaxed));
-    }
+    ]);
     let help = "Duration of a write of the log with its fsync.";
     page.histograms("telegraft_log_fsync_seconds", help, [(Labels::new(), &METERS.log_sync)]);
     let help = "Duration of applying one batch of entries.";
     page.histograms("telegraft_apply_seconds", help, [(Labels::new(), &METERS.apply)]);
-    let round_trips = METERS.round_trips();
+    let round_trips = METERS.round_trips.lock();
     let by_peer = round_trips.iter().map(|(peer, times)| (labels(&[("peer", &peer.to_string())]), times));
     page.histograms("telegraft_peer_round_trip_seconds", "Duration of a small call to another host.", by_peer);
 }
@@ -108,12 +100,12 @@ fn of_methods(page: &mut Page) {
         let (service, name) = method.name.split_once('/').unwrap_or_default();
         (labels(&[("grpc_type", method.streams.name()), ("grpc_service", service), ("grpc_method", name)]), method)
     };
-    let called = METHODS.all().into_iter().filter(|method| method.started.load(Relaxed) > 0);
+    let called = METHODS.all().into_iter().filter(|method| method.started.get() > 0);
     let methods: Vec<(Labels, Arc<Method>)> = called.map(labeled).collect();
-    let started = methods.iter().map(|(labels, method)| (labels.clone(), method.started.load(Relaxed)));
+    let started = methods.iter().map(|(labels, method)| (labels.clone(), method.started.get()));
     page.many("grpc_server_started_total", "Calls that have begun on the client port.", started);
     let handled = methods.iter().flat_map(|(own, method)| {
-        let counts = CODES.iter().zip(&method.handled).map(|(code, count)| (code, count.load(Relaxed)));
+        let counts = CODES.iter().zip(&method.handled).map(|(code, count)| (code, count.get()));
         let seen = counts.filter(|(code, count)| *count > 0 || **code == "OK");
         seen.map(move |(code, count)| ([own.clone(), labels(&[("grpc_code", code)])].concat(), count))
     });

@@ -1,6 +1,6 @@
 //! The page of metrics. Owns those of the host's condition and of single machines; the files beside it have the others.
 
-use std::sync::{Arc, atomic::Ordering::Relaxed};
+use std::sync::Arc;
 
 use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_machine::MachineReader;
@@ -8,7 +8,7 @@ use telegraft_raft::Role;
 
 use super::{
     bounds, meters,
-    page::{Page, labels},
+    page::{Page, Row, labels},
     process, tls, webhooks,
 };
 use crate::{
@@ -17,9 +17,6 @@ use crate::{
     replica::state::GroupState,
     transport::connections::Port,
 };
-
-/// A metric: its name after `telegraft_`, its help text, and its value.
-type Row = (&'static str, &'static str, u64);
 
 /// Renders the metrics of the host, and those of a bounded number of its machines. There may be thousands of others.
 pub fn render(all: &Machines) -> String {
@@ -46,7 +43,7 @@ pub fn render(all: &Machines) -> String {
     let mut page = Page::default();
     process::render(host, &mut page);
     meters::render(all, &overview, &mut page);
-    counts.for_each(|(name, help, value)| page.one(&format!("telegraft_{name}"), help, value));
+    page.rows(counts);
     // All machines have the same rows.
     for (position, (name, help, _)) in machines.iter().take(1).flat_map(|(_, rows)| rows).enumerate() {
         let values = machines.iter().map(|(machine, rows)| (labels(&[("machine", machine)]), rows[position].2));
@@ -56,13 +53,13 @@ pub fn render(all: &Machines) -> String {
     webhooks::render(host, &mut page);
     tls::render(&host.ports, &mut page);
     bounds::render(&host.ports.bounds, &mut page);
-    bounds::render_subscribers(&host.subscribers, &mut page);
+    page.rows(host.subscribers.metrics());
     page.0
 }
 
 /// Metrics of the directory.
 fn in_directory(host: &HostState, group: Option<&GroupState>) -> [Row; 2] {
-    let first = group.map_or(0, |group| group.positions.first.load(Relaxed));
+    let first = group.map_or(0, |group| group.positions.first.get());
     let bytes = host.directory.current().modules.values().map(|module| module.stored).sum();
     [
         ("directory_first_index", "Oldest entry in the log of the cluster's directory.", first),
@@ -129,21 +126,17 @@ fn render_connections(host: &HostState, page: &mut Page) {
 
 /// Metrics of the consensus core and its log.
 fn consensus(group: &GroupState) -> [Row; 11] {
-    let leadership = *group.leadership.borrow();
+    let leadership = group.leadership();
     let positions = &group.positions;
     [
         ("raft_is_leader", "1 on the leader.", u64::from(leadership.role == Role::Leader)),
         ("raft_leader_id", "Id of the leader, 0 while none is known.", leadership.leader),
         ("raft_term", "Current term.", leadership.term),
-        ("raft_term_changes_total", "Changes of the term.", positions.term_changes.load(Relaxed)),
-        (
-            "raft_first_index",
-            "Oldest entry in the log; the entries before it were compacted.",
-            positions.first.load(Relaxed),
-        ),
+        ("raft_term_changes_total", "Changes of the term.", positions.term_changes.get()),
+        ("raft_first_index", "Oldest entry in the log; the entries before it were compacted.", positions.first.get()),
         ("snapshot_index", "Entry up to which the newest snapshot has the state.", group.snapshots.index()),
-        ("raft_last_index", "Newest entry in the log.", positions.last.load(Relaxed)),
-        ("raft_commit_index", "Newest committed entry.", positions.commit.load(Relaxed)),
+        ("raft_last_index", "Newest entry in the log.", positions.last.get()),
+        ("raft_commit_index", "Newest committed entry.", positions.commit.get()),
         (
             "raft_contradictions_total",
             "Messages of peers that contradict this host's log; `telegraft status` explains them.",
@@ -158,34 +151,22 @@ fn consensus(group: &GroupState) -> [Row; 11] {
 fn work(group: &GroupState) -> [Row; 9] {
     let positions = &group.positions;
     [
-        ("entries_applied_total", "Entries applied.", positions.entries_applied.load(Relaxed)),
-        ("apply_batches_total", "Batches in which entries were applied.", positions.apply_batches.load(Relaxed)),
-        (
-            "log_writes_total",
-            "Writes to the log; each carries all waiting entries.",
-            positions.log_writes.load(Relaxed),
-        ),
-        ("pending_writes", "Writes that have not been answered yet.", positions.pending.load(Relaxed)),
-        ("pending_reads", "Linearizable reads that have not been answered yet.", positions.pending_reads.load(Relaxed)),
-        (
-            "reads_running",
-            "Reads that are running; at most machine.query_threads.",
-            positions.reads_running.load(Relaxed),
-        ),
+        ("entries_applied_total", "Entries applied.", positions.entries_applied.get()),
+        ("apply_batches_total", "Batches in which entries were applied.", positions.apply_batches.get()),
+        ("log_writes_total", "Writes to the log; each carries all waiting entries.", positions.log_writes.get()),
+        ("pending_writes", "Writes that have not been answered yet.", positions.pending.get()),
+        ("pending_reads", "Linearizable reads that have not been answered yet.", positions.pending_reads.get()),
+        ("reads_running", "Reads that are running; at most machine.query_threads.", positions.reads_running.get()),
         (
             "reads_canceled_total",
             "Reads that were ended early: canceled, or past their deadline or time limit.",
-            positions.reads_canceled.load(Relaxed),
+            positions.reads_canceled.get(),
         ),
-        (
-            "reads_cancelled_total",
-            "The first name of telegraft_reads_canceled_total.",
-            positions.reads_canceled.load(Relaxed),
-        ),
+        ("reads_cancelled_total", "The first name of telegraft_reads_canceled_total.", positions.reads_canceled.get()),
         (
             "reads_failed_total",
             "Reads that failed on this host, for example because memory or file descriptors ran out.",
-            positions.reads_failed.load(Relaxed),
+            positions.reads_failed.get(),
         ),
     ]
 }
@@ -202,10 +183,10 @@ fn sizes(all: &Machines, machine: &Machine) -> [Row; 6] {
         (
             "log_since_snapshot_bytes",
             "Size of the entries applied since the newest snapshot, or since the host's start if that was later.",
-            group.snapshots.bytes_since(group.positions.applied_bytes.load(Relaxed)),
+            group.snapshots.bytes_since(group.positions.applied_bytes.get()),
         ),
         ("snapshot_age_seconds", "Age of the newest snapshot; 0 if there is none.", age.as_secs()),
-        ("reads_total", "Reads that have run on this host.", group.positions.reads.load(Relaxed)),
+        ("reads_total", "Reads that have run on this host.", group.positions.reads.get()),
     ]
 }
 

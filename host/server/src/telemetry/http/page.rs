@@ -4,13 +4,16 @@
 use prometheus::{
     TextEncoder,
     core::Number,
-    proto::{Counter, Gauge, LabelPair, Metric, MetricFamily, MetricType},
+    proto::{self, Gauge, LabelPair, Metric, MetricFamily, MetricType},
 };
 
-use crate::telemetry::histogram::Histogram;
+use crate::telemetry::{histogram::Histogram, meters::Counter};
 
 /// The labels of a sample.
 pub type Labels = Vec<LabelPair>;
+
+/// A metric without labels: its name after `telegraft_`, its help text, and its value.
+pub type Row = (&'static str, &'static str, u64);
 
 /// A page of metrics, in the text format.
 #[derive(Default)]
@@ -33,12 +36,26 @@ impl Page {
         self.many(name, help, [(Labels::new(), value)]);
     }
 
+    /// Adds [one](Self::one) metric for each row.
+    pub fn rows(&mut self, rows: impl IntoIterator<Item = Row>) {
+        for (name, help, value) in rows {
+            self.one(&format!("telegraft_{name}"), help, value);
+        }
+    }
+
+    /// Like [`Self::rows`], with names that lack `_total`.
+    pub fn counters<'c>(&mut self, all: impl IntoIterator<Item = (&'c str, &'c str, &'c Counter)>) {
+        for (name, help, counter) in all {
+            self.one(&format!("telegraft_{name}_total"), help, counter.get());
+        }
+    }
+
     /// Like [`Self::one`], with a value for each set of labels.
     pub fn many(&mut self, name: &str, help: &str, values: impl IntoIterator<Item = (Labels, impl Number)>) {
         let kind = if name.ends_with("_total") { MetricType::COUNTER } else { MetricType::GAUGE };
         let samples = values.into_iter().map(|(labels, value)| {
             // The encoder takes the one that fits the kind.
-            let (mut counter, mut gauge) = (Counter::default(), Gauge::default());
+            let (mut counter, mut gauge) = (proto::Counter::default(), Gauge::default());
             counter.set_value(value.into_f64());
             gauge.set_value(value.into_f64());
             let mut metric = Metric::from_gauge(gauge);

@@ -2,7 +2,7 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
@@ -14,7 +14,7 @@ use crate::{
     host::state::HostState,
     telemetry::{
         histogram::{BOUNDS_US, Histogram, micros},
-        meters::{Ending, METERS},
+        meters::METERS,
     },
 };
 
@@ -41,8 +41,8 @@ impl Counters {
         Self {
             at: Instant::now(),
             histograms: histograms.map(cumulative),
-            failed: [&METERS.writes, &METERS.reads].iter().map(|calls| calls.ended(Ending::Failed).load(Relaxed)).sum(),
-            elections: METERS.elections.load(Relaxed),
+            failed: METERS.calls_failed(),
+            elections: METERS.elections.get(),
             cpu_us: process::cpu_us(),
         }
     }

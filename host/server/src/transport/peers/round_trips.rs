@@ -23,7 +23,7 @@ pub async fn measure(host: Arc<HostState>) {
     loop {
         beat::wait(INTERVAL).await;
         let peers = host.peers.all();
-        METERS.round_trips().retain(|id, _| peers.contains_key(id));
+        METERS.keep_round_trips(|id| peers.contains_key(&id));
         join_all(peers.keys().filter(|id| !host.is_down(**id)).map(|id| measure_one(&host, *id))).await;
     }
 }
@@ -32,6 +32,6 @@ async fn measure_one(host: &HostState, id: NodeId) {
     let request = ConditionRequest { group: DIRECTORY_GROUP, ..ConditionRequest::default() };
     let (call, begun) = (Call::to(host, id).within(TIMEOUT), Instant::now());
     if matches!(call.condition(request).await, Ok(_) | Err(Failure::TimedOut)) {
-        METERS.round_trips().entry(id).or_default().record(begun.elapsed());
+        METERS.record_round_trip(id, begun.elapsed());
     }
 }

@@ -265,7 +265,7 @@ async fn take_in(
                     tracing::warn!(from, "a peer sent a message of an unknown kind: is it of another version?");
                     continue;
                 };
-                let own_term = || node.as_ref().map_or(0, |node| node.group().leadership.borrow().term);
+                let own_term = || node.as_ref().map_or(0, |node| node.group().leadership().term);
                 if !plausible::admits(host, frame.group, &message, own_term) {
                     continue;
                 }
