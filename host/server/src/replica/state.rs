@@ -7,7 +7,7 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::{Duration, Instant},
 };
@@ -88,8 +88,7 @@ pub struct GroupState {
     pub(super) is_electing: AtomicBool,
     /// On the leader: the newest index known to be in each peer's log.
     match_indexes: Mutex<BTreeMap<NodeId, Index>>,
-    /// Number of lines that guests have logged since the start.
-    guest_lines: AtomicU64,
+    logger: Logger,
 }
 
 impl GroupState {
@@ -122,7 +121,7 @@ impl GroupState {
             change: MemberChange::default(),
             is_electing: AtomicBool::new(false),
             match_indexes: Mutex::default(),
-            guest_lines: AtomicU64::default(),
+            logger: Logger::of(id),
         })
     }
 
@@ -259,8 +258,8 @@ impl GroupState {
     }
 
     /// The machine as the source of its guests' lines.
-    pub fn logger(&self) -> Logger<'_> {
-        Logger { group: self.id, lines: &self.guest_lines }
+    pub fn logger(&self) -> &Logger {
+        &self.logger
     }
 }
 

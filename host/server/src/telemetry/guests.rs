@@ -10,7 +10,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use telegraft_directory::State;
 use telegraft_proto::v1::{LogCursor, LogLine, LogLines, log_line::Source};
 use telegraft_wasm::{Line, Seen, SlowCall};
@@ -32,12 +32,17 @@ static DIRECTORY: OnceLock<watch::Receiver<Arc<State>>> = OnceLock::new();
 static SLOW_LINES: Rate = Rate::unused();
 
 /// A machine, as the source of lines.
-#[derive(Clone, Copy)]
-pub struct Logger<'a> {
-    /// The machine's group.
-    pub group: u64,
+pub struct Logger {
+    group: u64,
     /// Number of lines that the machine has logged on this host.
-    pub lines: &'a AtomicU64,
+    lines: AtomicU64,
+}
+
+impl Logger {
+    /// The machine of a group, which has logged nothing yet.
+    pub fn of(group: u64) -> Self {
+        Self { group, lines: AtomicU64::new(0) }
+    }
 }
 
 #[derive(Default)]
@@ -50,17 +55,13 @@ struct Kept {
     bytes: usize,
 }
 
-fn kept() -> MutexGuard<'static, Kept> {
-    KEPT.lock()
-}
-
 /// Says where the names of machines are found.
 pub fn name_by(directory: watch::Receiver<Arc<State>>) {
     let _ = DIRECTORY.set(directory);
 }
 
 /// Runs work of a machine, and records what its guests log and which of their calls are slow.
-pub fn watched<T>(logger: Logger<'_>, source: Source, work: impl FnOnce() -> T) -> T {
+pub fn watched<T>(logger: &Logger, source: Source, work: impl FnOnce() -> T) -> T {
     let (result, Seen { lines, dropped, slow }) = telegraft_wasm::watch(slow::threshold(), work);
     if lines.is_empty() && slow.is_empty() {
         return result;
@@ -72,7 +73,7 @@ pub fn watched<T>(logger: Logger<'_>, source: Source, work: impl FnOnce() -> T) 
     });
     let of_host = slow.iter().filter_map(|call| report(logger.group, source, call));
     let all: Vec<LogLine> = of_guests.chain(of_host.map(|line| LogLine { time_us, ..line })).collect();
-    let mut kept = kept();
+    let mut kept = KEPT.lock();
     logger.lines.fetch_add(dropped, Relaxed);
     all.into_iter().for_each(|line| kept.add(logger, line));
     result
@@ -99,12 +100,12 @@ fn report(group: u64, source: Source, SlowCall { index, module, method, time, fu
 }
 
 /// At most `limit` lines of a machine: the first ones after `cursor`, or the newest ones. The reply has no host id.
-pub fn lines(logger: Logger<'_>, cursor: Option<LogCursor>, limit: usize) -> LogLines {
-    kept().read(logger, cursor, limit)
+pub fn lines(logger: &Logger, cursor: Option<LogCursor>, limit: usize) -> LogLines {
+    KEPT.lock().read(logger, cursor, limit)
 }
 
 impl Kept {
-    fn add(&mut self, logger: Logger<'_>, line: LogLine) {
+    fn add(&mut self, logger: &Logger, line: LogLine) {
         self.bytes += line.text.len();
         self.lines.push_back((logger.group, logger.lines.fetch_add(1, Relaxed), line));
         while (self.lines.len() > LINES_MAX || self.bytes > BYTES_MAX)
@@ -115,7 +116,7 @@ impl Kept {
         }
     }
 
-    fn read(&self, logger: Logger<'_>, cursor: Option<LogCursor>, limit: usize) -> LogLines {
+    fn read(&self, logger: &Logger, cursor: Option<LogCursor>, limit: usize) -> LogLines {
         let process = self.process;
         // All lines are new to a client that knew an earlier process.
         let cursor = cursor.map(|cursor| if cursor.process == process { cursor } else { LogCursor::default() });
@@ -144,8 +145,8 @@ mod tests {
 
     #[test]
     fn a_reader_gets_each_line_of_its_machine_once_or_hears_that_it_is_lost() {
-        let (mut kept, counts) = (Kept { process: 7, ..Kept::default() }, [AtomicU64::new(0), AtomicU64::new(0)]);
-        let (ours, other) = (Logger { group: 1, lines: &counts[0] }, Logger { group: 2, lines: &counts[1] });
+        let mut kept = Kept { process: 7, ..Kept::default() };
+        let (ours, other) = (&Logger::of(1), &Logger::of(2));
         let add = |kept: &mut Kept, indexes: std::ops::Range<u64>| {
             for index in indexes {
                 kept.add(ours, LogLine { index, ..LogLine::default() });
