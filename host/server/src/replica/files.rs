@@ -1,10 +1,11 @@
 //! Whether the files of one machine are open, who asks for a change of that, and when they were last used.
 
 use std::{
-    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// What a machine is asked to do with its files.
@@ -19,7 +20,7 @@ pub enum Asked {
 }
 
 /// The files of one machine, as the rest of the host sees them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Files {
     open: AtomicBool,
     /// Whether the machine was asked to close them, and has not done so yet.
@@ -29,23 +30,8 @@ pub struct Files {
     /// Whether the machine is applying entries.
     busy: AtomicBool,
     asked: Notify,
-    created: Instant,
-    /// Time of the newest write or read, in milliseconds after `created`.
-    used_ms: AtomicU64,
-}
-
-impl Default for Files {
-    fn default() -> Self {
-        Self {
-            open: AtomicBool::default(),
-            closing: AtomicBool::default(),
-            saving: AtomicBool::default(),
-            busy: AtomicBool::default(),
-            asked: Notify::new(),
-            created: Instant::now(),
-            used_ms: AtomicU64::default(),
-        }
-    }
+    /// Time of the newest write or read.
+    used: Mutex<Option<Instant>>,
 }
 
 impl Files {
@@ -55,43 +41,42 @@ impl Files {
     }
 
     /// Records that the machine may open them.
-    pub fn opened(&self) {
+    pub(super) fn opened(&self) {
         self.open.store(true, Relaxed);
         self.closing.store(false, Relaxed);
         self.used();
     }
 
     /// Records that they are closed.
-    pub fn closed(&self) {
+    pub(super) fn closed(&self) {
         self.open.store(false, Relaxed);
         self.closing.store(false, Relaxed);
     }
 
     /// Records whether the machine is applying entries now.
-    pub fn set_busy(&self, busy: bool) {
+    pub(super) fn set_busy(&self, busy: bool) {
         self.busy.store(busy, Relaxed);
         self.used();
     }
 
     /// Records a write or read. A read of a machine whose files are closed opens them for the next one.
-    pub fn used(&self) {
-        let now = u64::try_from(self.created.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.used_ms.store(now, Relaxed);
+    pub(super) fn used(&self) {
+        *self.used.lock() = Some(Instant::now());
         if !self.are_open() {
             self.asked.notify_one();
         }
     }
 
     /// The time since the newest write or read; zero while the machine is applying entries.
-    pub fn idle_for(&self) -> Duration {
+    pub(super) fn idle_for(&self) -> Duration {
         if self.busy.load(Relaxed) {
             return Duration::ZERO;
         }
-        self.created.elapsed().saturating_sub(Duration::from_millis(self.used_ms.load(Relaxed)))
+        self.used.lock().map_or(Duration::MAX, |used| used.elapsed())
     }
 
     /// Asks the machine to close its files.
-    pub fn ask_to_close(&self) {
+    pub(super) fn ask_to_close(&self) {
         if !self.closing.swap(true, Relaxed) {
             self.asked.notify_one();
         }
@@ -105,12 +90,12 @@ impl Files {
     }
 
     /// Whether the machine was asked to close its files, and has not done so yet.
-    pub fn are_closing(&self) -> bool {
+    pub(super) fn are_closing(&self) -> bool {
         self.closing.load(Relaxed)
     }
 
     /// Waits until the machine is asked for something.
-    pub async fn asked(&self) -> Asked {
+    pub(super) async fn asked(&self) -> Asked {
         self.asked.notified().await;
         if self.saving.swap(false, Relaxed) {
             // It may have been asked for something else at the same time.

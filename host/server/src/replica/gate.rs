@@ -1,63 +1,33 @@
 //! A gate for the writes of one group. The leader closes it before it proposes an entry after which it cannot learn the
 //! outcomes of writes any more.
 
-use std::{
-    sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst},
-    time::{Duration, Instant},
-};
+use std::time::Duration;
 
-/// Interval at which to look whether the last write has left.
-const INTERVAL: Duration = Duration::from_millis(2);
+use tokio::sync::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// The gate, which is open at first.
 #[derive(Debug, Default)]
 pub struct Gate {
-    closed: AtomicBool,
-    /// Number of writes that are under way.
-    inside: AtomicU64,
-}
-
-/// A write that is under way, until this is dropped.
-pub struct Inside<'g>(&'g Gate);
-
-impl Drop for Inside<'_> {
-    fn drop(&mut self) {
-        self.0.inside.fetch_sub(1, SeqCst);
-    }
+    /// Shared by the writes that are under way. The lock is fair: no write gets it while another task waits to have it alone.
+    inside: RwLock<()>,
+    closing: Mutex<()>,
 }
 
 /// A closed gate. It opens when this is dropped.
-pub struct Closed<'g>(&'g Gate);
-
-impl Drop for Closed<'_> {
-    fn drop(&mut self) {
-        self.0.closed.store(false, SeqCst);
-    }
-}
+type Closed<'g> = (RwLockWriteGuard<'g, ()>, MutexGuard<'g, ()>);
 
 impl Gate {
-    /// Lets a write in; `None` if the gate is closed.
-    pub fn enter(&self) -> Option<Inside<'_>> {
-        // Counted before the check: whoever closes the gate then sees this write, or it sees the closed gate.
-        self.inside.fetch_add(1, SeqCst);
-        let inside = Inside(self);
-        (!self.closed.load(SeqCst)).then_some(inside)
+    /// Lets a write in, until the result is dropped; `None` if the gate is closed.
+    pub fn enter(&self) -> Option<RwLockReadGuard<'_, ()>> {
+        self.inside.try_read().ok()
     }
 
     /// Closes the gate, and waits until all writes have left. `None` if that takes longer than `patience`, or if someone
     /// else has closed it.
     pub async fn close(&self, patience: Duration) -> Option<Closed<'_>> {
-        if self.closed.swap(true, SeqCst) {
-            return None;
-        }
-        let (closed, begun) = (Closed(self), Instant::now());
-        while self.inside.load(SeqCst) > 0 {
-            if begun.elapsed() > patience {
-                return None;
-            }
-            tokio::time::sleep(INTERVAL).await;
-        }
-        Some(closed)
+        let closing = self.closing.try_lock().ok()?;
+        let empty = tokio::time::timeout(patience, self.inside.write()).await.ok()?;
+        Some((empty, closing))
     }
 }
 

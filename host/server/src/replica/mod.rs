@@ -163,22 +163,23 @@ impl Replica {
 
         let writes = Writes::new(host.clone(), group.clone(), node.clone(), forward.clone());
         let transfers = Transfers::new(host.clone(), group.clone(), node.clone());
-        let check = (id != DIRECTORY_GROUP && !is_new)
-            .then(|| Box::pin(damaged_log::check_later(host.clone(), group.clone(), log_reader.clone())));
         let forks = Forks::new(host.clone(), group.clone(), log_reader.clone());
         let proposals = checkpoints::carry_proposals(host.clone(), writes.clone(), proposed);
         let follow = members::follow_directory(host.clone(), group.clone(), node.clone(), groups.clone());
         // Each group has these tasks, which wait almost always: they box what they rarely do, so that they are small.
-        let mut tasks = vec![
+        let tasks = vec![
             spawn_task("proposals", faults.clone(), proposals),
             spawn_task("members", faults.clone(), follow),
             spawn_task("unfit", faults.clone(), transfers.clone().pass_on_while_unfit()),
             spawn_task("forks", faults.clone(), forks.clone().examine_in_doubt()),
         ];
-        tasks.extend(check.map(|check| spawn_task("log's check", faults.clone(), check)));
         let behind_until = given_up.map_or(0, |old| old.log_index);
         let (running, tasks) = (Mutex::new(Some(running)), Mutex::new(tasks));
-        Ok(Self { group, node, writes, transfers, forks, behind_until, log_reader, running, tasks })
+        let replica = Self { group, node, writes, transfers, forks, behind_until, log_reader, running, tasks };
+        if id != DIRECTORY_GROUP && !is_new {
+            replica.check_log(shared);
+        }
+        Ok(replica)
     }
 
     /// Whether host `own`, which is this one, votes in the group, so that it has nearly all entries.

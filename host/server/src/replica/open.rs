@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::state::GroupState;
@@ -89,7 +89,7 @@ impl OpenMachines {
 
     /// Returns a place if there is room for another machine.
     pub fn try_enter(&self, group: &Arc<GroupState>) -> Option<Place> {
-        let mut state = self.lock();
+        let mut state = self.0.state.lock();
         if state.open.len() >= self.0.max || !state.waiting.is_empty() {
             return None;
         }
@@ -110,7 +110,7 @@ impl OpenMachines {
         }
         let (told, has_place) = oneshot::channel();
         {
-            let mut state = self.lock();
+            let mut state = self.0.state.lock();
             state.waiting.push_back((group.clone(), told));
             state.fill(self.0.max);
         }
@@ -127,7 +127,7 @@ impl OpenMachines {
                 self.0.closed.store(0, Relaxed);
                 drop(tokio::task::spawn_blocking(telegraft_machine::return_free_memory).await);
             }
-            let state = self.lock();
+            let state = self.0.state.lock();
             let surplus = state.open.len().saturating_sub(KEPT_OPEN);
             let idle_after =
                 |group: &GroupState| if group.applied_ahead() > NEW_ENTRIES_MAX { IDLE_AFTER } else { NEW_IDLE_AFTER };
@@ -138,10 +138,6 @@ impl OpenMachines {
 
     fn place(&self, group: &Arc<GroupState>) -> Place {
         Place { machines: Some(self.clone()), group: group.clone() }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.state.lock()
     }
 }
 
@@ -176,7 +172,7 @@ impl Drop for Place {
     fn drop(&mut self) {
         let Some(machines) = &self.machines else { return };
         machines.0.closed.fetch_add(1, Relaxed);
-        let mut state = machines.lock();
+        let mut state = machines.0.state.lock();
         self.group.files.closed();
         state.open.remove(&self.group.id);
         state.fill(machines.0.max);
@@ -210,9 +206,9 @@ mod tests {
         drop(second);
         let third = third.await.unwrap();
         assert!(groups[2].files.are_open() && !groups[1].files.are_open());
-        assert_eq!(machines.lock().open.len(), 2);
+        assert_eq!(machines.0.state.lock().open.len(), 2);
         drop((first, third));
-        assert_eq!(machines.lock().open.len(), 0);
+        assert_eq!(machines.0.state.lock().open.len(), 0);
     }
 
     /// More machines want to be open than may, all at once, and each closes only when it is asked.
@@ -232,6 +228,6 @@ mod tests {
         for _ in 0..18 {
             tokio::time::timeout(Duration::from_secs(10), tasks.join_next()).await.unwrap();
         }
-        assert_eq!(machines.lock().open.len(), 2);
+        assert_eq!(machines.0.state.lock().open.len(), 2);
     }
 }

@@ -118,12 +118,9 @@ fn is_due(work: Index, checkpoint: Index, since: Duration, interval: Duration, u
 
 /// Submits the machine's own proposals to the leader. Runs as long as the group.
 pub async fn carry_proposals(host: Arc<HostState>, writes: Writes, mut proposals: mpsc::Receiver<Bytes>) {
-    while let Some(first) = proposals.recv().await {
-        let mut waiting = vec![first];
-        while let Ok(more) = proposals.try_recv() {
-            waiting.push(more);
-        }
-        for command in worth_proposing(waiting, host.id()) {
+    let mut waiting = Vec::new();
+    while proposals.recv_many(&mut waiting, PROPOSALS_MAX).await > 0 {
+        for command in worth_proposing(std::mem::take(&mut waiting), host.id()) {
             Box::pin(propose(&writes, command)).await;
         }
     }

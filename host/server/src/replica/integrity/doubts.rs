@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use telegraft_node::Contradiction;
 use telegraft_raft::{Index, StepError};
 use tokio::sync::watch;
@@ -44,18 +44,18 @@ impl Doubts {
         if contradiction.by_leader && matches!(contradiction.why, StepError::BeyondLog(_)) {
             self.loss.get_or_init(|| contradiction);
         }
-        *self.newest() = Some((contradiction, Instant::now()));
+        *self.newest.lock() = Some((contradiction, Instant::now()));
         self.ask(contradiction.index().unwrap_or(Index::MAX));
     }
 
     /// Requests a comparison of this host's log with those of the others at `index`, or at the newest entry that this
     /// host has applied if that is older.
-    pub fn ask(&self, index: Index) {
+    pub(super) fn ask(&self, index: Index) {
         self.question.send_replace(index);
     }
 
     /// Changes whenever a comparison is [requested](Self::ask).
-    pub fn questions(&self) -> watch::Receiver<Index> {
+    pub(super) fn questions(&self) -> watch::Receiver<Index> {
         self.question.subscribe()
     }
 
@@ -71,12 +71,12 @@ impl Doubts {
 
     /// The newest doubt, if it still lasts.
     pub fn current(&self) -> Option<Contradiction> {
-        self.newest().filter(|(_, at)| at.elapsed() < DOUBT_LASTS).map(|(contradiction, _)| contradiction)
+        self.newest.lock().filter(|(_, at)| at.elapsed() < DOUBT_LASTS).map(|(contradiction, _)| contradiction)
     }
 
     /// A warning about the contradictions since the start, which outlasts them. `None` if there were none.
     pub fn warning(&self) -> Option<String> {
-        let (Contradiction { from, why, .. }, _) = (*self.newest())?;
+        let (Contradiction { from, why, .. }, _) = (*self.newest.lock())?;
         Some(format!(
             "other hosts have contradicted this one since its start, last host {from} ({why}): see this host's log, and compare \
              the replicas with `telegraft status --digest`"
@@ -86,10 +86,6 @@ impl Doubts {
     /// Number of contradictions since the start.
     pub fn count(&self) -> u64 {
         self.count.load(Relaxed)
-    }
-
-    fn newest(&self) -> MutexGuard<'_, Option<(Contradiction, Instant)>> {
-        self.newest.lock()
     }
 }
 
