@@ -12,7 +12,7 @@ use std::{
     time::Instant,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use telegraft_config::settings::format_duration;
 use telegraft_machine::{EntryEvents, EventRange, Subscription};
 use telegraft_raft::Index;
@@ -46,8 +46,6 @@ struct State {
     slots: Vec<Option<Slot>>,
     /// The ids that are not used.
     free: Vec<usize>,
-    /// Number of subscribers that are about to take a slot.
-    reserved: usize,
     topics: Topics,
     closed: Option<Refusal>,
 }
@@ -92,10 +90,10 @@ pub fn ended(cause: Cause, why: &str) -> Refusal {
 }
 
 impl Hub {
-    /// Begins to listen to the machine, with a slot reserved for the first subscriber.
-    pub fn open(stored: Arc<Stored>) -> Arc<Self> {
-        let hub = Arc::new(Self { stored, state: Mutex::new(State { reserved: 1, ..State::default() }) });
-        let (listening, mut state) = (Arc::downgrade(&hub), hub.lock());
+    /// Begins to listen to the machine. Returns the hub, and the id of its first subscriber.
+    pub fn open(stored: Arc<Stored>) -> (Arc<Self>, usize) {
+        let hub = Arc::new(Self { stored, state: Mutex::default() });
+        let (listening, mut state) = (Arc::downgrade(&hub), hub.state.lock());
         let fence = hub.stored.reader.fence();
         hub.stored.reader.listen(Some(Box::new(move |range| match listening.upgrade() {
             Some(hub) if hub.stored.reader.fence() == fence => hub.hear(range),
@@ -104,19 +102,16 @@ impl Hub {
             None => {}
         })));
         // A batch that ends at this moment may be missed. The next one shows the gap, or `look_for_gap` does.
-        state.through = hub.stored.applied();
+        state.through = hub.stored.group.applied_ahead();
+        let first = state.add_slot();
         drop(state);
-        hub
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
+        (hub, first)
     }
 
     /// Changes the state, and then wakes the subscribers that the change has named.
     fn change<T>(&self, change: impl FnOnce(&mut State, &mut Vec<Waker>) -> T) -> T {
         let mut woken = Vec::new();
-        let result = change(&mut self.lock(), &mut woken);
+        let result = change(&mut self.state.lock(), &mut woken);
         woken.into_iter().for_each(Waker::wake);
         result
     }
@@ -141,28 +136,15 @@ impl Hub {
         }
     }
 
-    /// Keeps the hub open for a further subscriber, who must call [`Self::enter`]. Returns `false` if it is closed.
-    pub fn reserve(&self) -> bool {
-        let mut state = self.lock();
-        state.reserved += 1;
-        state.closed.is_none()
-    }
-
-    /// Takes a reserved slot, and returns its id.
-    pub fn enter(&self) -> usize {
-        let mut state = self.lock();
-        state.reserved -= 1;
-        let id = state.free.pop().unwrap_or(state.slots.len());
-        if id == state.slots.len() {
-            state.slots.push(None);
-        }
-        state.slots[id] = Some(Slot::default());
-        id
+    /// Takes a slot for a further subscriber, and returns its id. `None` if the hub is closed.
+    pub fn enter(&self) -> Option<usize> {
+        let mut state = self.state.lock();
+        state.closed.is_none().then(|| state.add_slot())
     }
 
     /// Gives a slot back.
     pub fn leave(&self, id: usize) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Some(slot) = state.slots[id].take() {
             state.topics.remove(id, &slot.selected);
             state.free.push(id);
@@ -171,7 +153,7 @@ impl Hub {
 
     /// Empties a subscriber's queue, and sets its topics. Returns the index after which it gets their entries.
     pub fn select(&self, id: usize, subscription: &Subscription) -> Index {
-        let state = &mut *self.lock();
+        let state = &mut *self.state.lock();
         if let Some(slot) = &mut state.slots[id] {
             state.topics.remove(id, &slot.selected);
             let selected = state.topics.add(id, subscription);
@@ -186,12 +168,12 @@ impl Hub {
     ///
     /// Returns the refusal that ends its subscription.
     pub fn check(&self, id: usize) -> Result<(), Refusal> {
-        self.lock().asking(id, &self.stored).map(drop)
+        self.state.lock().asking(id, &self.stored).map(drop)
     }
 
     /// Takes a subscriber's next entries. At intervals it is ready without any.
     pub fn poll_take(&self, id: usize, context: &Context<'_>) -> Poll<Result<Taken, Refusal>> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let through = state.through;
         let slot = state.asking(id, &self.stored)?;
         if !mem::take(&mut slot.is_due) && slot.queue.is_empty() && !slot.has_gap {
@@ -222,7 +204,7 @@ impl Hub {
     /// Closes the hub if it has no subscribers. Returns whether it is closed.
     pub fn close_if_unused(&self) -> bool {
         self.change(|state, woken| {
-            if state.reserved == 0 && state.free.len() == state.slots.len() {
+            if state.free.len() == state.slots.len() {
                 self.close_locked(state, ended(Cause::Resume, "it had no subscriber"), woken);
             }
             state.closed.is_some()
@@ -242,7 +224,7 @@ impl Hub {
     pub fn look_for_gap(&self) -> Index {
         self.change(|state, woken| {
             // The machine tells the hub of entries before it publishes their index.
-            let applied = self.stored.applied();
+            let applied = self.stored.group.applied_ahead();
             if applied > state.through {
                 state.skip_to(applied, woken);
             }
@@ -273,6 +255,15 @@ impl Hub {
 }
 
 impl State {
+    fn add_slot(&mut self) -> usize {
+        let id = self.free.pop().unwrap_or(self.slots.len());
+        if id == self.slots.len() {
+            self.slots.push(None);
+        }
+        self.slots[id] = Some(Slot::default());
+        id
+    }
+
     /// The slot of a subscriber that asks for events, or the refusal that ends its subscription.
     fn asking(&mut self, id: usize, stored: &Stored) -> Result<&mut Slot, Refusal> {
         if let Some(why) = &self.closed {

@@ -35,7 +35,7 @@ use std::{
     time::Instant,
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use telegraft_machine::{MachineReader, Position, Subscription};
 use telegraft_raft::Index;
 
@@ -118,7 +118,7 @@ impl Events {
     ///
     /// Fails if it does not catch up before the deadline, or if the machine has no such entry.
     pub async fn until_reached(&self, position: Position, deadline: Instant) -> Result<(), Refusal> {
-        if position.index <= self.stored.applied() {
+        if position.index <= self.stored.group.applied_ahead() {
             return Ok(());
         }
         let newest = self.newest(deadline).await?;
@@ -143,7 +143,11 @@ impl Events {
         to: Position,
         deadline: Instant,
     ) -> Result<Subscription, Refusal> {
-        if to == selected.position() { Ok(selected) } else { self.stored.rewind(selected, to, deadline).await }
+        if to == selected.position() {
+            return Ok(selected);
+        }
+        let needed = selected.position().index;
+        self.stored.read(to, needed, deadline, move |reader, canceled| reader.rewind(selected, to, canceled)).await
     }
 
     /// Begins a subscription after its position. `activated` is the index at which the module that has selected its topics was
@@ -166,30 +170,28 @@ impl Events {
         }
         let seat = host.subscribers.seat(&host.ports.bounds)?;
         self.until_reached(subscription.position(), deadline).await?;
-        Subscriber::begin(self.hub()?, seat, subscription, activated, deadline).await
+        Subscriber::begin(self.enter_hub()?, seat, subscription, activated, deadline).await
     }
 
     /// Ends all subscriptions, and refuses further ones. `why` completes "the subscription ends because …".
     pub fn close(&self, why: &'static str) {
-        let hub = std::mem::replace(&mut *self.lock(), Err(why));
+        let hub = std::mem::replace(&mut *self.hub.lock(), Err(why));
         if let Some(hub) = hub.ok().and_then(|hub| hub.upgrade()) {
             hub.close(ended(Cause::Stopping, why));
         }
     }
 
-    fn hub(&self) -> Result<Arc<Hub>, Refusal> {
-        let mut current = self.lock();
-        let known = current.as_ref().map_err(|why| ended(Cause::Stopping, why))?.upgrade();
-        if let Some(hub) = known.filter(|hub| hub.reserve()) {
-            return Ok(hub);
+    /// Takes a slot in the hub, which is opened if necessary. Returns the hub, and the slot's id.
+    fn enter_hub(&self) -> Result<(Arc<Hub>, usize), Refusal> {
+        let mut current = self.hub.lock();
+        if let Some(hub) = current.as_ref().map_err(|why| ended(Cause::Stopping, why))?.upgrade()
+            && let Some(id) = hub.enter()
+        {
+            return Ok((hub, id));
         }
-        let hub = Hub::open(self.stored.clone());
+        let (hub, id) = Hub::open(self.stored.clone());
         tokio::spawn(upkeep::run(hub.clone()));
         *current = Ok(Arc::downgrade(&hub));
-        Ok(hub)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Result<Weak<Hub>, &'static str>> {
-        self.hub.lock()
+        Ok((hub, id))
     }
 }

@@ -40,11 +40,6 @@ pub struct Page {
 }
 
 impl Stored {
-    /// The newest entry that the machine has applied, even if reads cannot see it yet.
-    pub fn applied(&self) -> Index {
-        self.group.applied_ahead()
-    }
-
     /// Names the machine's log.
     pub fn origin(&self) -> String {
         self.host.origin(self.group.id)
@@ -74,19 +69,8 @@ impl Stored {
         self.read(after, needed, deadline, read).await?
     }
 
-    /// See [`MachineReader::rewind`].
-    pub async fn rewind(
-        self: &Arc<Self>,
-        selected: Subscription,
-        to: Position,
-        deadline: Instant,
-    ) -> Result<Subscription, Refusal> {
-        let needed = selected.position().index;
-        self.read(to, needed, deadline, move |reader, canceled| reader.rewind(selected, to, canceled)).await
-    }
-
     /// Runs a read in a task of its own: a stream that its transport does not poll must not keep a turn.
-    async fn read<T: Send + 'static>(
+    pub async fn read<T: Send + 'static>(
         self: &Arc<Self>,
         after: Position,
         needed: Index,

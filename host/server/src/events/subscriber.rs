@@ -46,15 +46,15 @@ impl Drop for Subscriber {
 }
 
 impl Subscriber {
-    /// Takes a reserved slot of the hub. Reads the first events, which shows whether the position is within the window.
+    /// Begins with a slot of the hub. Reads the first events, which shows whether the position is within the window.
     pub(super) async fn begin(
-        hub: Arc<Hub>,
+        (hub, id): (Arc<Hub>, usize),
         seat: Seat,
         subscription: Subscription,
         activated: Option<Index>,
         deadline: Instant,
     ) -> Result<Self, Refusal> {
-        let (id, position) = (hub.enter(), subscription.position());
+        let position = subscription.position();
         let mut new = Self { hub, id, seat, subscription, activated, queued_after: None, ready: Vec::new(), position };
         if let Some(needed) = new.behind()? {
             new.read(needed, deadline).await?;
@@ -81,10 +81,7 @@ impl Subscriber {
     /// [`Cause::PositionTooOld`]. A caller that lets events wait for `events.slow_time` gets [`Cause::SubscriberTooSlow`].
     pub async fn next(&mut self) -> Result<Vec<Event>, Refusal> {
         let begun = Instant::now();
-        loop {
-            if !self.ready.is_empty() {
-                break;
-            }
+        while self.ready.is_empty() {
             match self.step().await {
                 Ok(true) if self.subscription.position() > self.position || begun.elapsed() >= SILENCE_MAX => break,
                 Ok(_) if self.ready.is_empty() => tokio::task::yield_now().await,

@@ -260,17 +260,13 @@ impl Delivery {
 
     /// Records a failure, and waits until the next attempt is due, at least for the time that the endpoint has `asked` for.
     async fn retry(&mut self, failure: String, asked: Duration) {
-        self.fail(failure);
-        sleep(self.pause.mul_f64(rand::random_range(0.75..1.0)).max(asked)).await;
-        self.pause = (self.pause * 2).min(RETRY_PAUSES.1);
-    }
-
-    fn fail(&mut self, failure: String) {
         if self.progress.failure != failure {
             tracing::warn!(webhook = self.webhook.name, failure, "a webhook fails");
             self.progress.failure = failure;
             self.report();
         }
+        sleep(self.pause.mul_f64(rand::random_range(0.75..1.0)).max(asked)).await;
+        self.pause = (self.pause * 2).min(RETRY_PAUSES.1);
     }
 
     fn report(&self) {
