@@ -75,11 +75,7 @@ impl Subscribers {
         self.sent.fetch_add(events as u64, Relaxed);
     }
 
-    /// Admits a subscriber.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client.
+    /// Admits a subscriber, or refuses it at `events.subscribers_max`.
     pub fn seat(self: &Arc<Self>, bounds: &Bounds) -> Result<Seat, Refusal> {
         let (seat, max) = (Seat { of: self.clone(), selected_bytes: 0 }, self.settings.subscribers_max);
         if self.count.fetch_add(1, Relaxed) >= max {
@@ -89,10 +85,6 @@ impl Subscribers {
     }
 
     /// Checks the numbers of a subscription's topics and prefixes.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client.
     pub fn check_topics(&self, topics: usize, prefixes: usize, bounds: &Bounds) -> Result<(), Refusal> {
         let max = self.settings.topics_max;
         if (topics + prefixes) as u64 <= max && prefixes <= PREFIXES_MAX {
@@ -112,21 +104,13 @@ impl Subscribers {
         (held <= self.settings.memory_max).then_some(queued)
     }
 
-    /// Counts events that a subscriber has read from a database.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client if there is no room.
+    /// Counts events that a subscriber has read from a database, or refuses it if there is no room.
     pub fn hold(self: &Arc<Self>, bytes: u64, bounds: &Bounds) -> Result<Queued, Refusal> {
         let max = || format_size(self.settings.memory_max);
         self.queue(bytes).ok_or_else(|| full(bounds, &format!("uses all of events.memory_max ({})", max())))
     }
 
-    /// Waits until a subscriber may read a database.
-    ///
-    /// # Errors
-    ///
-    /// Fails at the deadline.
+    /// Waits until a subscriber may read a database, and refuses it at the deadline.
     pub async fn turn_to_read(&self, deadline: Instant) -> Result<OwnedSemaphorePermit, Refusal> {
         let Ok(Ok(turn)) = tokio::time::timeout_at(deadline.into(), self.turns.clone().acquire_owned()).await else {
             let message = "too many subscribers read earlier events on this host: try again, or ask another host";
@@ -143,11 +127,7 @@ fn full(bounds: &Bounds, what: &str) -> Refusal {
 }
 
 impl Seat {
-    /// Counts the subscriber's topics instead of its earlier ones.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client.
+    /// Counts the subscriber's topics instead of its earlier ones, or refuses them if they are too many or too large.
     pub fn select(&mut self, subscription: &Subscription, bounds: &Bounds) -> Result<(), Refusal> {
         self.of.check_topics(subscription.topics().len(), subscription.prefixes().len(), bounds)?;
         let memory_max = self.of.settings.memory_max;
