@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use telegraft_ports::{MachineFault, chain};
 use telegraft_raft::Index;
 use tokio::sync::{Notify, watch};
@@ -34,13 +34,9 @@ struct State {
 }
 
 impl Damage {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-
     /// Has damaged data rebuilt, unless that did not help before. Returns why the machine halts.
     pub fn report(&self, group: u64, fault: &MachineFault) -> String {
-        let (mut state, why) = (self.lock(), chain(fault));
+        let (mut state, why) = (self.state.lock(), chain(fault));
         let trusted = match state.count(group) {
             1 => Index::MAX,
             2 => 0,
@@ -58,34 +54,34 @@ impl Damage {
 
     /// Records that damage was found and repaired while a machine was started.
     pub fn repaired(&self, group: u64) {
-        self.lock().count(group);
+        self.state.lock().count(group);
     }
 
     /// Has a machine's data rebuilt although it may not be damaged, from snapshots up to the index `trusted`.
     pub fn ask(&self, group: u64, trusted: Index) {
-        self.lock().waiting.insert(group, trusted);
+        self.state.lock().waiting.insert(group, trusted);
         self.changed.notify_one();
     }
 
     /// Waits until machines are to be rebuilt, and returns them.
     pub async fn found(&self) -> Vec<u64> {
         self.changed.notified().await;
-        self.lock().waiting.keys().copied().collect()
+        self.state.lock().waiting.keys().copied().collect()
     }
 
     /// Whether a machine's data is to be rebuilt.
     pub fn concerns(&self, group: u64) -> bool {
-        self.lock().waiting.contains_key(&group)
+        self.state.lock().waiting.contains_key(&group)
     }
 
     /// Begins to rebuild a machine's data. Returns the index of the newest snapshot that may be used. `None` if that is not necessary any more.
     pub fn begin(&self, group: u64) -> Option<Index> {
-        self.lock().waiting.remove(&group)
+        self.state.lock().waiting.remove(&group)
     }
 
     /// Has a rebuilding that failed tried again.
     pub fn again(&self, group: u64, trusted: Index) {
-        self.lock().waiting.entry(group).or_insert(trusted);
+        self.state.lock().waiting.entry(group).or_insert(trusted);
     }
 
     /// Records what RocksDB has `found` in a table of the log.
@@ -105,12 +101,12 @@ impl Damage {
 
     /// The number of machines whose data was damaged since the host's start.
     pub fn count(&self) -> usize {
-        self.lock().found.len()
+        self.state.lock().found.len()
     }
 
     /// Describes the damage since the host's start. `None` if there was none. `name` returns the name of a machine.
     pub fn describe(&self, name: impl Fn(u64) -> String) -> Option<String> {
-        let state = self.lock();
+        let state = self.state.lock();
         let first = name(*state.found.keys().next()?);
         let others = match state.found.len() {
             1 => String::new(),
