@@ -1,6 +1,5 @@
 //! The library for `LD_PRELOAD`. It replaces the C library's functions with which RocksDB, SQLite and Rust's standard
-//! library change files, and lets the [`Disk`] record and judge the calls in the host's data folder. Its own files are
-//! outside of that folder, so its own calls pass.
+//! library change files, and lets the [`Disk`] record and judge the calls in the host's data folder. Its own calls pass.
 //!
 //! Exporting a function under the C library's name is `unsafe`: each has the signature and the contract of the one that it
 //! replaces on 64-bit Linux, and makes the same system call.
@@ -8,6 +7,7 @@
 #![cfg(target_os = "linux")]
 
 use std::{
+    cell::Cell,
     ffi::{CStr, OsStr, c_char, c_int, c_long, c_uint, c_void},
     fs::{self, File},
     io::{self, Seek as _},
@@ -21,6 +21,11 @@ use libc::{AT_FDCWD, syscall};
 use telegraft_disk::{Call, Change, DATA_VARIABLE, Disk, FileKind, Verdict};
 
 static DISK: LazyLock<Option<Disk>> = LazyLock::new(|| Disk::of(Path::new(&std::env::var_os(DATA_VARIABLE)?)).ok());
+
+thread_local! {
+    /// Whether this thread's calls are those of the library itself.
+    static IS_INSIDE: Cell<bool> = const { Cell::new(false) };
+}
 
 /// Makes a change and its record one step for the other threads.
 fn lock() -> MutexGuard<'static, ()> {
@@ -38,7 +43,9 @@ fn answer(returned: c_long) -> Answer {
 /// Returns an answer as C does. A failure of the simulation itself ends the host, so that no test takes it for a
 /// simulated one.
 fn simulate(call: impl FnOnce() -> io::Result<Answer>) -> c_long {
+    let was_inside = IS_INSIDE.replace(true);
     let answer = call().unwrap_or_else(|error| panic!("the simulated disk cannot keep its state: {error}"));
+    IS_INSIDE.set(was_inside);
     answer.unwrap_or_else(|errno| {
         // SAFETY: the C library gives each thread a valid place for its `errno`.
         unsafe { *libc::__errno_location() = errno };
@@ -62,6 +69,9 @@ fn carry_out(verdict: Verdict, call: impl FnOnce() -> io::Result<Answer>) -> io:
 
 /// The file or folder of a descriptor, if it is on the disk.
 fn on_disk(fd: c_int) -> Option<(&'static Disk, FileKind, ManuallyDrop<File>)> {
+    if IS_INSIDE.get() {
+        return None;
+    }
     // SAFETY: `stat` has only integers, and `fstat` writes only to it. If that fails, its mode stays 0.
     let format = unsafe {
         let mut status: libc::stat = mem::zeroed();
