@@ -314,19 +314,19 @@ fn apply(machine: &mut dyn Machine, entries: &[Entry], group: &GroupState) -> Re
         guests::watched(group.logger(), Source::Command, || machine.apply_until(entries, begun + SLICE))?;
     let time = begun.elapsed();
     METERS.apply.record(time);
-    group.positions.apply_us.add(micros(time));
-    telemetry::entries::applied(entries.iter().take(outcomes.len()), time);
+    let (positions, applied) = (&group.positions, entries.iter().take(outcomes.len()));
+    positions.apply_us.add(micros(time));
+    telemetry::entries::applied(applied.clone(), time);
     let waits = is_cut || machine.halted().is_some() || machine.missing().is_some();
     if outcomes.len() > entries.len() || (outcomes.len() < entries.len() && !waits) {
         return Err(Fault::Unanswered { answered: outcomes.len(), entries: entries.len() });
     }
-    group.positions.entries_applied.add(outcomes.len() as u64);
-    group.positions.apply_batches.add(1);
-    let bytes = entries.iter().take(outcomes.len()).map(|entry| entry.data.len() as u64).sum();
-    group.positions.applied_bytes.add(bytes);
-    entries.iter().take(outcomes.len()).for_each(|entry| note(entry, group));
-    let applied = entries.iter().zip(outcomes);
-    let applied = applied.map(|(entry, outcome)| AppliedEntry { index: entry.index, term: entry.term, outcome });
+    positions.entries_applied.add(outcomes.len() as u64);
+    positions.apply_batches.add(1);
+    positions.applied_bytes.add(applied.clone().map(|entry| entry.data.len() as u64).sum());
+    applied.clone().for_each(|entry| note(entry, group));
+    let applied =
+        applied.zip(outcomes).map(|(entry, outcome)| AppliedEntry { index: entry.index, term: entry.term, outcome });
     Ok((applied.collect(), is_cut))
 }
 

@@ -6,10 +6,7 @@
 //! the client cancels the call, when its connection ends, and when the machine halts.
 
 use std::{
-    sync::{
-        Arc, OnceLock,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
+    sync::{Arc, OnceLock, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
@@ -23,7 +20,7 @@ use telegraft_proto::{
     v1::Consistency,
 };
 use telegraft_raft::Index;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::remote_reads;
 use crate::{
@@ -53,56 +50,55 @@ const SETTLE_PATIENCE: Duration = Duration::from_secs(1);
 /// canceled. A fault is a failure of this host.
 pub type Query<T> = Box<dyn FnOnce(&Cancellation) -> Result<Option<(Index, T)>, MachineFault> + Send>;
 
-/// A job, as the threads see it: runs the read, and returns the machine's group and the fault if the data is damaged.
-type Run = Box<dyn FnOnce() -> Option<(Arc<GroupState>, MachineFault)> + Send>;
+/// A read, as the threads see it.
+type Run = Box<dyn FnOnce() + Send>;
 
-struct Job<T> {
-    group: Arc<GroupState>,
-    request: Arc<Request<T>>,
-    deadline: Instant,
+/// What a read's caller shares with the threads.
+struct Ticket<T> {
+    /// The read and its place in the queue, until a thread takes it or its caller is gone. That frees its memory.
+    waiting: Mutex<Option<(Job<T>, OwnedSemaphorePermit)>>,
     cancellation: Cancellation,
     /// When a thread began with the read.
-    begun: Arc<OnceLock<Instant>>,
+    begun: OnceLock<Instant>,
+}
+
+/// Cancels a read when its caller is dropped.
+struct CancelOnDrop<T>(Arc<Ticket<T>>);
+
+impl<T> Drop for CancelOnDrop<T> {
+    fn drop(&mut self) {
+        self.0.cancellation.cancel();
+        self.0.waiting.lock().take();
+    }
+}
+
+struct Job<T> {
+    /// The read's name in this host's log.
+    name: String,
+    query: Query<T>,
     /// Receives the machine's answer, or the fault that prevented the read.
     answer: oneshot::Sender<Result<(Index, T), MachineFault>>,
 }
 
-/// The content of a read. It is dropped when a thread takes it or its caller is gone, which frees its memory and its
-/// place in the queue.
-struct Request<T> {
-    /// The read's name in this host's log, and what to do for it.
-    asked: Mutex<Option<(String, Query<T>)>>,
-    /// Number of requests that wait for a thread, including this one.
-    waiting: Arc<AtomicUsize>,
-}
-
-impl<T> Request<T> {
-    fn take(&self) -> Option<(String, Query<T>)> {
-        let asked = self.asked.lock().take();
-        if asked.is_some() {
-            self.waiting.fetch_sub(1, Relaxed);
-        }
-        asked
-    }
-}
-
-/// Cancels a read when its caller is dropped.
-struct CancelOnDrop<T>(Cancellation, Arc<Request<T>>);
-
-impl<T> Drop for CancelOnDrop<T> {
-    fn drop(&mut self) {
-        self.0.cancel();
-        self.1.take();
+impl<T> Job<T> {
+    /// Answers the read. If this host lacks resources such as memory or files, only this read fails. Returns the fault if the
+    /// data is damaged.
+    fn run(self, group: &GroupState, cancellation: &Cancellation) -> Option<MachineFault> {
+        let answer = group.run_read(|| (self.query)(cancellation)).transpose()?.inspect_err(|fault| {
+            tracing::error!(name = self.name, fault = %chain(fault), "a read failed on this host");
+        });
+        let damage = answer.as_ref().err().filter(|fault| fault.kind == FaultKind::Damaged).cloned();
+        let _ = self.answer.send(answer);
+        damage
     }
 }
 
 /// The threads that answer the reads of all machines. They live as long as the process.
 #[derive(Clone)]
 pub struct ReadThreads {
-    // Bounded by the reads whose callers wait, which are counted.
     jobs: Arc<Queue<Run>>,
-    /// Number of requests that wait for a thread.
-    waiting: Arc<AtomicUsize>,
+    /// The free places for reads that wait for a thread.
+    places: Arc<Semaphore>,
 }
 
 impl ReadThreads {
@@ -111,49 +107,18 @@ impl ReadThreads {
     /// # Errors
     ///
     /// Returns the operating system's error if a thread cannot be started.
-    pub fn start(host: &Arc<HostState>, faults: &Faults) -> std::io::Result<Self> {
+    pub fn start(host: &HostState, faults: &Faults) -> std::io::Result<Self> {
         let jobs = Arc::<Queue<Run>>::default();
         for number in 0..host.settings.machine.query_threads.max(1) {
-            let (inbox, host) = (jobs.clone(), host.clone());
-            faults::spawn(format!("read-{number}"), faults.clone(), move || run(&inbox, &host))?;
+            let jobs = jobs.clone();
+            faults::spawn(format!("read-{number}"), faults.clone(), move || {
+                priority::become_patient();
+                loop {
+                    jobs.pop()();
+                }
+            })?;
         }
-        Ok(Self { jobs, waiting: Arc::default() })
-    }
-}
-
-/// Answers reads. A machine whose data is damaged is rebuilt.
-fn run(jobs: &Queue<Run>, host: &HostState) -> ! {
-    priority::become_patient();
-    loop {
-        let run = jobs.pop();
-        if let Some((group, fault)) = run() {
-            group.report_damage(host, &fault);
-        }
-    }
-}
-
-impl<T> Job<T> {
-    /// Answers one read. If this host lacks resources such as memory or files, only this read fails. Returns the machine's
-    /// group and the fault if the data is damaged.
-    fn answer(self) -> Option<(Arc<GroupState>, MachineFault)> {
-        let (name, query) = self.request.take()?;
-        if self.cancellation.is_canceled() || self.deadline <= Instant::now() {
-            return None;
-        }
-        let _ = self.begun.set(Instant::now());
-        match self.group.run_read(|| query(&self.cancellation)) {
-            Ok(Some(answer)) => {
-                let _ = self.answer.send(Ok(answer));
-                None
-            }
-            Ok(None) => None,
-            Err(fault) => {
-                tracing::error!(name, fault = %chain(&fault), "a read failed on this host");
-                let damaged = (fault.kind == FaultKind::Damaged).then(|| fault.clone());
-                let _ = self.answer.send(Err(fault));
-                damaged.map(|fault| (self.group, fault))
-            }
-        }
+        Ok(Self { jobs, places: Arc::new(Semaphore::new(QUEUE_MAX)) })
     }
 }
 
@@ -270,29 +235,29 @@ impl Reads {
         query: Query<T>,
         deadline: Instant,
     ) -> Result<(Index, T), Refusal> {
+        let place = self.threads.places.clone().try_acquire_owned().map_err(|_| overloaded(&self.host))?;
         let (answer, mut receiver) = oneshot::channel();
-        let (cancellation, begun) = (Cancellation::default(), Arc::<OnceLock<Instant>>::default());
-        let waiting = self.threads.waiting.clone();
-        let before = waiting.fetch_add(1, Relaxed);
-        let request = Arc::new(Request { asked: Mutex::new(Some((name, query))), waiting });
-        let _waiting = CancelOnDrop(cancellation.clone(), request.clone());
-        if before >= QUEUE_MAX {
-            return Err(overloaded(&self.host));
-        }
-        let (group, begun_at) = (self.group.clone(), begun.clone());
-        let job = Job { group, request, deadline, cancellation, begun: begun_at, answer };
-        self.threads.jobs.push(Box::new(|| job.answer()));
+        let waiting = Mutex::new(Some((Job { name, query, answer }, place)));
+        let ticket = Arc::new(Ticket { waiting, cancellation: Cancellation::default(), begun: OnceLock::new() });
+        let (host, group, asked) = (self.host.clone(), self.group.clone(), CancelOnDrop(ticket.clone()));
+        self.threads.jobs.push(Box::new(move || {
+            let (job, now) = (ticket.waiting.lock().take().map(|(job, _place)| job), Instant::now());
+            let Some(job) = job.filter(|_| now < deadline) else { return };
+            let _ = ticket.begun.set(now);
+            if let Some(fault) = job.run(&group, &ticket.cancellation) {
+                group.report_damage(&host, &fault);
+            }
+        }));
         let settings = &self.host.settings;
         loop {
             let now = Instant::now();
-            let begun = begun.get().copied();
+            let begun = asked.0.begun.get().copied();
             let end = end_of(begun.unwrap_or(now), deadline, settings);
             if end <= now {
                 return Err(out_of_time(begun.is_some(), end < deadline, settings));
             }
             match tokio::time::timeout_at(end.into(), &mut receiver).await {
-                Ok(Ok(Ok(answer))) => return Ok(answer),
-                Ok(Ok(Err(fault))) => return Err(Refusal::unread(fault)),
+                Ok(Ok(answer)) => return answer.map_err(Refusal::unread),
                 // A thread skips a read whose deadline has passed.
                 Ok(Err(_)) if deadline <= Instant::now() => return Err(out_of_time(false, false, settings)),
                 Ok(Err(_)) => return Err(stopping()),
@@ -435,19 +400,9 @@ mod tests {
             (FaultKind::Damaged, Code::Unavailable, true),
         ] {
             let group = GroupState::new(1, 0);
-            let waiting = Arc::new(AtomicUsize::new(1));
             let query: Query<()> = Box::new(move |_| Err(MachineFault::new("no").of_kind(kind)));
-            let request = Request { asked: Mutex::new(Some(("m".to_owned(), query))), waiting };
             let (answer, mut receiver) = oneshot::channel();
-            let job = Job {
-                group: group.clone(),
-                request: Arc::new(request),
-                deadline: Instant::now() + Duration::from_secs(60),
-                cancellation: Cancellation::default(),
-                begun: Arc::default(),
-                answer,
-            };
-            let fault = job.answer();
+            let fault = Job { name: "m".to_owned(), query, answer }.run(&group, &Cancellation::default());
             assert_eq!(fault.is_some(), rebuilds, "{kind:?}");
             let told = receiver.try_recv().unwrap().unwrap_err();
             assert_eq!(Refusal::unread(told).cause.code(), code);
