@@ -30,7 +30,7 @@
 //! | `modules` | upload, activation, rollback and removal of modules |
 //! | `read`, `load` | reads, which run concurrently with apply; loading a machine's state at its start |
 //! | `snapshots` | the whole state in files, and its replacement; backups, and segments of the log |
-//! | `apply` | entries, transactions, halting; in `apply/reuse`, the audit of reused instances and replays |
+//! | `apply` | entries, transactions, halting, short reads between entries; in `apply/reuse`, the audit of reused instances and replays |
 //! | `open` | opening a machine |
 //! | [`trial`] | trials of another module on copies of the state |
 //!
@@ -119,6 +119,7 @@ pub use self::{
         live::OutsideWindow,
         reader::{MachineReader, check_folder},
         select::{SelectAnswer, SelectError, Selected},
+        short::{Read, ReadAnswer},
         subscription::{BadPosition, Position, Subscription},
     },
     snapshots::{

@@ -128,8 +128,14 @@ fn open_here(
     published.alarm(history::alarms(database.host())?);
     published.list_modules(catalog::digests(database.host())?, history::modules_removed(database.host())?);
     let connections = Arc::new(Connections::new(path, options.idle_readers_max));
-    let reader =
-        MachineReader::new(compiler.clone(), options.clone(), Arc::clone(&connections), Arc::clone(&published));
+    let short_reads = Arc::default();
+    let reader = MachineReader::new(
+        compiler.clone(),
+        options.clone(),
+        Arc::clone(&connections),
+        Arc::clone(&published),
+        Arc::downgrade(&short_reads),
+    );
     let mut core = Core::new(compiler, options, dir.to_owned(), database, loaded, published, connections);
     let (index, alarms) = (core.committed().meta.applied, core.committed().live.alarms);
     core.tell(index, index, alarms);
@@ -141,5 +147,5 @@ fn open_here(
     if let Some(stop) = core.options().stop.clone().filter(|stop| stop.before.is_none()) {
         core.halt(stop.why.into());
     }
-    Ok((SqliteMachine::new(core), reader))
+    Ok((SqliteMachine::new(core, short_reads), reader))
 }

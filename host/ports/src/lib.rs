@@ -45,7 +45,7 @@ pub use code::Code;
 pub use digest::{BadDigest, Digest};
 pub use fault::{FaultKind, LogFault, MachineFault};
 pub use log::{ConfAt, LogReader, LogWrite, LogWriter};
-pub use machine::{Machine, ModuleStore, Queries, WaitsFor};
+pub use machine::{Machine, ModuleStore, Queries, ReadsNeed, WaitsFor};
 pub use node::Ports;
 pub use opaque::Opaque;
 pub use outcome::{Ended, Outcome, Rejection, cut};

@@ -50,6 +50,17 @@ impl WaitsFor {
     }
 }
 
+/// What the reads that were offered to a machine's writing half need next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadsNeed {
+    /// None of them is left.
+    Nothing,
+    /// Another call of [`Machine::answer_reads`].
+    Turn,
+    /// [`Machine::make_visible`], because some were declined.
+    Commit,
+}
+
 /// The writing half of a machine: the state that results from committed entries. Owned by one
 /// thread.
 pub trait Machine: Send {
@@ -87,6 +98,15 @@ pub trait Machine: Send {
     /// Only for faults of this host.
     fn apply_until(&mut self, entries: &[Entry], _end: Instant) -> Result<(Vec<Outcome>, bool), MachineFault> {
         Ok((self.apply_ahead(entries)?, false))
+    }
+
+    /// Answers some of the reads that were offered to the writing half, from all applied entries. Call it between batches.
+    ///
+    /// # Errors
+    ///
+    /// Only for faults of this host that affect more than a read.
+    fn answer_reads(&mut self) -> Result<ReadsNeed, MachineFault> {
+        Ok(ReadsNeed::Nothing)
     }
 
     /// Makes the effects of all applied entries visible to reads.

@@ -363,6 +363,19 @@ impl Database {
         self.policy.call.meter.end_when(cancellation);
     }
 
+    /// Lends the writing connection to a guest for a read between two entries. The read cannot be canceled, so its limits must
+    /// be small. A statement that could write ends the call.
+    pub fn enter_short_read(&mut self, limits: &SqlLimits, stamp: &Stamp) {
+        self.enter_guest(limits, stamp, None);
+        self.policy.set_mode(Mode::Read);
+        self.effects().begin(0);
+    }
+
+    /// Whether the connection is lent by [`Database::enter_short_read`].
+    pub fn is_in_short_read(&self) -> bool {
+        self.writable && self.policy.mode() == Mode::Read
+    }
+
     /// Whether the read that has the connection was canceled. Always false on a writing connection.
     pub fn is_canceled(&self) -> bool {
         self.policy.call.meter.is_canceled()
@@ -427,7 +440,11 @@ impl Database {
     ///
     /// If the call is a read, or the output is not valid or exceeds a bound. The call must end then.
     pub fn add(&self, output: Output) -> Result<(), BadOutput> {
-        if self.writable { self.effects().add(output) } else { Err(BadOutput::OutsideWrite) }
+        if self.writable && !self.is_in_short_read() {
+            self.effects().add(output)
+        } else {
+            Err(BadOutput::OutsideWrite)
+        }
     }
 
     /// Must be called after a rollback to a savepoint. Reloads the schema if the transaction had changed it, in this

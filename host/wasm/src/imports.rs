@@ -153,6 +153,10 @@ impl GuestState {
 
 impl log::Host for GuestState {
     fn write(&mut self, level: log::Level, message: String) -> wasmtime::Result<()> {
+        // A short read may be abandoned and run again, and its lines must appear once.
+        if self.call.database.as_deref().is_some_and(Database::is_in_short_read) {
+            return Err(self.end(Cause::QueryCanceled.into()));
+        }
         self.take_over(VALUE_BYTES + message.len())?;
         self.call.log_lines = self.call.log_lines.saturating_add(1);
         if self.call.log_lines > LOG_LINES_PER_CALL_MAX {

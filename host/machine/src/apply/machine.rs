@@ -1,7 +1,8 @@
 //! [`SqliteMachine`], the writing half of a machine, and its methods outside of the port.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{collections::BTreeMap, path::Path, sync::Arc};
 
+use parking_lot::Mutex;
 use telegraft_ports::{Digest, MachineFault, WaitsFor};
 use telegraft_raft::{Index, Snapshot};
 use telegraft_sqlite::TableChanges;
@@ -10,6 +11,7 @@ use telegraft_wasm::Cost;
 use super::{open::Run, reuse::Reuse};
 use crate::{
     core::{Core, Halt},
+    read::short::ShortReads,
     snapshots::restore::Step,
 };
 
@@ -21,11 +23,12 @@ pub struct SqliteMachine {
     pub(super) missing: Option<(Index, Digest)>,
     /// The transaction that is left open for the next entries.
     pub(super) open: Option<Run>,
+    pub(super) short_reads: Arc<Mutex<ShortReads>>,
 }
 
 impl SqliteMachine {
-    pub(crate) fn new(core: Core) -> SqliteMachine {
-        SqliteMachine { core, reuse: Reuse::default(), missing: None, open: None }
+    pub(crate) fn new(core: Core, short_reads: Arc<Mutex<ShortReads>>) -> SqliteMachine {
+        SqliteMachine { core, reuse: Reuse::default(), missing: None, open: None, short_reads }
     }
 
     /// The machine's state in this process, read-only.

@@ -10,9 +10,10 @@
 //!
 //! Most pages that an entry changes are changed again by the next ones, so the fewer commits, the less is written.
 //! [`Machine::apply_ahead`] therefore leaves the transaction open for the next batch ([`open`]), within the limits of
-//! the [`policy`].
+//! the [`policy`]. Short reads run in it, [`between`] entries.
 
 mod alarms;
+pub(crate) mod between;
 mod checkpoints;
 mod entry;
 mod halt;
@@ -27,7 +28,7 @@ mod run;
 use std::time::Instant;
 
 use bytes::Bytes;
-use telegraft_ports::{Digest, Machine, MachineFault, Outcome, WaitsFor};
+use telegraft_ports::{Digest, Machine, MachineFault, Outcome, ReadsNeed, WaitsFor};
 use telegraft_proto::internal::command::Body;
 use telegraft_raft::{Entry, Index, Snapshot, SnapshotMeta};
 use telegraft_sqlite::on_large_stack;
@@ -60,7 +61,12 @@ impl Machine for SqliteMachine {
     }
 
     fn apply_until(&mut self, entries: &[Entry], end: Instant) -> Result<(Vec<Outcome>, bool), MachineFault> {
-        self.apply_batch(entries, Some(end))
+        let begun = Instant::now();
+        self.apply_batch(entries, Some(end)).inspect(|_| self.short_reads.lock().applied(begun, Instant::now()))
+    }
+
+    fn answer_reads(&mut self) -> Result<ReadsNeed, MachineFault> {
+        self.answer_short_reads()
     }
 
     fn make_visible(&mut self) -> Result<(), MachineFault> {
@@ -138,12 +144,8 @@ impl SqliteMachine {
         let mut run = self.open.take().unwrap_or_default();
         let answered = run.outcomes.len();
         run.entries.extend_from_slice(new);
-        let (all, mut slice) = (run.entries.len(), Slice::new(end, answered));
-        let mut missing = None;
-        while run.outcomes.len() < run.entries.len() && self.core.halted().is_none() && missing.is_none() {
-            missing = self.apply_transaction(&mut run, &mut slice)?;
-        }
-        self.missing = missing;
+        let all = run.entries.len();
+        self.apply_rest(&mut run, Slice::new(end, answered))?;
         let outcomes =
             old.iter().map(|_| Ok(Bytes::new())).chain(run.outcomes_from(answered)?.iter().cloned()).collect();
         let now = run.batch.as_ref().map_or(self.core.committed(), Batch::now);
@@ -151,6 +153,30 @@ impl SqliteMachine {
         let has_stopped = run.entries.len() < all;
         self.open = run.left_open();
         Ok((outcomes, has_stopped))
+    }
+
+    /// Applies the entries that have no outcome yet, until the machine halts or lacks a module.
+    fn apply_rest(&mut self, run: &mut Run, mut slice: Slice) -> Result<(), MachineFault> {
+        self.missing = None;
+        while run.outcomes.len() < run.entries.len() && self.core.halted().is_none() && self.missing.is_none() {
+            self.missing = self.apply_transaction(run, &mut slice)?;
+        }
+        Ok(())
+    }
+
+    /// Rolls back the open transaction, and applies its entries again.
+    fn apply_again(&mut self) -> Result<(), MachineFault> {
+        let mut run = self.open.take().unwrap_or_default();
+        let Some(mut batch) = run.batch.take() else { return Ok(()) };
+        let (through, (again, first)) = (batch.meta().applied, run.since_begin());
+        if self.replay(&mut batch, again, first, through)? {
+            run.batch = Some(batch);
+        } else {
+            run.begin_again(batch);
+            self.apply_rest(&mut run, Slice::new(None, 0))?;
+        }
+        self.open = run.left_open();
+        Ok(())
     }
 
     /// Applies entries in one transaction. It is left open for more if there is no reason to commit: an entry that must

@@ -3,4 +3,5 @@
 pub(crate) mod live;
 pub(crate) mod reader;
 pub(crate) mod select;
+pub(crate) mod short;
 pub(crate) mod subscription;

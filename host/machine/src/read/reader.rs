@@ -3,10 +3,11 @@
 
 use std::{
     path::Path,
-    sync::Arc,
+    sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use telegraft_ports::{Cancellation, Cause, Digest, MachineFault, ModuleStore, Opaque, Outcome, Queries};
 use telegraft_proto::{
     internal::{Caller, Remove},
@@ -16,6 +17,7 @@ use telegraft_raft::Index;
 use telegraft_sqlite::{Database, database_lost, on_large_stack};
 use telegraft_wasm::{Ask, Compiler};
 
+use super::short::{Read, ReadAnswer, ShortReads};
 use crate::{
     agree::state_digest,
     load::load,
@@ -47,6 +49,8 @@ struct Inner {
     options: MachineOptions,
     published: Arc<Published>,
     connections: Arc<Connections>,
+    /// The writing half owns them, so they are declined when it ends.
+    short_reads: Weak<Mutex<ShortReads>>,
 }
 
 impl MachineReader {
@@ -55,8 +59,24 @@ impl MachineReader {
         options: MachineOptions,
         connections: Arc<Connections>,
         published: Arc<Published>,
+        short_reads: Weak<Mutex<ShortReads>>,
     ) -> Self {
-        MachineReader { inner: Opaque::new(Inner { compiler, options, published, connections }) }
+        MachineReader { inner: Opaque::new(Inner { compiler, options, published, connections, short_reads }) }
+    }
+
+    /// Whether a read is worth an [offer](MachineReader::offer). Cheap.
+    #[must_use]
+    pub fn may_be_short(&self, read: &Read) -> bool {
+        self.inner.short_reads.upgrade().is_some_and(|reads| reads.lock().admits(read, Instant::now()))
+    }
+
+    /// Offers a read to the writing half, which sees all applied entries without a commit. A later
+    /// [`answer_reads`](telegraft_ports::Machine::answer_reads) calls `answer` if the read is short, and drops it otherwise.
+    /// Dropping the read cancels it.
+    pub fn offer(&self, read: &Arc<Read>, answer: ReadAnswer) {
+        if let Some(reads) = self.inner.short_reads.upgrade() {
+            reads.lock().push(read, answer);
+        }
     }
 
     /// Index of the newest entry that is committed to the database and visible to readers.
@@ -425,7 +445,8 @@ mod tests {
         }
         let late = Arc::new(Published::default());
         let connections = Arc::new(Connections::new(folder.path().join("machine.db"), 1));
-        let waiting = MachineReader::new(compiler, MachineOptions::default(), connections, Arc::clone(&late));
+        let waiting =
+            MachineReader::new(compiler, MachineOptions::default(), connections, Arc::clone(&late), Weak::new());
         let (send, answered) = std::sync::mpsc::channel();
         let thread = std::thread::spawn(move || send.send(waiting.query("no such method", b"").unwrap()).unwrap());
         assert!(answered.recv_timeout(Duration::from_millis(300)).is_err(), "it answered without the module");

@@ -6,7 +6,10 @@ use std::collections::BTreeMap;
 use telegraft_ports::{Machine as _, Outcome};
 use telegraft_proto::internal::command::Body;
 
-use crate::probe::{PROBE, Rig, call, set};
+use crate::{
+    probe::{PROBE, Rig, call, set},
+    short_reads::READS,
+};
 
 /// Calls in the order of the log. Some are sent twice: the second time so that the module continues whatever the store
 /// returns.
@@ -87,6 +90,8 @@ struct Run {
 enum Between {
     /// The transaction stays open.
     Nothing,
+    /// It stays open, and short reads run in it: also the batch's own statements, and the next ones.
+    Reads,
     Commit,
     /// The machine is closed, and the next batch opens it.
     Close,
@@ -109,6 +114,17 @@ fn run(before: &[Body], bodies: &[Body], size: usize, reuse: bool, between: Betw
         steps.extend(rig.machine.take_costs().iter().map(|(index, cost)| (*index, cost.sql_steps)));
         match between {
             Between::Nothing => {}
+            Between::Reads => {
+                let near = bodies.iter().skip(outcomes.len() - part.len()).take(2 * size);
+                let near = near.filter_map(|body| match body {
+                    Body::Call(call) => Some(("ignore", &*call.payload)),
+                    _ => None,
+                });
+                for (method, payload) in READS.map(|(method, sql, _)| (method, sql.as_bytes())).into_iter().chain(near)
+                {
+                    rig.machine.query_ahead(method, payload, None).unwrap();
+                }
+            }
             Between::Commit => rig.machine.make_visible().unwrap(),
             Between::Close => rig.machine.close().unwrap(),
             Between::Restart => {
@@ -136,7 +152,7 @@ fn assert_equal(runs: &[Run]) {
 }
 
 #[test]
-fn batches_and_restarts_decide_nothing() {
+fn batches_restarts_and_short_reads_decide_nothing() {
     let bodies = history();
     let ways = [
         (1, false, Between::Commit),
@@ -148,6 +164,8 @@ fn batches_and_restarts_decide_nothing() {
         (5, true, Between::Close),
         (1, false, Between::Nothing),
         (2, true, Between::Nothing),
+        (1, false, Between::Reads),
+        (3, true, Between::Reads),
     ];
     let runs = ways.map(|(size, reuse, between)| run(&[], &bodies, size, reuse, between));
     let succeeded = runs[0].outcomes.iter().filter(|outcome| outcome.is_ok()).count();
@@ -192,6 +210,7 @@ fn a_schema_that_must_be_loaded_again_costs_nothing() {
         (1, Between::Restart),
         (1, Between::Close),
         (1, Between::Nothing),
+        (1, Between::Reads),
     ];
     let runs = ways.map(|(size, between)| run(&before, &bodies, size, false, between));
     let succeeded: Vec<bool> = runs[0].outcomes.iter().map(Result::is_ok).collect();

@@ -50,6 +50,19 @@ fn a_changed_byte_in_a_value_is_damage_for_writes_and_snapshots() {
     }
 }
 
+#[test]
+fn a_short_read_that_meets_damage_leaves_it_to_a_reader_and_loses_no_write() {
+    let (folder, part) = (tempfile::tempdir().unwrap(), "a long value");
+    write(folder.path());
+    flip_last(&folder.path().join("machine.db"), part);
+    let (mut rig, sql) = (Rig::at(folder.path()), b"SELECT v FROM t WHERE k = 2");
+    rig.ahead([call("exec", "INSERT INTO t(v) VALUES (1)")]).remove(0).unwrap();
+    assert_eq!(rig.machine.query_ahead("q", sql, None).unwrap(), None);
+    rig.one(call("exec", "INSERT INTO t(v) VALUES (2)")).unwrap();
+    assert_eq!(rig.number("SELECT sum(v) FROM t WHERE k > 10"), 3);
+    assert_eq!(rig.reader.query("q", sql).unwrap_err().kind, FaultKind::Damaged);
+}
+
 /// An open machine whose newest two rows are in its WAL.
 fn with_wal() -> Rig {
     let mut rig = Rig::empty();

@@ -26,6 +26,7 @@ mod reuse;
 mod rollback;
 mod select;
 mod sessions;
+mod short_reads;
 mod snapshots;
 mod stack;
 mod stored_schemas;

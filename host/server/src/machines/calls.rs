@@ -137,7 +137,7 @@ impl Named {
             self.origin
         );
         // A read may have been answered before this host has published the commit index.
-        let index = self.group.positions.commit.get().max(self.group.applied_index());
+        let index = self.group.positions.commit.get().max(self.group.applied_ahead());
         Refusal::new(Cause::OtherOrigin, message)
             .with_metadata(ORIGIN_KEY, &self.origin)
             .with_metadata(INDEX_KEY, index)
@@ -170,7 +170,7 @@ impl Named {
         let consistency = Consistency::try_from(call.consistency)
             .map_err(|e| Refusal::bad_call("`consistency` cannot be read").caused_by(e))?;
         // The client decides how long a read waits for an index, so that time says nothing about the queue.
-        let is_queued = consistency != Consistency::AtLeast || call.min_index <= self.group.applied_index();
+        let is_queued = consistency != Consistency::AtLeast || call.min_index <= self.group.applied_ahead();
         let admit = || self.group.read_queue.admit(&self.host.ports.bounds, weight, deadline);
         let admitted = is_queued.then(admit).transpose()?;
         let recording = Recording::begin(&self.host, self.group.id, Kind::Read, &call.method);

@@ -280,8 +280,7 @@ impl Machines {
         let replica = Replica::start(&self.shared, record.group, begins, log.clone(), Box::new(machine), next_alarm)?;
         let replica = Arc::new(replica);
         let (group, node, writes) = (replica.group.clone(), replica.node.clone(), replica.writes.clone());
-        let queries = Arc::new(reader.clone());
-        let reads = Reads::new(host.clone(), group.clone(), node.clone(), queries, self.read_threads.clone());
+        let reads = Reads::new(host.clone(), group.clone(), node.clone(), reader.clone(), self.read_threads.clone());
         let log = Arc::new(applied_log::AppliedLog(log, group.clone()));
         let machine = Machine {
             host: host.clone(),

@@ -77,15 +77,15 @@ fn record() {
     let _ = file.write_all(line.get_ref().get(..length).unwrap_or_default());
 }
 
-/// While it exists, this thread works for one machine. It must not be held across an `await`.
-pub struct Blame(());
+/// While it exists, this thread works for one machine. It must not be held across an `await`. It has the work
+/// that it interrupts.
+pub struct Blame(Option<Crash>);
 
 impl Blame {
     /// Begins work for the machine of a group, which was `resumed` so many times before it started.
     pub fn begin(group: u64, resumed: u64, work: Work) -> Self {
         set_entry_being_applied(0);
-        SUSPECT.set(Some(Crash { time_s: 0, group, resumed, work, entry: 0 }));
-        Self(())
+        Self(SUSPECT.replace(Some(Crash { time_s: 0, group, resumed, work, entry: 0 })))
     }
 
     /// Records a fault that stops the host, if a bug has caused it and not the disk or the system.
@@ -99,9 +99,6 @@ impl Blame {
 impl Drop for Blame {
     fn drop(&mut self) {
         // A panic stops the host.
-        if std::thread::panicking() {
-            record();
-        }
-        SUSPECT.set(None);
+        if std::thread::panicking() { record() } else { SUSPECT.set(self.0) }
     }
 }

@@ -1,6 +1,6 @@
 //! Passes committed entries to a group's machine, all waiting entries at once, and publishes the results to the rest of
-//! the host. Writes are answered when they are applied. Their transaction is committed when a read needs it, or at a limit
-//! of the [`CommitPolicy`], together with further writes.
+//! the host. Writes are answered when they are applied, and short reads between batches. The transaction is committed when
+//! another read needs it, or at a limit of the [`CommitPolicy`], together with further writes.
 
 use std::{
     collections::VecDeque,
@@ -15,7 +15,7 @@ use futures::future::OptionFuture;
 use prost::Message as _;
 use telegraft_machine::CommitPolicy;
 use telegraft_node::{AppliedEntry, Backlog, Due};
-use telegraft_ports::Machine;
+use telegraft_ports::{Machine, MachineFault, ReadsNeed};
 use telegraft_proto::{
     internal::{Command, command::Body},
     v1::log_line::Source,
@@ -31,7 +31,7 @@ use super::{
 };
 use crate::{
     events::alarms::next::NextAlarm,
-    process::faults::Fault,
+    process::{crashes::Work, faults::Fault},
     telemetry::{self, guests, histogram::micros, meters::METERS},
 };
 
@@ -90,6 +90,7 @@ pub async fn apply_loop(
                 Some(work) => work,
                 None => return applier.show(),
             },
+            () = group.ahead.offered() => MachineWork::Apply(Vec::new()),
         };
         applier.enter().await;
         group.files.set_busy(true);
@@ -104,9 +105,11 @@ pub async fn apply_loop(
             }
             MachineWork::Restore(snapshot) => applier.restore(&snapshot)?,
         }
+        let reads = applier.answer_reads()?;
+        group.ahead.ask(reads);
         group.files.set_busy(false);
         // Other machines may be waiting for this thread. Without further work, they get it at the top of the loop.
-        if !(inbox.returned.is_empty() && inbox.receiver.is_empty()) {
+        if reads == ReadsNeed::Turn || !(inbox.returned.is_empty() && inbox.receiver.is_empty()) {
             tokio::task::yield_now().await;
         }
     }
@@ -222,6 +225,12 @@ impl Applier {
             self.done.send(Done::Applied(applied));
         }
         Ok((count, is_cut))
+    }
+
+    /// Gives short reads a turn.
+    fn answer_reads(&mut self) -> Result<ReadsNeed, MachineFault> {
+        let _blame = self.group.blame(Work::Read);
+        guests::watched(self.group.logger(), Source::Read, || self.machine.answer_reads())
     }
 
     /// Publishes the machine's condition and the newest entry that reads can see, and passes on the machine's proposals.

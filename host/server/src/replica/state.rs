@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// How long a read that may be stale waits for the machine's open transaction.
-const REFRESH_PATIENCE: Duration = Duration::from_millis(250);
+pub const REFRESH_PATIENCE: Duration = Duration::from_millis(250);
 
 /// The group's leadership, as this host sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,7 +57,7 @@ pub struct GroupState {
     /// Index of the newest applied entry that reads can see.
     pub(super) applied: watch::Sender<Index>,
     /// The newer entries, which the machine has applied but not committed.
-    pub(super) ahead: Ahead,
+    pub ahead: Ahead,
     /// Whether the machine runs, and why not.
     pub status: StatusWatch,
     /// Another host's state with which the machine is to continue.
@@ -203,12 +203,7 @@ impl GroupState {
 
     /// Waits until reads see all entries that are applied now, unless the machine is busy with a long write.
     pub async fn refresh(&self) {
-        self.refresh_within(REFRESH_PATIENCE).await;
-    }
-
-    /// Like [`Self::refresh`], for a caller that may have less time.
-    pub async fn refresh_within(&self, time: Duration) {
-        self.until_visible(self.ahead.index(), Instant::now() + time.min(REFRESH_PATIENCE)).await;
+        self.until_visible(self.ahead.index(), Instant::now() + REFRESH_PATIENCE).await;
     }
 
     /// Number of committed entries that are not applied yet.

@@ -1,26 +1,31 @@
-//! Reads: a small pool of threads that query the machine, and the steps before that: waiting until this host has
-//! applied an index, or until the node has confirmed that a read is linearizable.
+//! Reads: finds the index that a read must see, and has it answered there. The machine's task answers a short read that needs
+//! its open transaction, and a small pool of threads all others.
 //!
 //! A read whose caller is gone is canceled, whether it waits for a thread or runs: its deadline has
 //! passed, it has run for `machine.query_time_max`, or its future was dropped, which happens when
 //! the client cancels the call, when its connection ends, and when the machine halts.
 
 use std::{
-    sync::{Arc, OnceLock, atomic::Ordering::Relaxed},
+    pin::pin,
+    sync::{Arc, OnceLock},
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use telegraft_config::settings::{Settings, format_duration};
+use telegraft_machine::{MachineReader, Read};
 use telegraft_node::ReadOutcome;
-use telegraft_ports::{Cancellation, FaultKind, MachineFault, Queries, chain};
+use telegraft_ports::{Cancellation, FaultKind, MachineFault, Outcome, Queries as _, ReadsNeed, chain};
 use telegraft_proto::{
     internal::{Call, Caller, ReadRequest},
     v1::Consistency,
 };
 use telegraft_raft::Index;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, oneshot},
+    time::timeout_at,
+};
 
 use super::remote_reads;
 use crate::{
@@ -34,7 +39,7 @@ use crate::{
     refusal::{Cause, Refusal},
     replica::{
         inbox::{Answer, NodeHandle, Refused},
-        state::{GroupState, Leadership},
+        state::{GroupState, Leadership, REFRESH_PATIENCE},
     },
 };
 
@@ -122,13 +127,37 @@ impl ReadThreads {
     }
 }
 
+/// The state that a read must see.
+#[derive(Clone, Copy)]
+struct Needed {
+    index: Index,
+    /// How long the read waits for it.
+    until: Instant,
+    /// Whether the read continues with an older state after that.
+    may_be_stale: bool,
+}
+
+impl Needed {
+    /// Waits until the threads for reads see the state.
+    async fn until_visible(self, group: &GroupState) -> Result<(), Refusal> {
+        if group.until_visible(self.index, self.until).await || self.may_be_stale {
+            return Ok(());
+        }
+        let (applied, index) = (group.applied_index(), self.index);
+        let message = format!(
+            "this host has applied up to index {applied}, and did not reach {index} before the deadline: ask another host"
+        );
+        Err(Refusal::new(Cause::NotCaughtUp, message))
+    }
+}
+
 /// Answers the reads of one machine. Cheap to clone.
 #[derive(Clone)]
 pub struct Reads {
     host: Arc<HostState>,
     group: Arc<GroupState>,
     node: NodeHandle,
-    machine: Arc<dyn Queries>,
+    machine: MachineReader,
     threads: ReadThreads,
 }
 
@@ -138,7 +167,7 @@ impl Reads {
         host: Arc<HostState>,
         group: Arc<GroupState>,
         node: NodeHandle,
-        machine: Arc<dyn Queries>,
+        machine: MachineReader,
         threads: ReadThreads,
     ) -> Self {
         Self { host, group, node, machine, threads }
@@ -173,10 +202,27 @@ impl Reads {
             };
             return Box::pin(remote_reads::read(&self.host, &self.group, asked, deadline)).await;
         }
-        let (machine, name) = (self.machine.clone(), method.clone());
-        let query =
-            Box::new(move |cancellation: &_| machine.query_until(&method, &payload, caller.as_ref(), cancellation));
-        let (index, outcome) = self.run(name, query, consistency, min_index, deadline).await?;
+        let (machine, read) = (self.machine.clone(), Arc::new(Read { method, payload, caller }));
+        let answer = async {
+            let needed = self.needed(consistency, min_index, deadline).await?;
+            let may_be_short = machine.may_be_short(&read);
+            let is_ahead = || needed.index > self.group.applied_index();
+            if may_be_short
+                && is_ahead()
+                && let Ok(Some(answer)) = timeout_at(needed.until.into(), self.offer(&read, needed.index)).await
+            {
+                return Ok(answer);
+            }
+            // Waiting has the next batch committed too, which a short read does not need.
+            if !may_be_short || is_ahead() {
+                needed.until_visible(&self.group).await?;
+            }
+            let name = read.method.clone();
+            let query =
+                move |canceled: &_| machine.query_until(&read.method, &read.payload, read.caller.as_ref(), canceled);
+            self.run_here(name, Box::new(query), deadline).await
+        };
+        let (index, outcome) = self.while_serving(pin!(answer)).await?;
         outcome.map(|reply| (index, reply)).map_err(Refusal::rejected)
     }
 
@@ -193,21 +239,16 @@ impl Reads {
         min_index: Index,
         deadline: Instant,
     ) -> Result<(Index, T), Refusal> {
-        self.check_member()?;
         let answer = async {
-            match consistency {
-                Consistency::Unspecified | Consistency::Local => {
-                    self.group.until_first_state(deadline).await?;
-                    self.group.refresh_within(deadline.saturating_duration_since(Instant::now()) / 2).await;
-                }
-                Consistency::AtLeast => self.wait_for(min_index, deadline).await?,
-                Consistency::Linearizable => {
-                    until_linearizable(&self.host, &self.group, &self.node, deadline).await?;
-                    self.group.status.until_settled(deadline.min(Instant::now() + SETTLE_PATIENCE)).await?;
-                }
-            }
+            self.needed(consistency, min_index, deadline).await?.until_visible(&self.group).await?;
             self.run_here(name, query, deadline).await
         };
+        self.while_serving(pin!(answer)).await
+    }
+
+    /// Waits for an answer, unless this host is shut out or the machine halts.
+    async fn while_serving<T>(&self, answer: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
+        self.check_member()?;
         tokio::select! {
             biased;
             why = self.group.status.until_halted() => {
@@ -226,6 +267,38 @@ impl Reads {
         let Some(why) = self.host.peers.shut_out() else { return Ok(()) };
         let message = format!("this host does not take part in its cluster; ask another host. {why}");
         Err(Refusal::new(Cause::ShutOut, message))
+    }
+
+    /// Finds the state that a read with this consistency must see.
+    async fn needed(&self, consistency: Consistency, min_index: Index, deadline: Instant) -> Result<Needed, Refusal> {
+        match consistency {
+            Consistency::Unspecified | Consistency::Local => {
+                self.group.until_first_state(deadline).await?;
+                let now = Instant::now();
+                let until = now + REFRESH_PATIENCE.min(deadline.saturating_duration_since(now) / 2);
+                Ok(Needed { index: self.group.ahead.index(), until, may_be_stale: true })
+            }
+            Consistency::AtLeast if min_index == 0 => {
+                Err(Refusal::bad_call("AT_LEAST needs `min_index`, the index of a reply that the client has received"))
+            }
+            Consistency::AtLeast => Ok(Needed { index: min_index, until: deadline, may_be_stale: false }),
+            Consistency::Linearizable => {
+                let needed = confirm(&self.host, &self.group, &self.node, deadline).await?;
+                self.group.status.until_settled(deadline.min(Instant::now() + SETTLE_PATIENCE)).await?;
+                Ok(needed)
+            }
+        }
+    }
+
+    /// Offers a read to the machine's task when that has applied `index`. Returns `None` if it is declined.
+    async fn offer(&self, read: &Arc<Read>, index: Index) -> Option<(Index, Outcome)> {
+        self.group.ahead.until_applied(index).await;
+        let (answer, answered) = oneshot::channel();
+        self.machine.offer(read, Box::new(|index, outcome| drop(answer.send((index, outcome)))));
+        self.group.ahead.ask(ReadsNeed::Turn);
+        let answer = answered.await.ok()?;
+        self.group.positions.reads.add(1);
+        Some(answer)
     }
 
     /// Runs a read on a thread of the pool, and waits for its answer.
@@ -256,7 +329,7 @@ impl Reads {
             if end <= now {
                 return Err(out_of_time(begun.is_some(), end < deadline, settings));
             }
-            match tokio::time::timeout_at(end.into(), &mut receiver).await {
+            match timeout_at(end.into(), &mut receiver).await {
                 Ok(Ok(answer)) => return answer.map_err(Refusal::unread),
                 // A thread skips a read whose deadline has passed.
                 Ok(Err(_)) if deadline <= Instant::now() => return Err(out_of_time(false, false, settings)),
@@ -266,27 +339,6 @@ impl Reads {
             }
         }
     }
-
-    async fn wait_for(&self, index: Index, deadline: Instant) -> Result<(), Refusal> {
-        if index == 0 {
-            return Err(Refusal::bad_call(
-                "AT_LEAST needs `min_index`, the index of a reply that the client has received",
-            ));
-        }
-        until_visible(&self.group, index, deadline).await
-    }
-}
-
-/// Waits until reads see the entry at `index`.
-async fn until_visible(group: &GroupState, index: Index, deadline: Instant) -> Result<(), Refusal> {
-    if group.until_visible(index, deadline).await {
-        return Ok(());
-    }
-    let applied = group.applied_index();
-    let message = format!(
-        "this host has applied up to index {applied}, and did not reach {index} before the deadline: ask another host"
-    );
-    Err(Refusal::new(Cause::NotCaughtUp, message))
 }
 
 /// Waits until a read of this host's replica reflects every write that any host had acknowledged before this call.
@@ -300,6 +352,16 @@ pub async fn until_linearizable(
     node: &NodeHandle,
     deadline: Instant,
 ) -> Result<(), Refusal> {
+    confirm(host, group, node, deadline).await?.until_visible(group).await
+}
+
+/// Has the node confirm an applied index that includes every write that was acknowledged before this call.
+async fn confirm(
+    host: &HostState,
+    group: &GroupState,
+    node: &NodeHandle,
+    deadline: Instant,
+) -> Result<Needed, Refusal> {
     let mut leadership = group.watch_leadership();
     loop {
         let now = *leadership.borrow_and_update();
@@ -307,16 +369,18 @@ pub async fn until_linearizable(
             return Err(not_confirmed(host, now));
         }
         let answer = match node.read(deadline) {
-            Ok(receiver) => tokio::time::timeout_at(deadline.into(), receiver).await,
+            Ok(receiver) => timeout_at(deadline.into(), receiver).await,
             Err(Refused::Full) => return Err(overloaded(host)),
             Err(Refused::Stopped) => return Err(stopping()),
         };
         match answer {
-            Ok(Ok(Answer::Outcome(ReadOutcome::At { index }))) => return until_visible(group, index, deadline).await,
+            Ok(Ok(Answer::Outcome(ReadOutcome::At { index }))) => {
+                return Ok(Needed { index, until: deadline, may_be_stale: false });
+            }
             Ok(Ok(Answer::Outcome(ReadOutcome::Overloaded))) => return Err(overloaded(host)),
             Ok(Ok(Answer::Outcome(ReadOutcome::NoLeader))) => {
                 let pause = deadline.min(Instant::now() + PAUSE);
-                let _ = tokio::time::timeout_at(pause.into(), leadership.changed()).await;
+                let _ = timeout_at(pause.into(), leadership.changed()).await;
             }
             Ok(Err(_)) => return Err(stopping()),
             Ok(Ok(Answer::Expired)) | Err(_) => return Err(not_confirmed(host, *leadership.borrow())),

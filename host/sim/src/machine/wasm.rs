@@ -284,8 +284,13 @@ impl RunningMachine for WasmMachine {
         payload: &[u8],
         caller: Option<&Caller>,
     ) -> Result<(Index, Outcome), MachineFault> {
+        let short = self.machine.query_ahead(method, payload, caller)?;
         self.machine.make_visible()?;
-        self.reader.query_as(method, payload, caller)
+        let answer = self.reader.query_as(method, payload, caller)?;
+        match short.filter(|short| *short != answer) {
+            Some(short) => Err(MachineFault::new(format!("a short read gave {short:?}, and a reader {answer:?}"))),
+            None => Ok(answer),
+        }
     }
 
     fn state_digest(&mut self) -> Result<(Index, String), MachineFault> {

@@ -15,7 +15,7 @@ use crate::{
         offsets::{self, Offsets},
     },
     errors::{SqlEnd, ends, fault, over},
-    policy::Policy,
+    policy::{Mode, Policy},
 };
 
 /// The parts of a [`Database`] that statements use.
@@ -42,6 +42,11 @@ impl<'d> Context<'d> {
             transaction: &mut database.transaction,
             call,
         })
+    }
+
+    /// See [`Database::is_in_short_read`].
+    pub(super) fn is_in_short_read(&self) -> bool {
+        self.writable && self.policy.mode() == Mode::Read
     }
 
     /// SQL steps that the call may still use; negative if it has exceeded its limit.

@@ -2,12 +2,13 @@
 //! stay in the connection's cache.
 
 use rusqlite::{CachedStatement, ErrorCode, Statement};
+use telegraft_ports::Cause;
 
 use super::{classify::classify, context::Context};
 use crate::{
     bounds::{COMPILING_STEPS_CACHED_MAX, SQL_BYTES_MAX},
     cost::{compiling::of_text, reach::REACH_MIN, tokens::Part},
-    errors::SqlEnd,
+    errors::{SqlEnd, ends},
     names::refuse_text,
     policy,
     value::StoreError,
@@ -72,6 +73,10 @@ impl<'d> Prepared<'d> {
         let kind = Kind { read_only, ddl, makes_index: ddl && context.policy.makes_index() };
         let offset = context.offset(sql)?;
         let mut prepared = Prepared { statement: Some(statement), keep: false, kind, offset };
+        // The authorizer does not see a statement that a write has left in the cache.
+        if !kind.read_only && context.is_in_short_read() {
+            return Err(ends(Cause::QueryCanceled));
+        }
         if prepared.statement().is_explain() != 0 {
             return Err(SqlEnd::Guest(StoreError::Denied("EXPLAIN is not available to a module".to_owned())));
         }
@@ -135,7 +140,9 @@ fn plan<'d>(context: &Context<'d>, sql: &str) -> (rusqlite::Result<CachedStateme
         (compiled, meter.ticked())
     };
     // SQLite also counts the columns of a view when it is first used. So the second count is charged.
-    let (compiled, planning) = compile(context.steps_left().saturating_add(VIEWS_STEPS_MAX));
+    // A short read has no time for that, and ends if the first count exceeds its steps.
+    let views = if context.is_in_short_read() { 0 } else { VIEWS_STEPS_MAX };
+    let (compiled, planning) = compile(context.steps_left().saturating_add(views));
     if planning == 0 {
         return (compiled, planning);
     }

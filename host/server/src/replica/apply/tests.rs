@@ -1,6 +1,6 @@
 //! Tests of a machine's task, with a machine that halts.
 
-use telegraft_ports::{Digest, MachineFault, Outcome, WaitsFor};
+use telegraft_ports::{Digest, Outcome, WaitsFor};
 use telegraft_proto::internal::{Call, Checkpoint, DigestReport};
 use telegraft_raft::{ConfState, Index, SnapshotMeta};
 
