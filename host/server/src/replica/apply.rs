@@ -50,10 +50,6 @@ const VERIFICATION_BYTES_MAX: usize = 128;
 const MODULE_PAUSE: Duration = Duration::from_millis(10);
 
 /// Runs the machine's task until `MachineWork` can no longer arrive.
-///
-/// # Errors
-///
-/// Returns the fault with which the machine failed.
 pub async fn apply_loop(
     machine: Box<dyn Machine>,
     receiver: mpsc::UnboundedReceiver<MachineWork>,

@@ -247,6 +247,11 @@ impl GroupState {
         answer
     }
 
+    /// Counts a read that the machine's task has answered.
+    pub fn count_short_read(&self) {
+        self.positions.reads.add(1);
+    }
+
     /// Has a crash of this thread count against the machine, until the result is dropped.
     pub(super) fn blame(&self, work: Work) -> Blame {
         Blame::begin(self.id, self.resumption.count, work)

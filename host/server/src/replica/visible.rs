@@ -3,7 +3,10 @@
 //! if it is short. Any other such read has the machine commit first.
 
 use std::{
-    sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
     time::Instant,
 };
 
@@ -17,25 +20,17 @@ pub struct Ahead {
     applied: watch::Sender<Index>,
     /// Whether there was a read since the last batch. Then the next read is likely to need the next batch.
     was_read: AtomicBool,
-    waiting: AtomicUsize,
+    /// Each read that waits for a commit holds a clone.
+    waiting: Arc<()>,
     wanted: Notify,
     offered: Notify,
-}
-
-/// A read that waits, until it is dropped.
-struct Waiting<'a>(&'a Ahead);
-
-impl Drop for Waiting<'_> {
-    fn drop(&mut self) {
-        self.0.waiting.fetch_sub(1, SeqCst);
-    }
 }
 
 impl Ahead {
     /// Records the newest applied entry. Returns whether reads need to see it.
     pub fn applied(&self, index: Index) -> bool {
         self.applied.send_replace(index);
-        self.was_read.swap(false, SeqCst) || self.waiting.load(SeqCst) > 0
+        self.was_read.swap(false, SeqCst) || Arc::strong_count(&self.waiting) > 1
     }
 
     /// Index of the newest applied entry; 0 if there was none since the start.
@@ -74,8 +69,7 @@ impl Ahead {
         if *visible.borrow() >= index {
             return true;
         }
-        self.waiting.fetch_add(1, SeqCst);
-        let _waiting = Waiting(self);
+        let _waiting = self.waiting.clone();
         self.wanted.notify_one();
         let mut visible = visible.subscribe();
         tokio::time::timeout_at(deadline.into(), visible.wait_for(|seen| *seen >= index)).await.is_ok()

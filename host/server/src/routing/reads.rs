@@ -108,10 +108,6 @@ pub struct ReadThreads {
 
 impl ReadThreads {
     /// Starts the threads.
-    ///
-    /// # Errors
-    ///
-    /// Returns the operating system's error if a thread cannot be started.
     pub fn start(host: &HostState, faults: &Faults) -> std::io::Result<Self> {
         let jobs = Arc::<Queue<Run>>::default();
         for number in 0..host.settings.machine.query_threads.max(1) {
@@ -176,10 +172,6 @@ impl Reads {
     /// Runs one read with the given consistency. Returns the log index at which it was read, and the answer. A host
     /// whose machine has halted refuses all reads, and so does a host that most others refuse. While the machine waits for a
     /// change of the engine, another host answers, and checks the `epoch` of the machine's name.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client.
     pub async fn read(
         &self,
         Call { method, payload }: Call,
@@ -227,10 +219,6 @@ impl Reads {
     }
 
     /// Like [`Self::read`], for a read that is not a call of the module. `name` is for this host's log.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client.
     pub async fn run<T: Send + 'static>(
         &self,
         name: String,
@@ -259,10 +247,6 @@ impl Reads {
     }
 
     /// Refuses reads on a host that most others refuse.
-    ///
-    /// # Errors
-    ///
-    /// Returns the refusal to send to the client.
     pub fn check_member(&self) -> Result<(), Refusal> {
         let Some(why) = self.host.peers.shut_out() else { return Ok(()) };
         let message = format!("this host does not take part in its cluster; ask another host. {why}");
@@ -297,7 +281,7 @@ impl Reads {
         self.machine.offer(read, Box::new(|index, outcome| drop(answer.send((index, outcome)))));
         self.group.ahead.ask(ReadsNeed::Turn);
         let answer = answered.await.ok()?;
-        self.group.positions.reads.add(1);
+        self.group.count_short_read();
         Some(answer)
     }
 
@@ -331,11 +315,9 @@ impl Reads {
             }
             match timeout_at(end.into(), &mut receiver).await {
                 Ok(Ok(answer)) => return answer.map_err(Refusal::unread),
-                // A thread skips a read whose deadline has passed.
-                Ok(Err(_)) if deadline <= Instant::now() => return Err(out_of_time(false, false, settings)),
-                Ok(Err(_)) => return Err(stopping()),
-                // The read may have begun since the check above.
-                Err(_) => {}
+                Ok(Err(_)) if Instant::now() < deadline => return Err(stopping()),
+                // A thread skips a read whose deadline has passed. Or the read has begun since the check above.
+                _ => {}
             }
         }
     }
@@ -442,10 +424,6 @@ fn stopping() -> Refusal {
 
 /// Reads a machine's database for a request. Another thread takes over this one's tasks meanwhile, which include Raft's. A method
 /// that does nothing else must have its turn (`Bounds::begin_inspection`).
-///
-/// # Errors
-///
-/// Returns the refusal to send to the client if the database cannot be read.
 pub fn read_blocking<T>(read: impl FnOnce() -> Result<T, MachineFault>) -> Result<T, Refusal> {
     tokio::task::block_in_place(read).map_err(Refusal::unread)
 }
