@@ -76,6 +76,7 @@ pub struct Client {
     pub(crate) consistency: Consistency,
     pub(crate) timeout: Duration,
     pub(crate) expiry_entries: u64,
+    pub(crate) retries: bool,
     /// Gets the lowest index of the replies to this clone's reads.
     pub(crate) oldest_read: Option<Arc<AtomicU64>>,
 }
@@ -132,8 +133,8 @@ impl Client {
         }
         let (client_id, timeout) = (format!("{:032x}", rand::random::<u128>()), options.timeout);
         let cluster = Arc::new(Cluster { hosts, options, client_id, last_request_id: AtomicU64::new(0) });
-        let (machine, consistency) = (Arc::default(), Consistency::AtLeast);
-        Ok(Self { cluster, machine, consistency, timeout, expiry_entries: EXPIRY_ENTRIES, oldest_read: None })
+        let (machine, consistency, expiry_entries) = (Arc::default(), Consistency::AtLeast, EXPIRY_ENTRIES);
+        Ok(Self { cluster, machine, consistency, timeout, expiry_entries, retries: true, oldest_read: None })
     }
 
     /// Creates a client of another machine, on the same connections. Keep it: it has an index of its own.
@@ -151,6 +152,11 @@ impl Client {
     /// A clone whose calls have this time limit.
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
+    }
+
+    /// A clone whose writes and reads make one attempt, and return its failure.
+    pub fn without_retries(&self) -> Self {
+        Self { retries: false, ..self.clone() }
     }
 
     /// A clone whose writes expire sooner, for the simulator's hosts, which remember fewer sessions.
@@ -285,6 +291,9 @@ impl Client {
                 return Err(error);
             }
             self.move_on(host, &error);
+            if !self.retries {
+                return Err(error);
+            }
             let wait =
                 pause.mul_f64(rand::random_range(0.5..1.0)).saturating_add(error.retry_delay.unwrap_or_default());
             // That a host is down says less than what has happened at another one, or before it went down.

@@ -266,14 +266,17 @@ async fn write(
     payload: Bytes,
     session: &Session,
 ) -> Result<CallReply, Failure> {
-    let others = target.hosts.iter().filter(|address| **address != connection.address);
+    // The hosts before the connected one have just failed to answer, so they come last.
+    let next = target.hosts.iter().position(|address| *address == connection.address).map_or(0, |at| at + 1);
+    let others = target.hosts[next..].iter().chain(&target.hosts[..next.saturating_sub(1)]);
     let others: Vec<_> = others.filter_map(|address| Connection::lasting(address, target).ok()).collect();
     let (client, operation) = (client(connection, &others)?, session.operation(method));
     let reply = operation.wait(client.write_bytes(method, payload, session.id())).await;
     reply.map_err(|error| operation.failure(&status(error)))
 }
 
-/// Has a read answered by the connected host, because `local` means that host's state.
+/// Has a read answered by the connected host, because `local` means that host's state. That host would refuse it again, so
+/// there is one attempt.
 async fn read(
     connection: &Connection,
     method: &str,
@@ -281,16 +284,17 @@ async fn read(
     freshness: &Freshness,
 ) -> Result<CallReply, Failure> {
     let (consistency, min_index) = freshness.fields();
-    let client = client(connection, &[])?.with_consistency(consistency);
+    let client = client(connection, &[])?.without_retries().with_consistency(consistency);
     client.observe(min_index);
     client.read_bytes(method, payload).await.map_err(|error| Failure::of_read(method, &status(error)))
 }
 
 /// A client that calls `first`, and the others after a failure.
 fn client(first: &Connection, others: &[Connection]) -> Result<Client, Failure> {
-    // A slow attempt is not given up: a read would begin again, and a session does not keep a long reply.
+    // A session does not keep a long reply, so a slow attempt is given up late, and only for another host.
     let timeout = first.timeout.usual();
-    let options = Options { token: token::text(), timeout, attempt_timeout: timeout, ..Options::default() };
+    let attempt_timeout = if others.is_empty() { timeout } else { timeout / 2 };
+    let options = Options { token: token::text(), timeout, attempt_timeout, ..Options::default() };
     // The names are not addresses, so the client stays with a host that has answered, and that one forwards to the leader.
     let channels = iter::once(first).chain(others).map(|host| (format!("host {}", host.address), host.channel.clone()));
     Ok(Client::with_channels(channels, options).map_err(anyhow::Error::from)?.machine(&first.machine))
