@@ -225,7 +225,9 @@ impl Guard {
             let _turn = turn;
             guard.identify(&credentials, address)
         };
-        spawn_blocking(identify).await.map_err(|e| Refusal::panicked("the check of a JWT", e))?
+        // The caller is not authenticated, so it does not get the panic's text.
+        let panicked = |_| Refusal::defect("the check of a JWT panicked: this is a bug in Telegraft; please report it");
+        spawn_blocking(identify).await.map_err(panicked)?
     }
 }
 

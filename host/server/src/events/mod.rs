@@ -15,8 +15,8 @@
 //! | `bounds` | what the subscribers of all machines may hold |
 //! | `watch` | how the subscription of a client begins |
 //! | `settings` | the window of a machine's events, and its watched tables |
-//! | `webhooks` | delivery of events to HTTP endpoints |
-//! | `alarms` | firing of the alarms that modules have set |
+//! | `webhooks` | delivery of events to HTTP endpoints, and operators' requests about webhooks |
+//! | `alarms` | firing of the alarms that modules have set, and operators' requests about them |
 
 pub mod alarms;
 pub mod bounds;

@@ -170,15 +170,15 @@ pub enum MachineWork {
 pub struct Queues {
     group: Arc<GroupState>,
     /// Rung when a queue has a new item.
-    pub bell: Bell,
+    pub(super) bell: Bell,
     /// Messages from peers, and reports about peers.
-    pub peers: Queue<Input<Waiter>>,
+    pub(super) peers: Queue<Input<Waiter>>,
     /// Clients' writes.
-    pub writes: Queue<QueuedWrite>,
+    pub(super) writes: Queue<QueuedWrite>,
     /// Clients' reads.
-    pub reads: Queue<QueuedRead>,
+    pub(super) reads: Queue<QueuedRead>,
     /// Operators' requests to transfer leadership.
-    pub transfers: Queue<HandOver>,
+    pub(super) transfers: Queue<HandOver>,
 }
 
 /// The receiving end of a node's queues. Dropping it closes them.

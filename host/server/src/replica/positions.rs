@@ -1,4 +1,5 @@
-//! The log positions and the counters of one group. The whole host reads them, and only `replica` changes them.
+//! The log positions and the counters of one group. The whole host reads them, and `replica` sets them. Others
+//! change them only through the methods of `Positions`.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 

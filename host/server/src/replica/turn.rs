@@ -145,7 +145,7 @@ pub struct Turn<S: LogReader> {
     /// Starts turns when ticks are due.
     pub clock: Clock,
     /// Set when the turns are to end.
-    pub stop: Arc<AtomicBool>,
+    pub(super) stop: Arc<AtomicBool>,
     /// Inputs for the next turn.
     pub inbox: Vec<Input<Waiter>>,
     /// Index of the entry that set the published members. `None` if none are published yet.

@@ -28,7 +28,7 @@ pub struct Ahead {
 
 impl Ahead {
     /// Records the newest applied entry. Returns whether reads need to see it.
-    pub fn applied(&self, index: Index) -> bool {
+    pub(super) fn applied(&self, index: Index) -> bool {
         self.applied.send_replace(index);
         self.was_read.swap(false, SeqCst) || Arc::strong_count(&self.waiting) > 1
     }

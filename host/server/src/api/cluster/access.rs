@@ -1,5 +1,5 @@
-//! `telegraft.v1.Access`: tokens, the grants of certificates, roles, signers, and the audit log. `guard` has checked the
-//! permissions, which are those of the whole cluster.
+//! `telegraft.v1.Access`: tokens, the grants of certificates, roles, signers, and the audit log. `front::guard` has checked
+//! the permissions, which are those of the whole cluster.
 
 use bytes::Bytes;
 use telegraft_directory::BUILT_IN_ROLES;

@@ -27,6 +27,7 @@ const LINES_MAX: usize = 1_000;
 const MACHINES_MAX: usize = 1_000;
 /// Maximum number of machines that a request may name: a page of a list.
 const NAMES_MAX: usize = 100;
+
 #[tonic::async_trait]
 impl Monitor for Service {
     async fn logs(&self, request: Request<GetLogs>) -> Result<Response<LogLines>, Status> {

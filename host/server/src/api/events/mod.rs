@@ -67,7 +67,7 @@ impl Alarms for Service {
     }
 }
 
-/// `guard` has checked the permissions, which are those of the whole cluster.
+/// `front::guard` has checked the permissions, which are those of the whole cluster.
 #[tonic::async_trait]
 impl Webhooks for Service {
     async fn create(&self, request: Request<NewWebhook>) -> Result<Response<Webhook>, Status> {

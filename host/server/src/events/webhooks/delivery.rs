@@ -36,7 +36,7 @@ const WINDOW_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub struct Deliveries {
     /// The progress that the directory does not have yet, by the ids of the webhooks.
-    pub unreported: watch::Sender<BTreeMap<u64, WebhookProgress>>,
+    pub(super) unreported: watch::Sender<BTreeMap<u64, WebhookProgress>>,
     endpoints: Endpoints,
     /// Held while a batch is read, so that webhooks never take all threads for reads.
     read_turn: Mutex<()>,

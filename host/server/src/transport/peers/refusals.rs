@@ -43,13 +43,15 @@ pub fn for_client(status: &Status) -> Refusal {
 }
 
 fn read(code: Code, message: String, details: &[u8]) -> Refusal {
-    let info = pb::Status::decode(details).ok().and_then(|status| status.get_details_error_info());
-    let Some(info) = info.filter(|info| info.domain == DOMAIN) else {
+    let status = pb::Status::decode(details).unwrap_or_default();
+    let Some(info) = status.get_details_error_info().filter(|info| info.domain == DOMAIN) else {
         let cause = Cause::Foreign { code, reason: None };
         return Refusal::new(cause, message).with_applied(Applied::Unknown);
     };
     let mut metadata: BTreeMap<_, _> = info.metadata.into_iter().collect();
     let applied = Applied::of_name(metadata.remove(APPLIED_KEY).as_deref());
     let leader = metadata.remove(LEADER_KEY).unwrap_or_default();
+    let pause = status.get_details_retry_info().and_then(|retry| retry.retry_delay).unwrap_or_default();
     Refusal { applied, leader, metadata, ..Refusal::new(Cause::of_wire(code, &info.reason), message) }
+        .with_retry_after(pause)
 }
