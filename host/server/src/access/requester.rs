@@ -71,6 +71,14 @@ impl Requester<'_> {
         Ok((token, record))
     }
 
+    /// Adds or replaces the grants of a certificate, a role or a signer.
+    pub async fn set_access(&self, record: AccessRecord) -> Result<(), Refusal> {
+        if record.kind() == AccessKind::Token {
+            return Err(Refusal::bad_call("a token cannot be changed: revoke it, and create another one"));
+        }
+        self.change_directory(Body::PutAccess(record)).await.map(drop)
+    }
+
     /// Records an `action` on a machine, such as `module.activate`, with a `detail` for people, and then runs `work`.
     /// An anonymous caller of an open host is not recorded: there is no name to add to what the machine's history says.
     ///

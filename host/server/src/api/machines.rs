@@ -21,10 +21,10 @@ use tonic::{Request, Response, Status, Streaming, metadata::MetadataValue};
 use super::{calls::native::consistency, request::page_size, service::Service};
 use crate::{
     access::{requester::Requester, who::Scope},
-    backup::{restores::Restored, send},
+    backup::send,
     machines::{
         limits::answer,
-        operation::{COPY_TIME_MAX, Operation, check_restore},
+        operation::Operation,
         rebuild, requests,
         resume::{self, Way},
         select, survivor, template,
@@ -86,14 +86,8 @@ impl MachinesApi for Service {
             }
             self.machines.until_all_are_known(by.deadline()).await?;
         }
-        let limit = page_size(limit, PAGE, PAGE_MAX)?;
-        let state = host.directory.current();
-        let after = if page_token.is_empty() { None } else { Some(&*page_token) };
-        let visible = state.named(&prefix, after).filter(|one| who.may(host, Permission::Inspect, &one.name));
-        let mut machines: Vec<MachineInfo> = visible.take(limit + 1).map(|one| info(one)).collect();
-        let more = machines.len() > limit;
-        machines.truncate(limit);
-        let next_page_token = machines.last().filter(|_| more).map(|last| last.name.clone()).unwrap_or_default();
+        let (page, next_page_token) = requests::page(&by, &prefix, &page_token, page_size(limit, PAGE, PAGE_MAX)?);
+        let machines = page.iter().map(|one| info(one)).collect();
         Ok(Response::new(MachineList { machines, next_page_token }))
     }
 
@@ -170,11 +164,9 @@ impl MachinesApi for Service {
     async fn restore(&self, request: Request<Streaming<RestoreMachine>>) -> Result<Response<MachineInfo>, Status> {
         let _upload = self.host.ports.bounds.begin_upload()?;
         let (by, mut stream) = self.open(request);
-        let RestoreMachine { name, replicas, data, replaced_index } = stream.message().await?.unwrap_or_default();
-        by.permit(Permission::Restore, &name)?;
-        check_restore(&self.host, &name)?;
-        let restored = Restored::receive(&self.host, (data, replaced_index), stream).await?;
-        Ok(Response::new(info(&self.operation(by).restore(restored, name, replicas).await?)))
+        let first = stream.message().await?.unwrap_or_default();
+        by.permit(Permission::Restore, &first.name)?;
+        Ok(Response::new(info(&self.operation(by).restore(first, stream).await?)))
     }
 
     async fn snapshot(&self, request: Request<TakeSnapshot>) -> Result<Response<TakenSnapshot>, Status> {
@@ -190,9 +182,7 @@ impl MachinesApi for Service {
     async fn rebuild(&self, request: Request<RebuildMachine>) -> Result<Response<RebuiltMachine>, Status> {
         let (by, asked) = self.open(request);
         by.permit(Permission::Machines, &asked.name)?;
-        // Copying takes longer than the calls that the settings limit.
-        let deadline = Instant::now() + by.timeout.unwrap_or(self.host.settings.requests.timeout).min(COPY_TIME_MAX);
-        let applied_index = rebuild::rebuild_now(&self.machines, &asked.name, deadline).await?;
+        let applied_index = rebuild::rebuild_now(&self.machines, &asked.name, by.timeout).await?;
         Ok(Response::new(RebuiltMachine { host_id: self.host.id(), applied_index }))
     }
 

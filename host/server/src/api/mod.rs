@@ -16,7 +16,7 @@
 //! | `peer` | calls from other hosts |
 //! | `waiting` | the services of a host that does not belong to a cluster yet |
 //! | `codec` | messages in bodies, and their compression |
-//! | `service`, `request`, `record` | code that several services share to read requests and to write replies |
+//! | `service`, `request` | code that several services share to read requests |
 //! | `status` | refusals as gRPC statuses |
 
 mod calls;
@@ -27,7 +27,6 @@ mod front;
 mod machines;
 mod modules;
 mod peer;
-mod record;
 mod relay;
 mod request;
 mod service;
@@ -58,7 +57,7 @@ use self::{
     peer::{certificate, message_size},
     request::taking_compressed,
     service::Service,
-    standard::{descriptors, health, reflection::Reflection},
+    standard::{health, reflection::Reflection},
 };
 use crate::{
     access::guard::Guard,
@@ -66,6 +65,7 @@ use crate::{
     host::state::HostState,
     machines::Machines,
     membership::hosts::Hosts,
+    modules::descriptors,
     process::faults::{Faults, spawn_task},
     routing::writes::Writes,
     snapshots::fetch::Fetches,

@@ -1,7 +1,7 @@
 //! Code that all services use to read requests: caller, deadline, compression, the size of pages, and the reply to a
 //! request that is too large.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use http::HeaderMap;
 use telegraft_config::settings::Settings;
@@ -58,11 +58,6 @@ pub fn oversize(status: &Status) -> Option<Status> {
 /// The caller of a request, its time limit, and its message.
 pub fn parts<T>(request: Request<T>) -> (Who, Option<Duration>, T) {
     (Who::of(request.extensions()), timeout(request.metadata().as_ref()), request.into_inner())
-}
-
-/// The deadline of another host's request with this time limit.
-pub fn deadline_in(timeout_ms: u64) -> Instant {
-    Instant::now() + Duration::from_millis(timeout_ms.min(u32::MAX.into()))
 }
 
 /// The number of items on a page whose request has this `limit`, which is 0 for the default.

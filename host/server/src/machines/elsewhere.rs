@@ -29,7 +29,7 @@ const UNKNOWN_TIMEOUT: Duration = Duration::from_secs(2);
 impl Machines {
     /// The directory's state. If this host knows no machine of this name, first asks a majority for a moment: the machine may have
     /// been created through another host just now.
-    pub async fn directory_with(&self, name: &str) -> Arc<State> {
+    pub(super) async fn directory_with(&self, name: &str) -> Arc<State> {
         let state = self.shared.host.directory.current();
         if state.machine(name).is_some() {
             return state;
@@ -91,6 +91,16 @@ impl Machines {
         let start = usize::try_from(host.id()).unwrap_or_default() % peers.len();
         peers.rotate_left(start);
         peers.iter().find(|peer| peer.connected()).or(peers.first()).cloned()
+    }
+
+    /// Like [`Self::elsewhere`], for a call that hosts have forwarded `hops` times. A call that another host has forwarded is
+    /// forwarded at most once more, to the leader.
+    pub async fn next_hop(&self, name: &str, hops: u8) -> Option<Arc<PeerState>> {
+        if hops > 1 || (hops == 0 && !self.some_are_elsewhere()) {
+            return None;
+        }
+        self.directory_with(name).await;
+        self.elsewhere(name, hops > 0)
     }
 
     /// A warning that names a machine whose voters this host cannot reach, if there is one. No host reports its status then.

@@ -1,9 +1,16 @@
-//! What other hosts ask about the replicas on this one: their condition, and the members of their groups.
+//! What other hosts ask about the replicas on this one: their condition, the members of their groups, and reads.
 
-use std::{collections::BTreeSet, sync::Arc, time::Instant};
+use std::{
+    collections::BTreeSet,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use telegraft_ports::{Digest, WaitsFor, conf_state};
-use telegraft_proto::internal::{ConditionReply, ConditionRequest, GroupMembers};
+use telegraft_proto::{
+    internal::{Call, ConditionReply, ConditionRequest, GroupMembers, ReadReply, ReadRequest},
+    v1::Consistency,
+};
 use telegraft_wasm::Compiler;
 
 use super::Machines;
@@ -56,4 +63,20 @@ pub async fn members(machines: &Machines, groups: BTreeSet<u64>, deadline: Insta
         Some(GroupMembers { group: replica.group.id, members })
     });
     futures::future::join_all(known).await.into_iter().flatten().collect()
+}
+
+/// Answers a read that another host cannot answer itself, if the machine still has the name that the caller has resolved.
+pub async fn read(machines: &Machines, asked: ReadRequest) -> Result<ReadReply, Refusal> {
+    let ReadRequest { group, method, payload, consistency, min_index, timeout_ms, caller, epoch } = asked;
+    let missing = || Refusal::new(Cause::Halted, "the machine does not run on this host");
+    let machine = machines.of_group(group).ok_or_else(missing)?;
+    if let Some(why) = machine.group.status.halted() {
+        return Err(Refusal::halted(&why));
+    }
+    let consistency = Consistency::try_from(consistency)
+        .map_err(|e| Refusal::bad_call("`consistency` cannot be read").caused_by(e))?;
+    let deadline = machine.writes.deadline(Some(Duration::from_millis(timeout_ms)));
+    let answer = machine.reads.read(Call { method, payload }, (caller, epoch), consistency, min_index, deadline).await;
+    let (index, payload) = machine.check_epoch(epoch).and(answer)?;
+    Ok(ReadReply { index, payload })
 }

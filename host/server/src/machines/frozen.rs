@@ -5,6 +5,8 @@ use telegraft_directory::MAIN_NAME;
 
 use super::Machines;
 use crate::{
+    access::guard::Guard,
+    modules::descriptors,
     refusal::{Cause, Refusal},
     replica::state::GroupState,
 };
@@ -12,6 +14,15 @@ use crate::{
 /// What an operator does about such a host.
 const ADVICE: &str = "While it still runs, save the machines that have no other replica with `telegraft backup FILE --machine \
                       NAME`. Then replace it; docs/operating/repair/quarantined-directory.md has the steps";
+
+/// The methods that a host with a quarantined directory still answers, besides those for health: its operator needs them.
+const FOR_RESCUE: [&str; 5] = [
+    "/telegraft.v1.Cluster/Status",
+    "/telegraft.v1.Cluster/Hosts",
+    "/telegraft.v1.Machines/Backup",
+    "/telegraft.v1.Monitor/Activity",
+    "/telegraft.v1.Monitor/Diagnose",
+];
 
 /// It has no details, because the caller is not authenticated: its token may be newer than this host's directory.
 fn refusal() -> Refusal {
@@ -42,6 +53,17 @@ impl Machines {
     /// Refuses a client's call if the directory is quarantined.
     pub fn check_directory(&self) -> Result<(), Refusal> {
         if self.directory.group.status.has_forked() { Err(refusal()) } else { Ok(()) }
+    }
+
+    /// Like [`Self::check_directory`], but lets the methods for health and rescue pass. Returns the guard that then replaces
+    /// `guard`: a quarantined directory is never confirmed.
+    pub fn guard_for_rescue(&self, guard: &Guard, path: &str) -> Result<Option<Guard>, Refusal> {
+        match self.check_directory() {
+            Err(_) if FOR_RESCUE.contains(&path) || descriptors::is_health(path) => {
+                Ok(Some(guard.without_confirmations()))
+            }
+            checked => checked.map(|()| None),
+        }
     }
 
     /// Waits until the directory is quarantined, and returns the refusal that ends a subscription.

@@ -14,7 +14,7 @@
 //! | `directory_data`, `directory_log` | the directory's file and log |
 //! | `confirm` | the directory's current state, and its answers to commands |
 //! | `withheld`, `frozen` | a directory that is too old, or quarantined |
-//! | `applied_log`, `overview` | a log as it was applied; all machines at a glance |
+//! | `applied_log`, `overview` | a log as it was applied; all machines at a glance, their status and activity |
 //! | `methods` | which methods the active module has |
 //! | `requests`, `for_peers` | operators' requests with several steps; what other hosts ask about replicas |
 //! | `entries` | what people see of a log's entries |

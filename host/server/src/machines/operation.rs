@@ -6,10 +6,14 @@ use std::{
     time::{Duration, Instant},
 };
 
+use futures::Stream;
 use telegraft_directory::{Permission, has_replica};
-use telegraft_proto::internal::{
-    CreateMachine, DropMachine, MachineRecord, RenameMachine, begin_sealing::Change as Unnaming,
-    directory_command::Body as Change,
+use telegraft_proto::{
+    internal::{
+        CreateMachine, DropMachine, MachineRecord, RenameMachine, begin_sealing::Change as Unnaming,
+        directory_command::Body as Change,
+    },
+    v1::RestoreMachine,
 };
 use tonic::Code;
 
@@ -27,7 +31,7 @@ use crate::{
 /// Interval at which a host checks whether a machine that was just created runs on it.
 const PAUSE: Duration = Duration::from_millis(10);
 /// Maximum time for which a client waits until data has been copied.
-pub const COPY_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
+pub(super) const COPY_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 /// How long a creation waits for the new machine's first leader. The machine exists without one too.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
 /// How long a restoration waits until the machine takes writes, if the client can follow that in the list.
@@ -46,7 +50,7 @@ pub struct Operation {
 }
 
 /// Refuses to restore a machine as `name`, before its backup is received.
-pub fn check_restore(host: &HostState, name: &str) -> Result<(), Refusal> {
+fn check_restore(host: &HostState, name: &str) -> Result<(), Refusal> {
     let directory = host.directory.current();
     if !directory.active().any(|active| active.id == host.id()) {
         let message = "this host is draining, and gets no new replicas: restore through another one";
@@ -88,11 +92,18 @@ impl Operation {
         Ok(created)
     }
 
-    /// Creates a machine with the state of a backup.
-    pub async fn restore(self, restored: Restored, name: String, replicas: u32) -> Result<MachineRecord, Refusal> {
+    /// Receives a backup, and creates a machine with its state.
+    pub async fn restore<E: From<Refusal>>(
+        self,
+        first: RestoreMachine,
+        rest: impl Stream<Item = Result<RestoreMachine, E>> + Unpin,
+    ) -> Result<MachineRecord, E> {
+        let (host, RestoreMachine { name, replicas, data, replaced_index }) = (&self.machines.shared.host, first);
+        check_restore(host, &name)?;
+        let restored = Restored::receive(host, (data, replaced_index), rest).await?;
         // If the client leaves now, this ends all the same: a machine may have been created, and need the files.
         let created = tokio::spawn(async move { self.create_restored(restored, name, replicas).await });
-        created.await.map_err(|e| Refusal::defect("the restoration panicked").caused_by(e))?
+        Ok(created.await.map_err(|e| Refusal::defect("the restoration panicked").caused_by(e))??)
     }
 
     async fn create_restored(&self, restored: Restored, name: String, replicas: u32) -> Result<MachineRecord, Refusal> {

@@ -1,14 +1,34 @@
-//! All machines of this host at a glance, for monitoring. Owns which of thousands are shown one by one.
+//! All machines of this host at a glance, and their status and activity, for monitoring. Owns which of thousands are shown one
+//! by one, and what a caller may see of them.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
-use telegraft_directory::{DIRECTORY_GROUP, MAIN_NAME, has_replica};
+use telegraft_directory::{DIRECTORY_GROUP, GroupMembers, MAIN_NAME, Permission, State, has_replica};
 use telegraft_ports::FaultKind;
-use telegraft_raft::Index;
+use telegraft_proto::{
+    internal::HostState as Standing,
+    v1::{
+        HostActivity, HostInfo, HostState as WireState, HostStatus, MachineActivity, MachineStatus, PeerStatus,
+        ReplicaList, Role as WireRole,
+    },
+};
+use telegraft_raft::{Index, NodeId, Role};
 
 use super::{Logs, Machine, Machines};
-use crate::{host::checks::Check, refusal::Refusal};
+use crate::{
+    access::who::Who,
+    host::{
+        checks::Check,
+        troubles::{alarms, failing_webhooks, troubles},
+    },
+    membership::group_members::is_joining,
+    modules::requests::module_info,
+    refusal::Refusal,
+    telemetry::{histogram::micros, http::process, meters::METERS},
+};
 
+/// Maximum number of machines in a report of activity.
+const MACHINES_MAX: usize = 1_000;
 /// The part of its limit above which the size of a machine's data counts as a problem.
 const USAGE_NOTABLE: f64 = 0.8;
 
@@ -47,7 +67,7 @@ pub struct Overview {
 
 impl Machine {
     /// Computes the digest of the machine's state. Returns it with the log index at which it holds.
-    pub async fn state_digest(&self) -> Result<(Index, String), Refusal> {
+    async fn state_digest(&self) -> Result<(Index, String), Refusal> {
         let reader = self.reader.clone();
         let computed = tokio::task::spawn_blocking(move || reader.state_digest()).await;
         let computed = computed.map_err(|e| {
@@ -148,5 +168,222 @@ impl Machines {
             Logs::Durable(logs) => logs.group(DIRECTORY_GROUP).map_or(0, |log| log.stats().stored_bytes),
             Logs::Memory(_) => 0,
         }
+    }
+}
+
+impl Machines {
+    /// The status of this host, of the cluster, and of the machines that `who` may see.
+    pub async fn status(&self, who: &Who, with_digests: bool) -> Result<HostStatus, Refusal> {
+        let host = &self.shared.host;
+        let mut machines = Vec::new();
+        let mut all = self.all();
+        all.retain(|machine| who.may(host, Permission::Inspect, &host.machine_name(machine.group.id)));
+        futures::future::join_all(all.iter().map(|machine| machine.group.refresh())).await;
+        for machine in all {
+            let digest = if with_digests { Some(machine.state_digest().await?) } else { None };
+            machines.push(self.machine_status(&machine, digest));
+        }
+        let failed = self.all_failed().into_iter().map(|(group, why)| self.failed_status(group, &why));
+        let failed: Vec<_> = failed.filter(|failed| who.may(host, Permission::Inspect, &failed.machine)).collect();
+        // One may have started just now.
+        machines.retain(|machine| failed.iter().all(|failed| failed.machine != machine.machine));
+        machines.extend(failed);
+        let directory = host.directory.current();
+        Ok(HostStatus {
+            hosts: self.host_infos(&directory),
+            directory_index: directory.index,
+            vacancies: directory.vacancies().collect(),
+            applicants: host.outsiders.applicants(&directory),
+            ..self.host_status(who, machines)
+        })
+    }
+
+    /// The status and the activity of those of the named machines that run here, and that `who` may see.
+    pub async fn replica_list(&self, who: &Who, names: &[String]) -> ReplicaList {
+        let permitted = names.iter().filter(|name| who.may(&self.shared.host, Permission::Inspect, name));
+        let machines: Vec<_> = permitted.filter_map(|name| self.running_as(name)).collect();
+        futures::future::join_all(machines.iter().map(|machine| machine.group.refresh())).await;
+        let status = machines.iter().map(|machine| self.machine_status(machine, None)).collect();
+        ReplicaList {
+            status: Some(self.host_status(who, status)),
+            activity: machines.iter().map(|machine| of_machine(machine)).collect(),
+        }
+    }
+
+    /// The hosts of the cluster, as this one knows them.
+    pub fn host_infos(&self, directory: &State) -> Vec<HostInfo> {
+        let groups = self.members();
+        let count = |is: &dyn Fn(&GroupMembers) -> bool| {
+            u32::try_from(groups.iter().filter(|group| is(group)).count()).unwrap_or(u32::MAX)
+        };
+        let hosts = directory.present().map(|host| {
+            let id = host.id;
+            HostInfo {
+                host_id: id,
+                client_address: host.client_address.clone(),
+                peer_address: host.peer_address.clone(),
+                state: match host.state() {
+                    Standing::Invited => WireState::Invited,
+                    Standing::Draining => WireState::Draining,
+                    _ if is_joining(directory, &groups, id) => WireState::Joining,
+                    _ => WireState::Active,
+                }
+                .into(),
+                zone: host.zone.clone(),
+                certificate_name: host.certificate_name.clone(),
+                version: host.version.clone(),
+                connected: !self.shared.host.is_down(id),
+                replicas: count(&|group| group.has_replica(id)),
+                votes: count(&|group| group.members.voters.contains(&id)),
+            }
+        });
+        hosts.collect()
+    }
+
+    /// The status of this host, as `who` may see it.
+    fn host_status(&self, who: &Who, machines: Vec<MachineStatus>) -> HostStatus {
+        let host = &self.shared.host;
+        let lists_failed = machines.iter().any(|machine| machine.role() == WireRole::Unspecified);
+        let not_started = self.not_started().filter(|_| !lists_failed);
+        HostStatus {
+            cluster: host.member.cluster.clone(),
+            cluster_id: host.member.cluster_id.to_string(),
+            host_id: host.id(),
+            client_address: host.address.client.clone(),
+            version: env!("CARGO_PKG_VERSION").into(),
+            uptime_ms: u64::try_from(host.started.elapsed().as_millis()).unwrap_or(u64::MAX),
+            machines,
+            waiting: String::new(),
+            draining: host.directory.current().host(host.id()).is_some_and(|own| own.state() == Standing::Draining),
+            disk_free_bytes: host.space.free_bytes(),
+            // They may name any machine.
+            alarms: match who.may_everywhere(host, Permission::Inspect) {
+                true => alarms(host).into_iter().chain(not_started).chain(self.out_of_reach()).collect(),
+                false => Vec::new(),
+            },
+            ..HostStatus::default()
+        }
+    }
+
+    /// The status of a machine. `digest` is its state digest with the index at which it holds, if it was asked for.
+    fn machine_status(&self, machine: &Machine, digest: Option<(Index, String)>) -> MachineStatus {
+        let (group, reader) = (&machine.group, &machine.reader);
+        let leadership = group.leadership();
+        // The two indexes are equal unless entries were applied between the two reads. A digest means nothing without
+        // its index.
+        let (effects_index, effects) = reader.effect_digest();
+        let (applied_index, digest) = digest.unwrap_or((effects_index, String::new()));
+        let effect_digest = if effects_index == applied_index { hexadecimal(&effects) } else { String::new() };
+        let members = group.members();
+        let role = match leadership.role {
+            Role::Leader => WireRole::Leader,
+            Role::Follower if members.learners.contains(&self.shared.host.id()) => WireRole::Learner,
+            Role::Follower => WireRole::Follower,
+            Role::Candidate | Role::PreCandidate => WireRole::Candidate,
+        };
+        let others = members.voters.iter().chain(&members.learners).filter(|id| **id != self.shared.host.id());
+        let match_index = |id| if leadership.role == Role::Leader { group.match_index(id) } else { 0 };
+        let voters: BTreeSet<NodeId> = members.voters.iter().chain(&members.voters_outgoing).copied().collect();
+        let record = self.shared.host.directory.current().machines.get(&group.id).cloned();
+        MachineStatus {
+            voters: voters.into_iter().collect(),
+            wanted_voters: record.map(|record| record.voters.clone()).unwrap_or_default(),
+            machine: self.shared.host.machine_name(group.id),
+            role: role.into(),
+            leader_id: leadership.leader,
+            leader_address: self.shared.host.client_address(leadership.leader),
+            term: leadership.term,
+            last_index: group.positions.last.get(),
+            commit_index: group.positions.commit.get(),
+            applied_index,
+            module: reader.active().map(|active| module_info(&active.record, true)),
+            peers: others.map(|id| self.peer_status(*id, match_index(*id))).collect(),
+            digest,
+            halted: group.status.halted().map(|why| why.to_string()).unwrap_or_default(),
+            changes_engine: group.status.now().waits_for_engine(),
+            effect_digest,
+            verified_index: reader.verified_index(),
+            engine: telegraft_machine::engine_name().into(),
+            alarms: group
+                .doubts
+                .warning()
+                .into_iter()
+                .chain(reader.alarms())
+                .chain(failing_webhooks(&self.shared.host, group))
+                .collect(),
+            troubles: troubles(&self.shared.host, group, reader)
+                .into_iter()
+                .chain(self.directory_trouble(group))
+                .collect(),
+        }
+    }
+
+    /// The status of a machine that cannot be started on this host. Its peers tell a client which other hosts to ask.
+    fn failed_status(&self, group: u64, why: &str) -> MachineStatus {
+        let directory = self.shared.host.directory.current();
+        let voters = directory.machines.get(&group).into_iter().flat_map(|record| &record.voters);
+        MachineStatus {
+            machine: self.shared.host.machine_name(group),
+            halted: format!("it cannot be started, and this host tries again: {why}"),
+            engine: telegraft_machine::engine_name().into(),
+            peers: voters.filter(|id| **id != self.shared.host.id()).map(|id| self.peer_status(*id, 0)).collect(),
+            ..MachineStatus::default()
+        }
+    }
+
+    fn peer_status(&self, id: NodeId, match_index: Index) -> PeerStatus {
+        let peer = self.shared.host.peer(id);
+        PeerStatus {
+            host_id: id,
+            client_address: peer.as_ref().map(|peer| peer.address.client.clone()).unwrap_or_default(),
+            peer_address: peer.as_ref().map(|peer| peer.address.peer.clone()).unwrap_or_default(),
+            connected: peer.is_some_and(|peer| peer.connected()),
+            match_index,
+        }
+    }
+}
+
+fn hexadecimal(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// What this host and its most notable machines have done so far.
+pub fn activity(machines: &Machines) -> HostActivity {
+    let (host, overview) = (&machines.shared().host, machines.overview(MACHINES_MAX));
+    HostActivity {
+        host_id: host.id(),
+        uptime_us: micros(host.started.elapsed()),
+        cpu_us: process::cpu_us(),
+        resident_bytes: process::resident_bytes().unwrap_or_default(),
+        disk_free_bytes: host.space.free_bytes(),
+        connections: host.ports.client.open(),
+        writes: METERS.writes.time.count(),
+        reads: METERS.reads.time.count(),
+        failed: METERS.calls_failed(),
+        log_syncs: METERS.log_sync.count(),
+        log_sync_us: METERS.log_sync.sum_us(),
+        machines_running: overview.running,
+        machines_leading: overview.leading,
+        not_ready: machines.not_ready().unwrap_or_default(),
+        machines: overview.shown.iter().map(|machine| of_machine(machine)).collect(),
+    }
+}
+
+fn of_machine(machine: &Machine) -> MachineActivity {
+    let (group, positions) = (&machine.group, &machine.group.positions);
+    let (database_bytes, database_bytes_max) = machine.database_usage();
+    let module = machine.reader.active().map(|active| format!("{} {}", active.record.name, active.record.version));
+    MachineActivity {
+        name: machine.host.machine_name(group.id),
+        leader_id: group.leader(),
+        module: module.unwrap_or_default(),
+        entries: positions.entries_applied.get(),
+        apply_us: positions.apply_us.get(),
+        reads: positions.reads.get(),
+        apply_lag: group.apply_lag(),
+        database_bytes,
+        database_bytes_max,
+        failed_check: group.failed_check(&machine.host).map(|(name, _)| name.to_owned()).unwrap_or_default(),
+        quiescent: group.is_quiescent(),
     }
 }

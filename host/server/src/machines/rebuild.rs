@@ -15,7 +15,7 @@ use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::{Index, Storage};
 use tokio::task::spawn_blocking;
 
-use super::{Logs, Machines};
+use super::{Logs, Machines, operation::COPY_TIME_MAX};
 use crate::{
     refusal::{Cause, Refusal},
     replica::status::ReplicaStatus,
@@ -91,9 +91,11 @@ impl Machines {
 ///
 /// # Errors
 ///
-/// Fails if the machine has no replica on this host, if it cannot be rebuilt, or if that is not done before the deadline.
-pub async fn rebuild_now(machines: &Arc<Machines>, name: &str, deadline: Instant) -> Result<Index, Refusal> {
+/// Fails if the machine has no replica on this host, if it cannot be rebuilt, or if that is not done in time.
+pub async fn rebuild_now(machines: &Arc<Machines>, name: &str, timeout: Option<Duration>) -> Result<Index, Refusal> {
     let host = &machines.shared.host;
+    // Copying takes longer than the calls that the settings limit.
+    let deadline = Instant::now() + timeout.unwrap_or(host.settings.requests.timeout).min(COPY_TIME_MAX);
     let directory = host.directory.current();
     let record = directory.machine(name).ok_or_else(|| host.unknown_machine(name))?;
     let group = record.group;

@@ -1,10 +1,12 @@
-//! Requests of operators that take several steps: a creation that another host must carry out, and changes of limits.
+//! Requests of operators that take several steps: a creation that another host must carry out, the list, and changes of limits.
+
+use std::sync::Arc;
 
 use prost::Message as _;
-use telegraft_directory::limits_detail;
+use telegraft_directory::{Permission, limits_detail};
 use telegraft_machine::Limits;
 use telegraft_proto::{
-    internal::{self, command::Body, directory_command::Body as Change},
+    internal::{self, MachineRecord, command::Body, directory_command::Body as Change},
     v1::{
         CreateMachine, MachineInfo, MachineLimits, SetClusterLimits, SetMachineLimits, machines_client::MachinesClient,
     },
@@ -40,6 +42,18 @@ pub async fn create_elsewhere(
     // The client may send its next call to this host.
     by.host.directory.until(by.deadline(), |state| state.machines.contains_key(&created.group)).await;
     Ok(Some(created))
+}
+
+/// A page of the machines with a prefix that the caller may see. Also returns the next page's token, or an empty one.
+pub fn page(by: &Requester<'_>, prefix: &str, token: &str, limit: usize) -> (Vec<Arc<MachineRecord>>, String) {
+    let state = by.host.directory.current();
+    let after = if token.is_empty() { None } else { Some(token) };
+    let visible = state.named(prefix, after).filter(|one| by.who.may(by.host, Permission::Inspect, &one.name));
+    let mut page: Vec<_> = visible.take(limit + 1).cloned().collect();
+    let more = page.len() > limit;
+    page.truncate(limit);
+    let next = page.last().filter(|_| more).map(|last| last.name.clone()).unwrap_or_default();
+    (page, next)
 }
 
 /// Changes limits of a machine. Returns all that hold afterwards.

@@ -8,10 +8,12 @@
 //! | `trials`, `readiness` | dry runs and rehearsals; the wait for all compilers before an activation |
 //! | `instances` | the compiler, and the end of idle instances |
 //! | `services` | the gRPC services of the active modules |
+//! | `descriptors` | the definitions of the host's own services, and how they are served beside a module's |
 //! | `json`, `fields` | a module's messages to and from JSON; single fields of them |
-//! | `requests` | the steps of operators' requests for changes |
+//! | `requests` | the steps of operators' requests |
 
 pub mod changes;
+pub mod descriptors;
 pub mod fields;
 pub mod instances;
 pub mod json;

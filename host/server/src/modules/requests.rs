@@ -1,16 +1,27 @@
 //! What operators do with a machine's modules. Owns the steps around `changes`: the host that receives a module checks it as a
-//! whole before anything is replicated, and each change has its record in the audit log.
+//! whole before anything is replicated, and each change has its record in the audit log. No module above this host's size limit
+//! is kept in memory.
 
-use bytes::Bytes;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use futures::{Stream, StreamExt as _};
 use prost::Message as _;
+use telegraft_machine::{ActiveModule, ModuleRecord, trial::Candidate};
 use telegraft_ports::Digest;
 use telegraft_proto::{
     internal::{ModuleChunk, Remove},
-    v1::{ActivateModule, PruneModules, RemoveModule, RemovedModules, RollbackModule, RolledBack, UploadedModule},
+    v1::{
+        ActivateModule, ModuleInfo, PruneModules, RemoveModule, RemovedModules, RollbackModule, RolledBack,
+        UploadedModule,
+    },
 };
 use telegraft_raft::Index;
 use telegraft_wasm::{Compiler, Inspection};
-use tokio::task::{block_in_place, spawn_blocking};
+use tokio::{
+    sync::SemaphorePermit,
+    task::{block_in_place, spawn_blocking},
+};
 
 use super::{
     changes::{check_signature, store_again},
@@ -18,10 +29,32 @@ use super::{
 };
 use crate::{
     access::{requester::Requester, who::Who},
+    host::state::HostState,
     machines::{named::Named, template},
     refusal::{Cause, Refusal},
     routing::reads::read_blocking,
 };
+
+/// Lets an upload begin. It counts until the permit is dropped.
+pub fn begin_upload<'a>(by: &Requester<'a>) -> Result<Option<SemaphorePermit<'a>>, Refusal> {
+    // A host uploads for a machine that it has created already, which a refusal would leave without a module.
+    if matches!(by.who, Who::Host) { Ok(None) } else { by.host.ports.bounds.begin_upload().map(Some) }
+}
+
+/// Joins the `first` bytes of a module with the rest.
+pub async fn receive<E: From<Refusal>>(
+    host: &HostState,
+    first: Bytes,
+    mut rest: impl Stream<Item = Result<Bytes, E>> + Unpin,
+) -> Result<Bytes, E> {
+    let (limit, mut bytes) = (host.settings.machine.module_bytes_max, BytesMut::from(first));
+    while bytes.len() as u64 <= limit {
+        let Some(data) = rest.next().await else { return Ok(bytes.freeze()) };
+        bytes.extend_from_slice(&data?);
+    }
+    let message = format!("the module is larger than {limit} bytes (machine.module_bytes_max)");
+    Err(Refusal::new(Cause::ModuleTooLarge, message).into())
+}
 
 /// Adds a module to the machine that the caller has named `machine`, unless it is there.
 pub async fn upload(
@@ -100,4 +133,43 @@ pub async fn prune(of: &Named, by: &Requester<'_>, asked: PruneModules) -> Resul
     let rollbacks = rollbacks.map_or_else(|| "all".to_owned(), |count| count.to_string());
     let detail = format!("uploads kept: {keep}, rollbacks kept: {rollbacks}");
     by.audited("module.prune", &machine, &detail, of.prune_modules(remove, by.deadline())).await
+}
+
+/// A module for a trial, with the limits, the time and the entropy of an activation now.
+pub fn candidate(host: &HostState, bytes: Bytes, reuse: bool) -> Candidate {
+    let (limits, time_us) = (Some(host.initial_limits().into()), host.clock.now_us());
+    Candidate { bytes, reuse, limits, time_us, entropy: (rand::random(), rand::random()) }
+}
+
+/// Catches up if this host knows no active module, which a rehearsal needs.
+pub async fn prepare_rehearsal(of: &Named) -> Result<(), Refusal> {
+    if of.reader.active().is_none() {
+        of.catch_up(None).await?;
+    }
+    Ok(())
+}
+
+/// The active module. With `catches_up`, no activation that was acknowledged before is missed.
+pub async fn active(of: &Named, by: &Requester<'_>, catches_up: bool) -> Result<Arc<ActiveModule>, Refusal> {
+    of.group.until_first_state(by.deadline()).await?;
+    if catches_up {
+        of.catch_up(by.timeout).await?;
+    }
+    of.find(by.timeout, || of.reader.active().ok_or_else(Refusal::no_module)).await
+}
+
+/// Describes a module for clients; `active` says whether it is the active one.
+pub fn module_info(record: &ModuleRecord, active: bool) -> ModuleInfo {
+    ModuleInfo {
+        digest: record.digest.to_string(),
+        name: record.name.clone(),
+        version: record.version.clone(),
+        schema: record.schema,
+        size: record.size,
+        active,
+        uploaded_index: record.uploaded_index,
+        activated_index: record.activated_index,
+        reuse: record.reuse,
+        engine: record.engine.clone(),
+    }
 }

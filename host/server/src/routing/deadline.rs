@@ -13,3 +13,8 @@ pub fn deadline(settings: &Settings, timeout: Option<Duration>) -> Instant {
     let timeout = timeout.unwrap_or(settings.requests.timeout).min(settings.requests.timeout_max);
     Instant::now() + timeout.saturating_sub(ANSWER_EARLY_MAX.min(timeout / 10))
 }
+
+/// The deadline of another host's request with this time limit.
+pub fn deadline_in(timeout_ms: u64) -> Instant {
+    Instant::now() + Duration::from_millis(timeout_ms.min(u32::MAX.into()))
+}

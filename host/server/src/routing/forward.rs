@@ -1,5 +1,5 @@
 //! Forwards writes from a follower to the leader, over one long-lived stream to each peer. Many writes share a stream,
-//! and replies are matched by id. Owns the follower's end; the leader's end is in `api::peer::forwarded_writes`.
+//! and replies are matched by id. Owns the follower's end; the leader's end is in `from_peers`.
 
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 

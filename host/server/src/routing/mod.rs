@@ -3,7 +3,7 @@
 //! | file | owns |
 //! |---|---|
 //! | `writes`, `forward` | the life of a write; the stream that takes it to the leader |
-//! | `from_peers` | which commands a leader takes from other hosts |
+//! | `from_peers` | which commands a leader takes from other hosts, and their submission |
 //! | `reads`, `remote_reads` | the threads for reads; reads that another host answers during an upgrade |
 //! | `deadline` | the deadline of a call |
 

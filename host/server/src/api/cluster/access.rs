@@ -43,12 +43,9 @@ impl Access for Service {
     async fn set(&self, request: Request<AccessEntry>) -> Result<Response<AccessChanged>, Status> {
         let (by, asked) = self.open(request);
         let kind = kind(asked.kind())?;
-        if kind == AccessKind::Token {
-            return Err(Refusal::bad_call("a token cannot be changed: revoke it, and create another one").into());
-        }
         let AccessEntry { name, grants, permissions, public_key: key, .. } = asked;
         let record = AccessRecord { kind: kind.into(), name, grants, permissions, key, expires_us: 0 };
-        by.change_directory(Body::PutAccess(record)).await?;
+        by.set_access(record).await?;
         Ok(Response::new(AccessChanged {}))
     }
 

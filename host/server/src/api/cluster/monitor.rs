@@ -3,28 +3,24 @@
 use telegraft_directory::Permission;
 use telegraft_proto::v1::{
     Diagnosis, GetActivity, GetDiagnosis, GetEntries, GetLogs, GetReplicas, GetSamples, HostActivity, HostSamples,
-    LogEntries, LogLines, MachineActivity, ReplicaList, monitor_server::Monitor,
+    LogEntries, LogLines, ReplicaList, monitor_server::Monitor,
 };
 use tonic::{Request, Response, Status};
 
 use crate::{
     access::who::Who,
     api::{request::page_size, service::Service},
-    machines::{Machine, Machines, entries},
+    machines::{Machines, entries, overview},
     refusal::Refusal,
     telemetry::{
         bundle, guests,
-        histogram::micros,
-        http::{process, ready, samples},
-        meters::METERS,
+        http::{ready, samples},
     },
 };
 
 /// Default and maximum number of lines in a reply.
 const LINES_DEFAULT: usize = 100;
 const LINES_MAX: usize = 1_000;
-/// Maximum number of machines in a reply.
-const MACHINES_MAX: usize = 1_000;
 /// Maximum number of machines that a request may name: a page of a list.
 const NAMES_MAX: usize = 100;
 
@@ -42,7 +38,7 @@ impl Monitor for Service {
     }
 
     async fn activity(&self, _: Request<GetActivity>) -> Result<Response<HostActivity>, Status> {
-        Ok(Response::new(self.aside(activity).await?))
+        Ok(Response::new(self.aside(overview::activity).await?))
     }
 
     async fn diagnose(&self, _: Request<GetDiagnosis>) -> Result<Response<Diagnosis>, Status> {
@@ -58,14 +54,7 @@ impl Monitor for Service {
             let message = format!("`machines` has {} names, at most {NAMES_MAX} are allowed", names.len());
             return Err(Refusal::bad_call(message).into());
         }
-        let permitted = names.iter().filter(|name| who.may(&self.host, Permission::Inspect, name));
-        let machines: Vec<_> = permitted.filter_map(|name| self.machines.running_as(name)).collect();
-        futures::future::join_all(machines.iter().map(|machine| machine.group.refresh())).await;
-        let status = machines.iter().map(|machine| self.machine_status(machine, None)).collect();
-        Ok(Response::new(ReplicaList {
-            status: Some(self.host_status(&who, status)),
-            activity: machines.iter().map(|machine| of_machine(machine)).collect(),
-        }))
+        Ok(Response::new(self.machines.replica_list(&who, names).await))
     }
 
     async fn entries(&self, request: Request<GetEntries>) -> Result<Response<LogEntries>, Status> {
@@ -88,45 +77,5 @@ impl Service {
         let machines = self.machines.clone();
         let seen = tokio::task::spawn_blocking(move || look(&machines)).await;
         seen.map_err(|e| Refusal::panicked("monitoring", e))
-    }
-}
-
-fn activity(machines: &Machines) -> HostActivity {
-    let (host, overview) = (&machines.shared().host, machines.overview(MACHINES_MAX));
-    HostActivity {
-        host_id: host.id(),
-        uptime_us: micros(host.started.elapsed()),
-        cpu_us: process::cpu_us(),
-        resident_bytes: process::resident_bytes().unwrap_or_default(),
-        disk_free_bytes: host.space.free_bytes(),
-        connections: host.ports.client.open(),
-        writes: METERS.writes.time.count(),
-        reads: METERS.reads.time.count(),
-        failed: METERS.calls_failed(),
-        log_syncs: METERS.log_sync.count(),
-        log_sync_us: METERS.log_sync.sum_us(),
-        machines_running: overview.running,
-        machines_leading: overview.leading,
-        not_ready: machines.not_ready().unwrap_or_default(),
-        machines: overview.shown.iter().map(|machine| of_machine(machine)).collect(),
-    }
-}
-
-fn of_machine(machine: &Machine) -> MachineActivity {
-    let (group, positions) = (&machine.group, &machine.group.positions);
-    let (database_bytes, database_bytes_max) = machine.database_usage();
-    let module = machine.reader.active().map(|active| format!("{} {}", active.record.name, active.record.version));
-    MachineActivity {
-        name: machine.host.machine_name(group.id),
-        leader_id: group.leader(),
-        module: module.unwrap_or_default(),
-        entries: positions.entries_applied.get(),
-        apply_us: positions.apply_us.get(),
-        reads: positions.reads.get(),
-        apply_lag: group.apply_lag(),
-        database_bytes,
-        database_bytes_max,
-        failed_check: group.failed_check(&machine.host).map(|(name, _)| name.to_owned()).unwrap_or_default(),
-        quiescent: group.is_quiescent(),
     }
 }

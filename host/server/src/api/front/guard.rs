@@ -19,7 +19,7 @@ use crate::{
         guard::{Guard, Proven},
         who::{Scope, Who},
     },
-    api::standard::descriptors,
+    modules::descriptors,
     refusal::{Cause, Refusal},
     transport::listen::Remote,
 };

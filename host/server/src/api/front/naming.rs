@@ -23,9 +23,8 @@ use crate::{
             unary,
         },
         request::{message_bytes_max, oversize},
-        standard::descriptors,
     },
-    modules::fields::text_field,
+    modules::{descriptors, fields::text_field},
     refusal::Refusal,
 };
 

@@ -12,8 +12,8 @@ use telegraft_proto::MACHINE_METADATA;
 use tonic::{Code, Status};
 
 use crate::{
-    api::standard::descriptors,
     machines::Machines,
+    modules::descriptors,
     telemetry::{
         context::{Context, RequestId, Trace},
         histogram::millis,

@@ -1,9 +1,9 @@
-//! `telegraft.v1.Modules`: upload, activation, rollback, removal, trials, listing. Owns the rule that no module above
-//! this host's size limit is kept in memory.
+//! `telegraft.v1.Modules`: upload, activation, rollback, removal, trials, listing.
 
 mod trial_report;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _};
 use telegraft_directory::{MAIN_NAME, Permission};
 use telegraft_machine::{ModuleRecord, trial::Candidate};
 use telegraft_proto::v1::{
@@ -15,12 +15,11 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::trial_report::{dry_run_report, rehearsal_message};
-use super::{calls::native::CONSISTENCY, front::naming, record::module_info, service::Service};
+use super::{calls::native::CONSISTENCY, front::naming, service::Service};
 use crate::{
-    access::who::Who,
     machines::named::Named,
-    modules::requests,
-    refusal::{Cause, Refusal},
+    modules::requests::{self, module_info},
+    refusal::Refusal,
     routing::reads::read_blocking,
 };
 
@@ -28,12 +27,11 @@ use crate::{
 impl Modules for Service {
     async fn upload(&self, request: Request<Streaming<UploadModule>>) -> Result<Response<UploadedModule>, Status> {
         let (by, mut stream) = self.open(request);
-        // A host uploads for a machine that it has created already, which a refusal would leave without a module.
-        let _upload = (!matches!(by.who, Who::Host)).then(|| self.host.ports.bounds.begin_upload()).transpose()?;
+        let _upload = requests::begin_upload(&by)?;
         let UploadModule { machine, data } = stream.message().await?.unwrap_or_default();
         let of = self.named(&by, Permission::Modules, &machine).await?;
         of.check_not_halted()?;
-        let bytes = self.receive(&machine, data, stream, |part| (part.machine, part.data)).await?;
+        let bytes = requests::receive(by.host, data, parts(&machine, stream, |part| (part.machine, part.data))).await?;
         Ok(Response::new(requests::upload(&of, &by, &machine, bytes, self.compiler.clone()).await?))
     }
 
@@ -72,9 +70,7 @@ impl Modules for Service {
 
     async fn rehearse(&self, request: Request<Streaming<TryModule>>) -> Result<Response<Self::RehearseStream>, Status> {
         let (of, first, stream) = self.begin_trial(request).await?;
-        if of.reader.active().is_none() {
-            of.catch_up(None).await?;
-        }
+        requests::prepare_rehearsal(&of).await?;
         let asked = async {
             let (last, candidate) = (first.last, self.candidate(first, stream).await?);
             if last == 0 {
@@ -101,11 +97,7 @@ impl Modules for Service {
         let catches_up = request.metadata().get(CONSISTENCY).is_some_and(|asked| asked == "linearizable");
         let (by, asked) = self.open(request);
         let of = self.named(&by, Permission::Describe, &asked.machine).await?;
-        of.group.until_first_state(by.deadline()).await?;
-        if catches_up {
-            of.catch_up(by.timeout).await?;
-        }
-        let active = of.find(by.timeout, || of.reader.active().ok_or_else(Refusal::no_module)).await?;
+        let active = requests::active(&of, &by, catches_up).await?;
         Ok(Response::new(ModuleDescription {
             module: Some(info(&of, &active.record)),
             service: Bytes::copy_from_slice(&active.service.bytes),
@@ -128,33 +120,23 @@ impl Service {
 
     /// Receives the module of a trial.
     async fn candidate(&self, first: TryModule, rest: Streaming<TryModule>) -> Result<Candidate, Status> {
-        Ok(Candidate {
-            bytes: self.receive(&first.machine, first.data, rest, |part| (part.machine, part.data)).await?,
-            reuse: first.reuse,
-            limits: Some(self.host.initial_limits().into()),
-            time_us: self.host.clock.now_us(),
-            entropy: (rand::random(), rand::random()),
-        })
+        let rest = parts(&first.machine, rest, |part| (part.machine, part.data));
+        Ok(requests::candidate(&self.host, requests::receive(&self.host, first.data, rest).await?, first.reuse))
     }
+}
 
-    /// Joins the `first` bytes of a module for `machine` with the rest. `split` returns the machine and the bytes in a message.
-    async fn receive<T>(
-        &self,
-        machine: &str,
-        first: Bytes,
-        mut rest: Streaming<T>,
-        split: fn(T) -> (String, Bytes),
-    ) -> Result<Bytes, Status> {
-        let (limit, mut bytes) = (self.host.settings.machine.module_bytes_max, BytesMut::from(first));
-        let machine = if machine.is_empty() { MAIN_NAME } else { machine };
-        while bytes.len() as u64 <= limit {
-            let Some((named, data)) = rest.message().await?.map(split) else { return Ok(bytes.freeze()) };
-            naming::agreed(machine, &named)?;
-            bytes.extend_from_slice(&data);
-        }
-        let message = format!("the module is larger than {limit} bytes (machine.module_bytes_max)");
-        Err(Refusal::new(Cause::ModuleTooLarge, message).into())
-    }
+/// The bytes in the further messages of a module for `machine`. `split` returns the machine and the bytes in a message.
+fn parts<T>(
+    machine: &str,
+    rest: Streaming<T>,
+    split: fn(T) -> (String, Bytes),
+) -> impl Stream<Item = Result<Bytes, Status>> + Unpin + use<T> {
+    let machine = if machine.is_empty() { MAIN_NAME } else { machine }.to_owned();
+    rest.map(move |part| {
+        let (named, data) = split(part?);
+        naming::agreed(&machine, &named)?;
+        Ok(data)
+    })
 }
 
 /// Describes a module of a machine.

@@ -7,7 +7,10 @@ use telegraft_proto::v1::{
     RehearsedAnswer, RehearsedModule, SchemaChange, TableChange, rehearsal_event::Event,
 };
 
-use crate::{api::record::module_info, modules::trials::Report, telemetry::histogram::micros};
+use crate::{
+    modules::{requests::module_info, trials::Report},
+    telemetry::histogram::micros,
+};
 
 /// Converts the report of a dry run.
 pub fn dry_run_report(report: DryRun) -> DryRunReport {

@@ -10,24 +10,20 @@ pub mod message_size;
 use std::time::{Duration, Instant};
 
 use futures::{TryStreamExt as _, stream::ErrInto};
-use telegraft_proto::{
-    internal::{
-        Call, ConditionReply, ConditionRequest, ForwardRequest, JoinReply, JoinRequest, MembersReply, MembersRequest,
-        NeededModulesReply, NeededModulesRequest, RaftEnd, RaftFrames, ReadReply, ReadRequest, ServicesReply,
-        ServicesRequest, SnapshotInfo, SnapshotRequest, StateForRequest, TransferReply, TransferRequest,
-        peer_server::Peer,
-    },
-    v1::Consistency,
+use telegraft_proto::internal::{
+    ConditionReply, ConditionRequest, ForwardRequest, JoinReply, JoinRequest, MembersReply, MembersRequest,
+    NeededModulesReply, NeededModulesRequest, RaftEnd, RaftFrames, ReadReply, ReadRequest, ServicesReply,
+    ServicesRequest, SnapshotInfo, SnapshotRequest, StateForRequest, TransferReply, TransferRequest, peer_server::Peer,
 };
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Services, front::admission::account_of, request::deadline_in};
+use super::{Services, front::admission::account_of};
 use crate::{
     admission::memory::CALL_BYTES,
     leadership::transfer::Transferred,
     machines::{engines, for_peers},
     modules::{services, unneeded},
-    refusal::{Cause, Refusal},
+    routing::{deadline::deadline_in, from_peers::FromPeer},
     snapshots::send,
     transport::peers::{
         identity::{engine, identify},
@@ -59,7 +55,10 @@ impl Peer for Services {
     ) -> Result<Response<Self::ForwardStream>, Status> {
         let from = identify(request.metadata(), &self.host)?.address.id;
         let account = account_of(request.extensions())?.clone();
-        Ok(Response::new(forwarded_writes::serve(self.machines.clone(), from, account, request.into_inner())))
+        Ok(Response::new(forwarded_writes::serve(
+            FromPeer::new(self.machines.clone(), from, account),
+            request.into_inner(),
+        )))
     }
 
     async fn condition(&self, request: Request<ConditionRequest>) -> Result<Response<ConditionReply>, Status> {
@@ -121,20 +120,7 @@ impl Peer for Services {
     async fn read(&self, request: Request<ReadRequest>) -> Result<Response<ReadReply>, Status> {
         identify(request.metadata(), &self.host)?;
         let _charge = account_of(request.extensions())?.charge(CALL_BYTES + request.get_ref().payload.len() as u64)?;
-        let ReadRequest { group, method, payload, consistency, min_index, timeout_ms, caller, epoch } =
-            request.into_inner();
-        let missing = || Refusal::new(Cause::Halted, "the machine does not run on this host");
-        let machine = self.machines.of_group(group).ok_or_else(missing)?;
-        if let Some(why) = machine.group.status.halted() {
-            return Err(Refusal::halted(&why).into());
-        }
-        let consistency = Consistency::try_from(consistency)
-            .map_err(|e| Refusal::bad_call("`consistency` cannot be read").caused_by(e))?;
-        let deadline = machine.writes.deadline(Some(Duration::from_millis(timeout_ms)));
-        let answer =
-            machine.reads.read(Call { method, payload }, (caller, epoch), consistency, min_index, deadline).await;
-        let (index, payload) = machine.check_epoch(epoch).and(answer)?;
-        Ok(Response::new(ReadReply { index, payload }))
+        Ok(Response::new(for_peers::read(&self.machines, request.into_inner()).await?))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {

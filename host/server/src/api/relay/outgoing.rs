@@ -20,10 +20,10 @@ use crate::{
             guard::admit,
             naming,
         },
-        standard::descriptors,
     },
     host::state::HostState,
     machines::Machines,
+    modules::descriptors,
     refusal::{Applied, Cause, Refusal},
     telemetry::context::Context,
     transport::{
@@ -41,31 +41,18 @@ use crate::{
 const BETWEEN_HOSTS: &str = "/telegraft.internal.";
 /// The service with the host's own subscriptions.
 const EVENTS: &str = "/telegraft.v1.Events/";
-/// The methods that a host with a quarantined directory still answers, besides those for health: its operator needs them.
-const FOR_RESCUE: [&str; 5] = [
-    "/telegraft.v1.Cluster/Status",
-    "/telegraft.v1.Cluster/Hosts",
-    "/telegraft.v1.Machines/Backup",
-    "/telegraft.v1.Monitor/Activity",
-    "/telegraft.v1.Monitor/Diagnose",
-];
 /// Metadata of a call that was forwarded twice.
 const AGAIN: &str = "telegraft-forwarded-again";
 
-/// Forwards a call that the guard admits, if this host does not answer those of its machine. A call that another host has
-/// forwarded is forwarded at most once more, to the leader.
+/// Forwards a call that the guard admits, if this host does not answer those of its machine.
 pub async fn forward<F: Future<Output = Response>>(
     (guard, machines, stopped): (&Guard, &Arc<Machines>, &Stopped),
     mut request: Request,
     next: impl FnOnce(Request) -> F,
 ) -> Response {
     // Before the guard, which would take a new token for a wrong one, so that its client would not try another host.
-    let for_rescue = match machines.check_directory() {
-        Ok(()) => None,
-        // A quarantined directory is never confirmed.
-        Err(_) if FOR_RESCUE.contains(&request.uri().path()) || descriptors::is_health(request.uri().path()) => {
-            Some(guard.without_confirmations())
-        }
+    let for_rescue = match machines.guard_for_rescue(guard, request.uri().path()) {
+        Ok(for_rescue) => for_rescue,
         Err(refusal) => return Status::from(refusal).into_http(),
     };
     let guard = for_rescue.as_ref().unwrap_or(guard);
@@ -94,17 +81,13 @@ async fn answer<F: Future<Output = Response>>(
     next: impl FnOnce(Request) -> F,
 ) -> Response {
     let comes_from_host = is_introduced(request.headers());
-    let may_leave = (machines.some_are_elsewhere() || comes_from_host) && !request.headers().contains_key(AGAIN);
+    let hops = if request.headers().contains_key(AGAIN) { 2 } else { u8::from(comes_from_host) };
     let (mut request, name) = match naming::settle(request, &machines.shared().host.settings).await {
-        Ok((request, name)) => (request, name.filter(|_| may_leave)),
+        Ok(settled) => settled,
         Err(refused) => return refused,
     };
-    if let Some(name) = &name {
-        machines.directory_with(name).await;
-    }
-    let Some(peer) = name.and_then(|name| machines.elsewhere(&name, comes_from_host)) else {
-        return next(request).await;
-    };
+    let Some(name) = name else { return next(request).await };
+    let Some(peer) = machines.next_hop(&name, hops).await else { return next(request).await };
     if comes_from_host {
         request.headers_mut().insert(AGAIN, HeaderValue::from_static("1"));
     }

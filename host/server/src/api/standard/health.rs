@@ -14,9 +14,9 @@ use tonic_health::pb::{
     HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus, health_server::Health,
 };
 
-use super::descriptors;
 use crate::{
     machines::{Machine, Machines},
+    modules::descriptors,
     process::beat,
     refusal::{Cause, Refusal},
     transport::listen::Stopped,

@@ -1,5 +1,4 @@
-//! gRPC's standard services, `health` and `reflection`, and the `descriptors` of the services that every host has.
+//! gRPC's standard services: `health` and `reflection`.
 
-pub mod descriptors;
 pub mod health;
 pub mod reflection;

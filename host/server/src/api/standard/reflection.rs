@@ -21,9 +21,12 @@ use telegraft_proto::{MACHINE_METADATA, internal::ModuleService};
 use tonic::{Status, body::Body, server::NamedService, service::Routes};
 use tower::Service;
 
-use super::descriptors;
 use crate::{
-    access::who::Who, api::request::taking_compressed, machines::Machines, modules::services, refusal::Refusal,
+    access::who::Who,
+    api::request::taking_compressed,
+    machines::Machines,
+    modules::{descriptors, services},
+    refusal::Refusal,
 };
 
 /// The gRPC reflection service. `ALPHA` chooses version 1alpha of the protocol.

@@ -10,7 +10,7 @@ use prost_reflect::DynamicMessage;
 use serde_json::{Value, json};
 use tonic::{Code, Status, body::Body};
 
-use crate::{api::standard::descriptors, refusal::Refusal};
+use crate::{modules::descriptors, refusal::Refusal};
 
 /// Connect's name and HTTP status for each gRPC code ("Error Codes" in the protocol's reference).
 const CODES: [(Code, &str, u16); 16] = [

@@ -22,10 +22,9 @@ use crate::{
             frames::{Frames, PLAIN, framed},
         },
         front::naming,
-        standard::descriptors,
     },
     machines::Machines,
-    modules::json::check_maps,
+    modules::{descriptors, json::check_maps},
     refusal::{Cause, Refusal},
     transport::peers::refusals,
 };

@@ -12,7 +12,7 @@ use telegraft_ports::MachineFault;
 use telegraft_proto::internal::{StoredEvent, WebhookRecord};
 use telegraft_wasm::Service;
 
-use crate::{api::standard::descriptors, modules::json};
+use crate::modules::{descriptors, json};
 
 /// Size of a read, and of its events as JSON, in bytes, unless the webhook's requests may be larger.
 const BATCH_BYTES: usize = 256 << 10;

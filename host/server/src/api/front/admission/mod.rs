@@ -18,7 +18,8 @@ use crate::{
         bounds::Bound,
         memory::{Account, CALL_BYTES, Charge, Weight},
     },
-    api::{standard::descriptors, status::HEADER_BYTES_EACH},
+    api::status::HEADER_BYTES_EACH,
+    modules::descriptors,
     refusal::{Cause, Refusal},
     transport::listen::Remote,
 };
