@@ -188,6 +188,11 @@ impl Database {
         // A WAL checkpoint of the writer may block a reader for a moment.
         conn.busy_timeout(std::time::Duration::from_secs(10))?;
         conn.pragma_update(None, "cache_size", -(if writable { CACHE_KIB_WRITER } else { CACHE_KIB_READER }))?;
+        if writable {
+            // This opens the unused database `temp`. Otherwise some statement would, on some replicas, and each later
+            // `DROP … IF EXISTS` would take a step more there. So small a cache reserves no memory.
+            conn.pragma_update(Some("temp"), "cache_size", 2)?;
+        }
         conn.pragma_update(None, "foreign_keys", true)?;
         conn.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
         // Expressions in the schema may only call functions that are registered as innocuous.

@@ -88,7 +88,7 @@ pub use value::{Rows, StoreError, Value};
 pub use wal::CHECKPOINT_BYTES;
 
 /// Version of this crate's results. Raised with every change that could change a result; a part of the engine's name.
-pub const SETTINGS: u32 = 6;
+pub const SETTINGS: u32 = 7;
 
 /// The version of the compiled-in SQLite; a part of the engine's name.
 #[must_use]

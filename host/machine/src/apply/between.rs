@@ -11,6 +11,7 @@
 //! |---|---|
 //! | rows, the schema, `changes()`, the last row id | only statements that SQLite calls read-only run, also from the cache |
 //! | cached statements, facts about the schema | no charge depends on them, as replicas restart at different entries |
+//! | the database `temp`, which a refused statement may open | it is open from the start |
 //! | the authorizer's mode, limits, counts, time, randomness | each call sets them when it begins |
 //! | effects, events and alarms | a read has none, and each entry begins with empty ones |
 //! | instances | a read gets a fresh one, never the one that entries reuse |

@@ -53,6 +53,7 @@ fn history() -> Vec<Body> {
         "UPDATE a SET v = abs(iif(id > 150, -9223372036854775808, 1)) WHERE length(v || '') > 0",
         "UPDATE a SET k = 'same' WHERE length(v || '') > 0",
         "INSERT INTO a(v, k) SELECT v || v, k || '2' FROM a RETURNING id",
+        "DROP TABLE IF EXISTS missing",
         "DELETE FROM sqlite_sequence WHERE length(name || hex(zeroblob(9000))) > 0",
         "INSERT INTO a(k, v) VALUES ('last', 1)",
     ];

@@ -15,7 +15,7 @@ const COUNT: &str = "SELECT count(*) FROM t";
 const ENDLESS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
 
 /// Reads as method and payload, each with whether it is short after [`INSERT`].
-pub const READS: [(&str, &str, bool); 22] = [
+pub const READS: [(&str, &str, bool); 23] = [
     ("q", COUNT, true),
     ("context", "", true),
     ("memory", "", true),
@@ -28,6 +28,7 @@ pub const READS: [(&str, &str, bool); 22] = [
     ("q", "DELETE FROM t RETURNING k", true),
     ("q", "CREATE TEMP TABLE u (x)", true),
     ("q", "PRAGMA foreign_keys = 0", true),
+    ("q", "PRAGMA temp.cache_size", true),
     ("q", "ROLLBACK", true),
     // The writer has this one in its cache.
     ("ignore", INSERT, false),
