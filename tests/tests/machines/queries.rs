@@ -41,9 +41,10 @@ async fn until_running(cluster: &Cluster, count: u64, within: Duration) -> Resul
     .await
 }
 
-/// Sends a read that takes almost no time.
+/// Sends a read that takes almost no time, but needs a thread: it has too many steps to run between writes.
 async fn short(host: &HostClient, within: Duration) -> Result<CallReply, Status> {
-    read(host.clone(), "SELECT 7", Consistency::Local, within).await
+    let sql = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 2000) SELECT count(*) FROM n";
+    read(host.clone(), sql, Consistency::Local, within).await
 }
 
 /// Sends `count` short reads at once, each of which is soon canceled.
