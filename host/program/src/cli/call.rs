@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use telegraft_cli_base::{
     connect::{Connection, Target},
     descriptors::{Method, Service},
-    failure::Failure,
+    failure::{Failure, Kind},
     files,
     operation::Operation,
     output::Output,
@@ -193,16 +193,32 @@ pub fn json_text(argument: &str) -> Result<String, Failure> {
 }
 
 impl Body {
-    /// The method's full name, the payload, and the method's descriptor to decode the reply (`None` with `--raw`).
-    async fn payload(&self, connection: &Connection, raw: &Raw) -> Result<(String, Bytes, Option<Method>), Failure> {
+    /// A connection, the method's full name, the payload, and the method's descriptor to decode the reply (`None` with `--raw`).
+    async fn prepare(
+        &self,
+        target: &Target,
+        raw: &Raw,
+    ) -> Result<(Connection, String, Bytes, Option<Method>), Failure> {
         if let Some(Hex(bytes)) = &raw.raw {
-            return Ok((self.method.trim_start_matches('/').to_owned(), bytes.clone(), None));
+            return Ok((target.connect().await?, self.method.trim_start_matches('/').to_owned(), bytes.clone(), None));
         }
-        let text = json_text(&self.message)?;
-        let method = typed(connection, &self.method).await?;
+        let (connection, method) = ask_for(target, &self.method).await?;
         check_unary(&method)?;
-        let payload = method.encode(&text)?;
-        Ok((method.name.clone(), payload, Some(method)))
+        let payload = method.encode(&json_text(&self.message)?)?;
+        Ok((connection, method.name.clone(), payload, Some(method)))
+    }
+}
+
+/// Finds the method at the first host that answers. One that goes away meanwhile is passed over.
+async fn ask_for(target: &Target, name: &str) -> Result<(Connection, Method), Failure> {
+    let mut rest = target.clone();
+    loop {
+        let connection = rest.connect().await?;
+        rest.hosts.retain(|address| *address != connection.address);
+        match typed(&connection, name).await {
+            Err(failure) if failure.kind == Kind::Unreachable && !rest.hosts.is_empty() => {}
+            method => return Ok((connection, method?)),
+        }
     }
 }
 
@@ -223,8 +239,7 @@ fn check_unary(Method { name, streams, .. }: &Method) -> Result<(), Failure> {
 
 /// Sends a write.
 pub async fn request(target: &Target, args: &RequestArgs, output: Output) -> Result<(), Failure> {
-    let connection = target.connect().await?;
-    let (name, payload, method) = args.body.payload(&connection, &args.raw).await?;
+    let (connection, name, payload, method) = args.body.prepare(target, &args.raw).await?;
     if method.as_ref().is_some_and(|method| method.query) {
         return Err(Failure::usage(format!(
             "{name} is a read: use `telegraft query`, or `telegraft call`, which takes both"
@@ -236,8 +251,7 @@ pub async fn request(target: &Target, args: &RequestArgs, output: Output) -> Res
 
 /// Sends a read.
 pub async fn query(target: &Target, args: &QueryArgs, output: Output) -> Result<(), Failure> {
-    let connection = target.connect().await?;
-    let (name, payload, method) = args.body.payload(&connection, &args.raw).await?;
+    let (connection, name, payload, method) = args.body.prepare(target, &args.raw).await?;
     if method.as_ref().is_some_and(|method| !method.query) {
         return Err(Failure::usage(format!(
             "{name} is a write: use `telegraft request`, or `telegraft call`, which takes both"
@@ -248,8 +262,7 @@ pub async fn query(target: &Target, args: &QueryArgs, output: Output) -> Result<
 
 /// Sends a write or a read, whichever the method is.
 pub async fn call(target: &Target, args: &CallArgs, output: Output) -> Result<(), Failure> {
-    let connection = target.connect().await?;
-    let (name, payload, method) = args.body.payload(&connection, &Raw { raw: None }).await?;
+    let (connection, name, payload, method) = args.body.prepare(target, &Raw { raw: None }).await?;
     let reply = if method.as_ref().is_some_and(|method| method.query) {
         read(&connection, &name, payload, &args.freshness).await?
     } else {
