@@ -122,6 +122,8 @@ async fn damaged_and_lost_data_is_rebuilt() -> Result<()> {
         // With a new entry, readers do not answer from their caches.
         let user = chat::create_user(cluster.clients(), 0, &format!("user {written}")).await;
         written += usize::from(user.is_ok());
+        // The status commits that entry, so the read does not run on the writer's connection.
+        let _ = cluster.machine(leader).await;
         let answer = chat::read_all(cluster.client(leader)?, &alice.user, 0).await;
         wrong = wrong.or(answer.ok().map(|messages| messages.len()).filter(|count| *count != sent));
         ensure!(metric(&cluster, leader, "telegraft_machines_damaged").await? == 1);

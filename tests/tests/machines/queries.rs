@@ -169,16 +169,17 @@ async fn a_read_that_cannot_open_a_file_fails_alone() -> Result<()> {
     let long = tokio::spawn(read(host.clone(), ENDLESS, Consistency::Local, PATIENCE * 2));
     until_running(&cluster, 1, PATIENCE).await?;
     let limit = cluster.host(1)?.exhaust_open_files()?;
+    let mut newest = 0;
     for _ in 0..4 {
         let asked = short(&host, PATIENCE).await;
         let Err(status) = asked else { bail!("it succeeded: {asked:?}") };
         ensure!(status.code() == Code::ResourceExhausted, "{status:?}");
         ensure!(reason(&status).context("no reason")?.0 == "READ_FAILED", "{status:?}");
-        host.request(write(), PATIENCE).await?;
+        newest = host.request(write(), PATIENCE).await?.index;
     }
     cluster.host(1)?.set_open_files(limit)?;
     long.abort();
-    ensure!(number(&host, "SELECT count(*) FROM t", 1).await? == 5, "a write is missing");
+    ensure!(number(&host, "SELECT count(*) FROM t", newest).await? == 5, "a write is missing");
     ensure!(cluster.host_mut(1)?.is_running(), "the host has stopped");
     cluster.passed()
 }
