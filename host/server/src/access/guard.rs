@@ -190,8 +190,9 @@ impl Guard {
             None => None,
         };
         confirmed.ok_or_else(|| {
-            let message = "no majority confirms that this host's tokens, grants and roles are current \
-                           (access.revocation_time): ask another host. The admins in its settings are still served";
+            let message = "this host runs, but no majority confirms that its tokens, grants and roles are current \
+                           (access.revocation_time): ask another host, or call as an admin of its settings, such as with the \
+                           token in access.admin_token_file";
             Refusal::new(Cause::NotCaughtUp, message)
         })
     }

@@ -37,6 +37,7 @@ pub async fn select(
     } else if matches!(consistency, Consistency::Unspecified | Consistency::Local) {
         machine.reads.check_member()?;
         machine.check_not_halted()?;
+        machine.group.until_visible(at_index.min(machine.group.applied_ahead()), deadline).await;
         let read = move |reader: &_, canceled: &_| read(reader, sql.as_deref(), canceled);
         let gone = || Refusal::new(Cause::TrialStopped, "the read was canceled");
         machine.trials.at(at_index, read).await?.ok_or_else(gone)?

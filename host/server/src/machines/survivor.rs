@@ -45,6 +45,8 @@ pub fn unusable(machine: &Machine) -> Option<String> {
 pub async fn describe(machines: &Machines, name: &str) -> Result<SurvivingReplica, Refusal> {
     let machine = find(machines, name)?;
     let has_majority = machine.until_current(Instant::now() + MAJORITY_TIMEOUT).await.is_ok();
+    // Clients may have seen the entries of the open transaction.
+    machine.group.refresh().await;
     let (members, last_index) = (machine.group.members(), machine.log.last_index());
     let last_term = tokio::task::block_in_place(|| machine.log.term(last_index));
     Ok(SurvivingReplica {
