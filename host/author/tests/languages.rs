@@ -3,32 +3,21 @@
 //! authors do, so it needs python3 with venv, node and npm, and their packages from the network; a
 //! missing tool fails the test with the tool's name.
 
-use std::{
-    collections::BTreeMap,
-    path::Path,
-    process::Command,
-    sync::{Mutex, PoisonError},
-};
+mod rig;
+
+use std::{collections::BTreeMap, path::Path, process::Command};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use bytes::Bytes;
 use prost::Message as _;
-use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor, SerializeOptions};
+use prost_reflect::DynamicMessage;
 use serde::Deserialize;
-use telegraft_author::{Language, Scaffolded, build, new};
-use telegraft_machine::{MachineReader, SqliteMachine, open};
-use telegraft_ports::{Code, Digest, Machine, Outcome, Queries, chain};
-use telegraft_proto::internal::{
-    Activate, Call, Caller, Claim, Command as Entered, FireAlarm, ModuleChunk, Rollback, caller::Kind, command::Body,
-};
+use telegraft_author::{Language, Scaffolded};
+use telegraft_ports::{Code, Digest, Machine, Outcome, chain};
+use telegraft_proto::internal::{Call, Caller, Claim, FireAlarm, Rollback, caller::Kind, command::Body};
 use telegraft_proto::{internal::stored_event, v1::TopicSelection};
-use telegraft_raft::{Entry, EntryKind};
-use telegraft_wasm::{Compiler, CompilerOptions};
 
-const SERVICE: &str = "poll.v1.Polls";
-
-/// The time of the machine's entry 0, microseconds since the Unix epoch.
-const EPOCH_US: u64 = 1_700_000_000_000_000;
+use crate::rig::{EPOCH_US, Rig, component, edit, is_read, json_to_bytes, project, shown};
 
 /// The content of `poll.toml`: calls with their expected answers.
 #[derive(Deserialize)]
@@ -74,112 +63,6 @@ const EXTENDED: [(&str, &str); 2] = [
            rpc Hear(shop.extended.Bell) returns (stream shop.extended.Peal);\n",
     ),
 ];
-
-/// A machine with one module, in its own folder.
-struct Rig {
-    compiler: Compiler,
-    machine: SqliteMachine,
-    reader: MachineReader,
-    pool: DescriptorPool,
-    /// Who makes the next calls.
-    caller: Option<Caller>,
-    /// Time that has passed in addition to one microsecond for each entry.
-    skipped_us: u64,
-    folder: tempfile::TempDir,
-}
-
-impl Rig {
-    /// Creates a machine on which the module is active, with the default limits.
-    fn new(module: &[u8]) -> Result<Self> {
-        let folder = tempfile::tempdir()?;
-        let compiler = Compiler::new(CompilerOptions::new(folder.path().join("cache")))?;
-        let (machine, reader) = open(compiler.clone(), &folder.path().join("machine"))?;
-        let mut rig =
-            Self { compiler, machine, reader, pool: DescriptorPool::new(), caller: None, skipped_us: 0, folder };
-        rig.install(module)?;
-        Ok(rig)
-    }
-
-    /// Uploads the module and activates it.
-    fn install(&mut self, module: &[u8]) -> Result<()> {
-        let inspection = self.compiler.inspect(module)?;
-        ensure!(["poll", "mirror"].contains(&inspection.name.as_str()) && inspection.version == "0.1.0");
-        self.pool = DescriptorPool::decode(inspection.service.as_slice())?;
-        let digest = Bytes::copy_from_slice(&Digest::of(module).0);
-        let part = ModuleChunk {
-            digest: digest.clone(),
-            size: module.len() as u64,
-            offset: 0,
-            data: Bytes::copy_from_slice(module),
-            name: inspection.name,
-            version: inspection.version,
-            schema: inspection.schema,
-            stored: false,
-        };
-        self.succeed(Body::ModuleChunk(part))?;
-        self.succeed(Body::Activate(Activate { digest, ..Activate::default() }))
-    }
-
-    fn succeed(&mut self, body: Body) -> Result<()> {
-        let outcome = self.enter(body)?;
-        ensure!(outcome.is_ok(), "{outcome:?}");
-        Ok(())
-    }
-
-    /// Applies an entry whose time and entropy follow from its index.
-    fn enter(&mut self, body: Body) -> Result<Outcome> {
-        let index = self.machine.applied_index() + 1;
-        let command = Entered {
-            time_us: EPOCH_US + index + self.skipped_us,
-            entropy_high: index.wrapping_mul(0x9e37_79b9_7f4a_7c15),
-            entropy_low: index,
-            caller: self.caller.clone(),
-            body: Some(body),
-            ..Entered::default()
-        };
-        let entry = Entry { term: 1, index, kind: EntryKind::Normal, data: Bytes::from(command.encode_to_vec()) };
-        self.machine.apply(&[entry])?.pop().context("no outcome")
-    }
-
-    fn ask(&mut self, method: &str, is_query: bool, payload: Vec<u8>) -> Result<Outcome> {
-        self.ask_by_path(format!("{SERVICE}/{method}"), is_query, payload)
-    }
-
-    fn ask_by_path(&mut self, method: String, is_query: bool, payload: Vec<u8>) -> Result<Outcome> {
-        if is_query {
-            return Ok(self.reader.query_as(&method, &payload, self.caller.as_ref())?.1);
-        }
-        self.enter(Body::Call(Call { method, payload: payload.into() }))
-    }
-
-    fn method(&self, name: &str) -> Option<MethodDescriptor> {
-        self.pool.get_service_by_name(SERVICE)?.methods().find(|method| method.name() == name)
-    }
-
-    fn database(&self) -> Result<rusqlite::Connection> {
-        Ok(rusqlite::Connection::open(self.folder.path().join("machine").join("machine.db"))?)
-    }
-
-    fn has_table(&self, name: &str) -> Result<bool> {
-        Ok(self.database()?.table_exists(None, name)?)
-    }
-
-    /// All rows of the module's own tables.
-    fn rows(&self) -> Result<Vec<String>> {
-        let database = self.database()?;
-        let mut rows = Vec::new();
-        for table in ["polls", "options", "votes"] {
-            let mut statement = database.prepare(&format!("SELECT * FROM {table} ORDER BY 1, 2"))?;
-            let width = statement.column_count();
-            let mut found = statement.query([])?;
-            while let Some(row) = found.next()? {
-                let values: Vec<rusqlite::types::Value> = (0..width).map(|at| row.get(at)).collect::<Result<_, _>>()?;
-                rows.push(format!("{table} {values:?}"));
-            }
-        }
-        Ok(rows)
-    }
-}
 
 /// An answer in the form in which the languages are compared.
 #[derive(Debug, PartialEq)]
@@ -244,24 +127,6 @@ fn play(module: &[u8]) -> Result<(Vec<Answer>, Vec<String>)> {
     Ok((answers, rig.rows()?))
 }
 
-fn json_to_bytes(of: prost_reflect::MessageDescriptor, json: &str) -> Result<Vec<u8>> {
-    let mut reader = serde_json::Deserializer::from_str(json);
-    Ok(DynamicMessage::deserialize(of, &mut reader).with_context(|| json.to_owned())?.encode_to_vec())
-}
-
-fn shown(message: &DynamicMessage) -> Result<String> {
-    let mut text = Vec::new();
-    let mut writer = serde_json::Serializer::new(&mut text);
-    message.serialize_with_options(&mut writer, &SerializeOptions::new())?;
-    Ok(String::from_utf8(text)?)
-}
-
-fn is_read(method: &MethodDescriptor) -> bool {
-    let options = method.options();
-    let level = options.get_field_by_name("idempotency_level").and_then(|level| level.as_enum_number());
-    level == Some(1)
-}
-
 fn from_hex(digits: &str) -> Result<Vec<u8>> {
     let pairs = (0..digits.len()).step_by(2).map(|at| digits.get(at..at + 2).context("an odd number of digits"));
     pairs.map(|pair| Ok(u8::from_str_radix(pair?, 16)?)).collect()
@@ -275,31 +140,6 @@ fn code_of(name: &str) -> Result<Code> {
         "UNIMPLEMENTED" => Code::Unimplemented,
         _ => bail!("poll.toml has the unknown code {name}"),
     })
-}
-
-/// Allows one build at a time: each takes the memory and the cores of several.
-static BUILDING: Mutex<()> = Mutex::new(());
-
-/// Creates a project and builds it.
-fn project(language: Language) -> Result<(tempfile::TempDir, Scaffolded)> {
-    let folder = tempfile::tempdir()?;
-    let project = new("poll", language, &folder.path().join("poll"))?;
-    component(&project)?;
-    Ok((folder, project))
-}
-
-fn component(project: &Scaffolded) -> Result<Vec<u8>> {
-    let _one = BUILDING.lock().unwrap_or_else(PoisonError::into_inner);
-    let built = build(&project.folder, &mut |line| println!("{line}"))?;
-    Ok(std::fs::read(built.file)?)
-}
-
-/// Changes a source of the project in one place.
-fn edit(project: &Scaffolded, file: &str, from: &str, to: &str) -> Result<()> {
-    let path = project.folder.join(file);
-    let text = std::fs::read_to_string(&path)?;
-    ensure!(text.matches(from).count() == 1, "{file} does not have {from:?} exactly once");
-    Ok(std::fs::write(path, text.replace(from, to))?)
 }
 
 /// Checks the same calls as in Rust, the project's own tests, and the effect of mistakes.
