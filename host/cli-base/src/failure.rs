@@ -134,11 +134,12 @@ impl Failure {
         }
         let advice = match code {
             _ if wrong_port(status).is_some() => Some(USE_CLIENT_PORT),
-            _ if may_write => if_unknown.or_else(|| advice(code, &reason, &applied, &limit, &cause)),
+            _ if may_write => if_unknown.or_else(|| advice(code, &reason, &applied, &cause)),
             Code::DeadlineExceeded if applied != "no" => Some(MORE_TIME),
-            _ => advice(code, &reason, "no", &limit, &cause),
+            _ => advice(code, &reason, "no", &cause),
         };
-        if let Some(advice) = advice {
+        let of_module = || advice_for_module(code, &limit, &cause, &of_metadata("index"));
+        if let Some(advice) = advice.map(str::to_owned).or_else(|| (reason == "REJECTED").then(of_module)?) {
             message.push_str(&format!("\n  what to do: {advice}"));
         }
         if is_broken(status) {
@@ -298,7 +299,7 @@ pub fn code_name(code: Code) -> &'static str {
 }
 
 /// What the user can do; `None` if the message already makes it clear.
-fn advice(code: Code, reason: &str, applied: &str, limit: &str, cause: &str) -> Option<&'static str> {
+fn advice(code: Code, reason: &str, applied: &str, cause: &str) -> Option<&'static str> {
     match (reason, code) {
         ("NO_MODULE", _) if !["ROLLBACK_NOTHING_BEFORE", "REMOVE_UNKNOWN"].contains(&cause) => {
             Some("upload and activate a module: telegraft module activate FILE")
@@ -322,9 +323,27 @@ fn advice(code: Code, reason: &str, applied: &str, limit: &str, cause: &str) -> 
         ),
         ("OVERLOADED", _) => Some("try again in a moment, or with fewer clients at once"),
         ("HALTED", _) => Some("name another host with --host ADDR; `telegraft status` shows which hosts are ok"),
-        ("REJECTED", _) if !limit.is_empty() => Some("`telegraft machine limits` shows and sets the machine's limits"),
         (_, Code::Unavailable) => Some("`telegraft status` shows the hosts; name others with --host ADDR"),
         _ => None,
+    }
+}
+
+/// How to find out why a module's call failed; `None` if the module has refused it on purpose. `index` is that of a write's entry,
+/// and empty for a read.
+fn advice_for_module(code: Code, limit: &str, cause: &str, index: &str) -> Option<String> {
+    const LIMITS: &str = "`telegraft machine limits` shows and sets the machine's limits";
+    let mut find = "`telegraft logs` shows where the module was".to_owned();
+    if let Ok(index) = index.parse::<u64>() {
+        find.push_str(&format!(", and `telegraft machine explain {index}` what it did"));
+    }
+    match (limit, cause) {
+        ("fuel", _) => Some(format!("look for an endless loop: {find}. If the call needs more fuel, {LIMITS}")),
+        ("module_bytes" | "reply_bytes" | "database_bytes", _) => Some(LIMITS.to_owned()),
+        ("", "TRAPPED" | "HANDED_OVER" | "BAD_OUTPUT") => Some(find),
+        ("", "MODULE" | "MIGRATION_FAILED") if code == Code::Internal => Some(find),
+        ("", "MIGRATION_FAILED") if code == Code::Aborted => Some(find),
+        ("", _) => None,
+        _ => Some(format!("{find}. If the call needs more, {LIMITS}")),
     }
 }
 
@@ -414,6 +433,22 @@ mod tests {
         assert!(!suggests(exhausted, &[("cause", "HANDED_OVER")]));
         assert!(!suggests(exhausted, &[("cause", "MODULE")]), "a module's own message");
         assert!(!suggests(exhausted, &[]), "an older host's");
+    }
+
+    #[test]
+    fn a_mistake_of_a_module_points_to_its_log_and_its_entry() {
+        let message = |code, further: &[(&str, &str)]| {
+            Failure::of_status("sending", &refusal_with(code, "REJECTED", "no", further)).message
+        };
+        let endless = message(Code::Aborted, &[("cause", "LIMIT_REACHED"), ("limit", "fuel"), ("index", "17")]);
+        for part in ["endless loop", "`telegraft logs`", "`telegraft machine explain 17`"] {
+            assert!(endless.contains(part), "{endless}");
+        }
+        for (code, cause) in [(Code::Aborted, "TRAPPED"), (Code::Internal, "MODULE")] {
+            let read = message(code, &[("cause", cause)]);
+            assert!(read.contains("`telegraft logs`") && !read.contains("explain"), "{read}");
+        }
+        assert!(!message(Code::NotFound, &[("cause", "MODULE"), ("index", "17")]).contains("what to do"));
     }
 
     #[test]

@@ -6,13 +6,15 @@
 //! name that includes all of these ([`WASMTIME`], [`PROCESSOR`] and [`SETTINGS`] are this crate's part), and an
 //! activation records that name: a host whose engine has another name does not guess, its machine is halted.
 
+use std::num::NonZero;
+
 use telegraft_ports::Advised;
 use wasmtime::{
     Config, Enabled, Engine, InstanceAllocationStrategy, Module, OptLevel, PoolingAllocationConfig, Strategy,
     WasmFeatures,
 };
 
-use crate::limits::MEMORY_BYTES_MAX;
+use crate::{limits::MEMORY_BYTES_MAX, stack::FRAMES_MAX};
 
 /// The version of Wasmtime in Cargo.lock; a test compares the two. A part of the engine's name.
 pub const WASMTIME: &str = "48.0.12";
@@ -175,10 +177,9 @@ fn config() -> wasmtime::Result<Config> {
     // Async component functions interleave in an order that the host chooses.
     config.concurrency_support(false);
     config.max_wasm_stack(WASM_STACK_BYTES);
-    // A backtrace contains addresses; the text of a trap is a result and must not. This also saves
-    // the stack walk.
-    config.wasm_backtrace_max_frames(None);
-    config.generate_address_map(false);
+    // Only for the log: the stack of a failed call, and the instruction of each frame. Neither changes the compiled code.
+    config.wasm_backtrace_max_frames(NonZero::new(FRAMES_MAX));
+    config.generate_address_map(true);
     config.parallel_compilation(true);
     Ok(config)
 }

@@ -1,12 +1,13 @@
 //! The functions that a guest may call: the WIT imports `store` and `log`, as a thin layer over [`Database`] and
-//! tracing.
+//! [`Lines`](crate::lines::Lines).
+//!
+//! If a statement ends a call, the Wasm stack of an interpreter does not show the author's code. So such a guest gets a
+//! [`Grace`], in which it can raise the error and log it.
 
-use std::borrow::Cow;
-
-use telegraft_ports::{Cause, cut};
+use telegraft_ports::{Cause, Ended};
 use telegraft_sqlite::{Database, Rows, SqlEnd, StoreError, Value};
 use wasmtime::{
-    Engine,
+    Engine, StoreContextMut, WasmBacktrace,
     component::{HasSelf, Linker},
 };
 
@@ -17,18 +18,24 @@ use crate::{
     },
     engine::CompilerError,
     limits::HOSTCALL_BYTES_MAX,
-    state::GuestState,
-    watch,
+    stack::Stack,
+    state::{Grace, GuestState},
 };
-
-/// Maximum number of lines that one guest call may log.
-const LOG_LINES_PER_CALL_MAX: u32 = 100;
 
 /// Bytes that each value or log line counts in addition to its own bytes.
 const VALUE_BYTES: usize = 16;
 
-/// Maximum bytes of a log line; the rest is cut off.
-const LOG_LINE_BYTES_MAX: usize = 1 << 10;
+/// Maximum fuel of a [`Grace`], enough for an interpreter to format a stack. It gets no more than the call has left.
+const GRACE_FUEL_MAX: u64 = 100_000_000;
+
+/// Maximum number of further statements that get the error in a [`Grace`]. Code that cleans up may have a few.
+const GRACE_STATEMENTS_MAX: u32 = 8;
+
+/// The store of the instance that calls an import.
+type Calling<'a> = StoreContextMut<'a, GuestState>;
+
+/// The text and the parameters of a statement.
+type Statement = (String, Vec<store::Value>);
 
 /// Creates the linker, which offers only the contract's imports to guests. The store and the log are the same in all its
 /// versions.
@@ -37,7 +44,9 @@ pub(crate) fn linker(engine: &Engine) -> Result<Linker<GuestState>, CompilerErro
     let mut offer = |contract: Contract| {
         linker.instance(&contract.name("types"))?;
         let mut instance = linker.instance(&contract.name("store"))?;
-        store::add_to_linker_instance::<_, HasSelf<GuestState>>(&mut instance, |state| state)?;
+        instance.func_wrap("execute", |store, statement| run(store, statement, Database::execute, |count| count))?;
+        instance.func_wrap("query", |store, statement| run(store, statement, Database::query, rows))?;
+        instance.func_wrap("select", |store, statement| run(store, statement, Database::select, rows))?;
         let mut instance = linker.instance(&contract.name("log"))?;
         log::add_to_linker_instance::<_, HasSelf<GuestState>>(&mut instance, |state| state)
     };
@@ -47,22 +56,49 @@ pub(crate) fn linker(engine: &Engine) -> Result<Linker<GuestState>, CompilerErro
     Ok(linker)
 }
 
-impl store::Host for GuestState {
-    fn execute(&mut self, sql: String, params: Vec<store::Value>) -> wasmtime::Result<Result<u64, store::Error>> {
-        self.run(Database::execute, &sql, params)
+/// Runs a statement of the guest with the given method of the database, and converts its result.
+fn run<T, U>(
+    mut store: Calling<'_>,
+    (sql, params): Statement,
+    way: impl FnOnce(&mut Database, &str, &[Value]) -> Result<T, SqlEnd>,
+    convert: impl FnOnce(T) -> U,
+) -> wasmtime::Result<(Result<U, store::Error>,)> {
+    let state = store.data_mut();
+    state.take_over(sql.len() + params.iter().map(bytes).sum::<usize>())?;
+    if let Some(grace) = &mut state.call.grace {
+        grace.statements += 1;
+        wasmtime::ensure!(grace.statements <= GRACE_STATEMENTS_MAX, "the call has ended");
+        return Ok((Err(store::Error::Denied(grace.why.clone())),));
     }
+    let answer = match state.call.database.as_deref_mut() {
+        Some(database) => way(database, &sql, &values(params)),
+        None => Err(no_store()),
+    };
+    Ok((match answer {
+        Ok(value) => Ok(convert(value)),
+        Err(SqlEnd::Guest(error)) => Err(told(error)),
+        Err(SqlEnd::Ended(ended)) => Err(end_with_grace(store, ended)?),
+    },))
+}
 
-    fn query(&mut self, sql: String, params: Vec<store::Value>) -> wasmtime::Result<Result<store::Rows, store::Error>> {
-        Ok(self.run(Database::query, &sql, params)?.map(rows))
+/// Ends the call. Returns the error for a guest that gets a [`Grace`], and unwinds any other.
+#[cold]
+fn end_with_grace(mut store: Calling<'_>, ended: Ended) -> wasmtime::Result<store::Error> {
+    let why = match &ended {
+        Ended::Rejected(rejection) if store.data().call.is_diagnosed(&rejection.cause) => rejection.cause.to_string(),
+        _ => return Err(store.data_mut().end(ended)),
+    };
+    let (unwind, stack) = (store.data_mut().end(ended), Stack::of(&WasmBacktrace::capture(&store)));
+    if stack.as_ref().is_some_and(|stack| stack.has_sources) {
+        return Err(unwind);
     }
-
-    fn select(
-        &mut self,
-        sql: String,
-        params: Vec<store::Value>,
-    ) -> wasmtime::Result<Result<store::Rows, store::Error>> {
-        Ok(self.run(Database::select, &sql, params)?.map(rows))
-    }
+    let fuel_left = store.get_fuel()?;
+    let call = &mut store.data_mut().call;
+    call.grace = Some(Grace { why: why.clone(), fuel_left, refused_growth: call.refused_growth, statements: 0 });
+    call.lines.stack = stack;
+    call.lines.expect_error();
+    store.set_fuel(fuel_left.min(GRACE_FUEL_MAX))?;
+    Ok(store::Error::Denied(why))
 }
 
 /// Ends a call that uses the store while a module is described or instantiated.
@@ -114,21 +150,6 @@ fn bytes(value: &store::Value) -> usize {
 }
 
 impl GuestState {
-    /// Runs a statement of the guest with the given method of the database.
-    fn run<T>(
-        &mut self,
-        way: impl FnOnce(&mut Database, &str, &[Value]) -> Result<T, SqlEnd>,
-        sql: &str,
-        params: Vec<store::Value>,
-    ) -> wasmtime::Result<Result<T, store::Error>> {
-        self.take_over(sql.len() + params.iter().map(bytes).sum::<usize>())?;
-        let answer = match self.call.database.as_deref_mut() {
-            Some(database) => way(database, sql, &values(params)),
-            None => Err(no_store()),
-        };
-        self.settle(answer)
-    }
-
     /// Counts bytes that the guest passes to the host, even if the call fails: copying and checking them consumes no
     /// fuel. Also ends a canceled read.
     fn take_over(&mut self, bytes: usize) -> wasmtime::Result<()> {
@@ -141,69 +162,19 @@ impl GuestState {
         }
         Err(self.end(Cause::HandedOver { max: HOSTCALL_BYTES_MAX as u64 }.into()))
     }
-
-    fn settle<T>(&mut self, answer: Result<T, SqlEnd>) -> wasmtime::Result<Result<T, store::Error>> {
-        match answer {
-            Ok(value) => Ok(Ok(value)),
-            Err(SqlEnd::Guest(error)) => Ok(Err(told(error))),
-            Err(SqlEnd::Ended(ended)) => Err(self.end(ended)),
-        }
-    }
 }
 
 impl log::Host for GuestState {
     fn write(&mut self, level: log::Level, message: String) -> wasmtime::Result<()> {
+        self.take_over(VALUE_BYTES + message.len())?;
+        if self.call.lines.keep_position(level, &message) {
+            return Ok(());
+        }
         // A short read may be abandoned and run again, and its lines must appear once.
         if self.call.database.as_deref().is_some_and(Database::is_in_short_read) {
             return Err(self.end(Cause::QueryCanceled.into()));
         }
-        self.take_over(VALUE_BYTES + message.len())?;
-        self.call.log_lines = self.call.log_lines.saturating_add(1);
-        if self.call.log_lines > LOG_LINES_PER_CALL_MAX {
-            return Ok(());
-        }
-        let (module, line) = (&*self.module, one_line(cut(&message, LOG_LINE_BYTES_MAX)));
-        match level {
-            log::Level::Debug => tracing::debug!(target: "telegraft::guest", module, "{line}"),
-            log::Level::Info => tracing::info!(target: "telegraft::guest", module, "{line}"),
-            log::Level::Warn => tracing::warn!(target: "telegraft::guest", module, "{line}"),
-            log::Level::Error => tracing::error!(target: "telegraft::guest", module, "{line}"),
-        }
-        let level = match level {
-            log::Level::Debug => "debug",
-            log::Level::Info => "info",
-            log::Level::Warn => "warn",
-            log::Level::Error => "error",
-        };
-        watch::line(level, &self.module, &line);
+        self.call.lines.write(&self.module, level, &message);
         Ok(())
-    }
-}
-
-/// Removes line ends and terminal control codes from `text`, so that a guest's message cannot look like another line of
-/// the host's log.
-fn one_line(text: &str) -> Cow<'_, str> {
-    if !text.contains(char::is_control) {
-        return Cow::Borrowed(text);
-    }
-    let mut line = String::with_capacity(text.len() + 16);
-    for character in text.chars() {
-        if character.is_control() {
-            line.extend(character.escape_default());
-        } else {
-            line.push(character);
-        }
-    }
-    Cow::Owned(line)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_guest_message_becomes_one_line() {
-        assert_eq!(one_line("plain \u{e9}"), "plain \u{e9}");
-        assert_eq!(one_line("a\nb\r\u{1b}[2J\0"), "a\\nb\\r\\u{1b}[2J\\u{0}");
     }
 }

@@ -7,7 +7,7 @@ use telegraft_ports::{Cause, Digest, Ended, MachineFault, cause::Limit};
 use telegraft_proto::internal::{Caller, caller::Kind};
 use telegraft_sqlite::{Database, Stamp};
 use wasmtime::{
-    PoolConcurrencyLimitError, Store, Trap,
+    PoolConcurrencyLimitError, Store, Trap, WasmBacktrace,
     component::{ComponentExportIndex, Func, Instance, Lower, TypedFunc},
 };
 
@@ -20,6 +20,7 @@ use crate::{
     prepared::{Functions, Prepared},
     restore::{Image, Origin},
     slots::{Room, Share},
+    stack::Stack,
     state::{Call, GuestState, lacking},
     traps::{self, engine_fault, refused, trapped},
     watch,
@@ -271,15 +272,7 @@ impl Guest {
     ) -> (Option<Box<Database>>, Result<Bytes, Ended>) {
         let begun = watch::begin(ctx.index, matches!(ask, Ask::Apply { .. }));
         let reply_bytes_max = self.store.data().limits.reply_bytes;
-        let (database, answer) = self.call(Some(database), |store, exports| exports.ask(store, ctx, ask));
-        if let Some(begun) = begun {
-            let method = match *ask {
-                Ask::Apply { method, .. } | Ask::Query { method, .. } => method,
-                Ask::Init { .. } => "init",
-                Ask::Downgrade { .. } => "downgrade",
-            };
-            watch::end(begun, &self.store.data().module, method, self.fuel_used());
-        }
+        let (call, answer) = self.call(Some(database), |store, exports| exports.ask(store, ctx, ask));
         let answer = match answer {
             Ok(Ok(reply)) if reply.len() as u64 > reply_bytes_max => {
                 let (limit, actual) = (Limit::ReplyBytes, Some(reply.len() as u64));
@@ -289,30 +282,52 @@ impl Guest {
             Ok(Err(failure)) => Err(refused(&failure).into()),
             Err(ended) => Err(ended),
         };
-        (database, answer)
+        if let Err(Ended::Rejected(rejection)) = &answer
+            && call.is_diagnosed(&rejection.cause)
+        {
+            call.lines.log_failure(&self.store.data().module, &rejection.cause);
+        }
+        if let Some(begun) = begun {
+            let method = match *ask {
+                Ask::Apply { method, .. } | Ask::Query { method, .. } => method,
+                Ask::Init { .. } => "init",
+                Ask::Downgrade { .. } => "downgrade",
+            };
+            watch::end(begun, &self.store.data().module, method, self.fuel_used());
+        }
+        (call.database, answer)
     }
 
+    /// Runs a call, and returns its data.
     fn call<R>(
         &mut self,
         database: Option<Box<Database>>,
         run: impl FnOnce(&mut Store<GuestState>, &mut Exports) -> wasmtime::Result<R>,
-    ) -> (Option<Box<Database>>, Result<R, Ended>) {
-        let fuel = self.store.data().limits.fuel;
+    ) -> (Call, Result<R, Ended>) {
+        let (fuel, call) = (self.store.data().limits.fuel, Call { database, ..Call::default() });
         // Set the fuel here, after instantiation, whose cost does not count toward the limit.
         if let Err(error) = self.store.set_fuel(fuel) {
-            return (database, Err(engine_fault(error).into()));
+            return (call, Err(engine_fault(error).into()));
         }
-        self.store.data_mut().call = Call { database, ..Call::default() };
+        self.store.data_mut().call = call;
         let result = run(&mut self.store, &mut self.exports);
-        let Call { database, ended, refused_growth, .. } = mem::take(&mut self.store.data_mut().call);
-        self.refused_growth = refused_growth;
-        let result = match (result, ended) {
+        let mut call = mem::take(&mut self.store.data_mut().call);
+        self.refused_growth = call.refused_growth;
+        if let Some(grace) = &call.grace {
+            self.refused_growth = grace.refused_growth;
+            if let Err(error) = self.store.set_fuel(grace.fuel_left) {
+                call.ended = Some(engine_fault(error).into());
+            }
+        } else if let Err(error) = &result {
+            call.lines.stack = error.downcast_ref::<WasmBacktrace>().and_then(Stack::of);
+        }
+        let result = match (result, call.ended.take()) {
             (Ok(value), None) => Ok(value),
             (_, Some(ended)) => Err(ended),
             (Err(error), None) => Err(traps::ended(error, fuel)),
         };
         self.dead |= result.is_err();
-        (database, result)
+        (call, result)
     }
 }
 

@@ -22,9 +22,10 @@
 //! |---|---|
 //! | `bindings` | generated from the contract, `wit/machine.wit`; its versions |
 //! | `slots`, `limits` | the number of instances for reads, and the room for kept ones; the limits of an instance |
+//! | `stack` | the stack of a failed call, with the author's files and lines |
 //! | `engine` | every setting of Wasmtime, each with its reason |
 //! | `inspect`, `traps` | the checks before a module runs; the ends of calls |
-//! | `watch` | the lines and the slow calls of guests, for the host's monitoring |
+//! | `watch`, `lines` | the lines and the slow calls of guests, for the host's monitoring; what one call logs |
 //! | `state`, `imports`, `outputs` | the data of an instance; the functions that it may call |
 //! | `pages`, `restore` | the written pages of a memory; making a used instance fresh again |
 //! | `prepared`, `instance` | a module ready to be instantiated; an instance, and the calls into it |
@@ -42,12 +43,14 @@ mod imports;
 mod inspect;
 mod instance;
 mod limits;
+mod lines;
 mod outputs;
 mod pages;
 mod prepared;
 mod restore;
 mod slots;
 mod spares;
+mod stack;
 mod state;
 mod traps;
 mod watch;

@@ -11,6 +11,7 @@ use crate::{
 impl GuestState {
     /// Adds an output to the entry's effects, or ends the call.
     fn output(&mut self, output: Output) -> wasmtime::Result<()> {
+        wasmtime::ensure!(self.call.grace.is_none(), "the call has ended");
         let added = self.call.database.as_deref().map_or(Err(BadOutput::OutsideWrite), |database| database.add(output));
         added.map_err(|bad| self.end(Cause::BadOutput(bad).into()))
     }

@@ -6,7 +6,7 @@ use telegraft_ports::{Cause, Ended, FaultKind, MachineFault, cause::Limit};
 use telegraft_sqlite::Database;
 use wasmtime::ResourceLimiter;
 
-use crate::{engine::TABLE_ELEMENTS_MAX, limits::InstanceLimits};
+use crate::{engine::TABLE_ELEMENTS_MAX, limits::InstanceLimits, lines::Lines};
 
 /// The data of an instance in its Wasmtime store.
 pub(crate) struct GuestState {
@@ -25,11 +25,33 @@ pub(crate) struct Call {
     pub database: Option<Box<Database>>,
     /// Why the host ended the call; `None` if it did not.
     pub ended: Option<Ended>,
-    pub log_lines: u32,
+    /// Set if the guest still runs after that.
+    pub grace: Option<Grace>,
+    pub lines: Lines,
     /// Whether memory or a table could not grow, which the guest was told.
     pub refused_growth: bool,
     /// Bytes that the guest has passed to the host.
     pub bytes_taken: usize,
+}
+
+/// The time after the end of a call in which the guest may log where it was. Nothing else that it does has an effect: the
+/// outcome and the costs are those at the end.
+pub(crate) struct Grace {
+    /// The error of every statement.
+    pub why: String,
+    /// The call's fuel at its end.
+    pub fuel_left: u64,
+    /// [`Call::refused_growth`] at the call's end.
+    pub refused_growth: bool,
+    /// Number of statements since the call's end.
+    pub statements: u32,
+}
+
+impl Call {
+    /// Whether the log says where the call was when it failed for this cause. A short read that fails runs again as an ordinary one.
+    pub(crate) fn is_diagnosed(&self, cause: &Cause) -> bool {
+        *cause != Cause::QueryCanceled && self.database.as_deref().is_some_and(|database| !database.is_in_short_read())
+    }
 }
 
 impl GuestState {

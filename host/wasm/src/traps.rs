@@ -45,7 +45,7 @@ pub(crate) fn ended(error: wasmtime::Error, fuel: u64) -> Ended {
     }
     // The remaining errors are violations of the rules for passing values to the host: pointers and lengths within the
     // memory, alignment, valid text. Only the guest's behavior decides them.
-    tracing::warn!(error = format!("{error:#}"), "a guest broke a rule of the component model");
+    tracing::warn!(error = error.root_cause().to_string(), "a guest broke a rule of the component model");
     Cause::Trapped { instantiating: false, trap: Trap::BrokeComponentModel }.into()
 }
 

@@ -35,7 +35,7 @@ pub struct Line {
     pub level: &'static str,
     /// The module's label.
     pub module: Arc<str>,
-    /// The text, without control characters.
+    /// The text. It may have several lines, and has no control characters except their line feeds.
     pub text: String,
 }
 

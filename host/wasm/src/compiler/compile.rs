@@ -3,7 +3,7 @@
 
 use wasmparser::Validator;
 
-use super::{complexity::too_complex, extend::extend};
+use super::{complexity::too_complex, extend::extend, names::bounded};
 use crate::{
     engine,
     inspect::{BadModule, source},
@@ -32,11 +32,11 @@ pub(crate) fn compile<T>(
     check_complexity(bytes)?;
     if restorable
         && let Some(extended) = extend(bytes)
-        && let Ok(compiled) = with(&extended)
+        && let Ok(compiled) = with(&bounded(&extended))
     {
         return Ok(compiled);
     }
-    with(bytes).map_err(|error| {
+    with(&bounded(bytes)).map_err(|error| {
         // The validator sees only the bytes. If it accepts them and the engine does not, this host is the reason.
         match Validator::new_with_features(engine::PROPOSALS).validate_all(bytes) {
             Ok(_) => BadModule::NotChecked("the engine failed to compile it".to_owned(), Some(source(error))),

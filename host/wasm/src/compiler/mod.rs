@@ -7,6 +7,7 @@ mod claims;
 mod compile;
 mod complexity;
 mod extend;
+mod names;
 mod process;
 
 use std::{

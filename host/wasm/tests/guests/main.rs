@@ -3,6 +3,7 @@
 
 mod calls;
 mod database;
+mod lines;
 mod module;
 mod proposals;
 mod refused;

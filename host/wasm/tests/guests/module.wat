@@ -6,6 +6,7 @@
   (import "telegraft:machine/store@0.1.0" "execute" (func $execute (param i32 i32 i32 i32 i32)))
   (import "telegraft:machine/store@0.1.0" "query" (func $query (param i32 i32 i32 i32 i32)))
   (import "telegraft:machine/store@0.1.0" "select" (func $select (param i32 i32 i32 i32 i32)))
+  (import "telegraft:machine/log@0.1.0" "write" (func $log (param i32 i32 i32)))
   (memory (export "memory") {memory})
   (global $heap (mut i32) (i32.const 0x8000))
   (global $calls (mut i32) (i32.const 0))

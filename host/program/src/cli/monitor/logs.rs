@@ -11,7 +11,7 @@ use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::Failure,
     output::{Output, counted},
-    shown::{Shown, one_line},
+    shown::{Shown, marked_lines},
     streams::{stderr_line, stdout_line},
 };
 use telegraft_proto::v1::{GetLogs, LogCursor, LogLine, LogLines, log_line::Source};
@@ -150,6 +150,6 @@ fn format_line(host: u64, line: &LogLine, output: Output) -> Shown {
     let level =
         if matches!(&*line.level, "warn" | "error") { output.verdict(&level, false) } else { Shown::new(level) };
     let place = if line.source() == Source::Read { "read at" } else { "index" };
-    let rest = format!(" host {host}  {place} {index}  {}", one_line(text));
+    let rest = format!(" host {host}  {place} {index}  {}", marked_lines(text));
     Shown::new(format_args!("{time} ")).and(&level).and(&Shown::new(rest))
 }

@@ -1,0 +1,167 @@
+//! The log lines of a call: those that the guest writes, and the one in which the host says where a failed call was. All go to
+//! the host's log and to the [watcher](crate::watch). Nothing here affects a result.
+//!
+//! An interpreter cannot log once its fuel, memory or stack is gone, so it says beforehand where it is: in a line of level
+//! `debug` that begins with [`POSITION`]. The newest one is logged only if the call ends by a limit or a trap.
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use telegraft_ports::{Cause, cause::Trap, cut};
+
+use crate::{bindings::telegraft::machine::log::Level, stack::Stack, watch};
+
+/// Maximum number of lines that one guest call may log.
+const LINES_PER_CALL_MAX: u32 = 100;
+
+/// Maximum bytes of a log line, which may have several lines of text; the rest is cut off.
+const LINE_BYTES_MAX: usize = 4 << 10;
+
+/// The beginning of a line that has the guest's stack.
+const POSITION: &str = "telegraft:at\n";
+
+/// Maximum number of failed calls in a second whose stacks are written to the host's log, of all machines together. A module may
+/// fail in every call. The watcher gets all of them, because it keeps only the newest lines.
+const STACKS_PER_SECOND_MAX: u32 = 10;
+
+/// The beginning of the current second, and the number of stacks in it.
+static STACKS: Mutex<Option<(Instant, u32)>> = Mutex::new(None);
+
+/// What one call has logged, and what is logged if it fails.
+#[derive(Default)]
+pub(crate) struct Lines {
+    count: u32,
+    /// The newest position.
+    position: Option<String>,
+    /// The newest error among the lines over the maximum, which is probably the exception that ends the call.
+    held_error: Option<String>,
+    /// Whether there was an error since [`Lines::expect_error`].
+    has_answered: Option<bool>,
+    /// The Wasm stack at the end of the call.
+    pub stack: Option<Stack>,
+}
+
+impl Lines {
+    /// Keeps a line if it is a position. Returns whether it is one.
+    pub(crate) fn keep_position(&mut self, level: Level, message: &str) -> bool {
+        let Some(stack) = message.strip_prefix(POSITION).filter(|_| level == Level::Debug) else { return false };
+        self.position = Some(cut(stack, LINE_BYTES_MAX).to_owned());
+        true
+    }
+
+    /// Logs a line of the guest, unless the call has logged too many.
+    pub(crate) fn write(&mut self, module: &Arc<str>, level: Level, message: &str) {
+        self.count = self.count.saturating_add(1);
+        if level == Level::Error {
+            self.has_answered = self.has_answered.map(|_| true);
+        }
+        if self.count <= LINES_PER_CALL_MAX {
+            log(module, level, message, true);
+        } else if level == Level::Error {
+            self.held_error = Some(cut(message, LINE_BYTES_MAX).to_owned());
+        }
+    }
+
+    /// Notes that the guest is told why its call ends. An error that it logs from now on says better than a position where it was.
+    pub(crate) fn expect_error(&mut self) {
+        self.has_answered = Some(false);
+    }
+
+    /// Logs what is known about a call that failed for this cause.
+    pub(crate) fn log_failure(self, module: &Arc<str>, cause: &Cause) {
+        if let Some(error) = &self.held_error {
+            log(module, Level::Error, error, true);
+        }
+        if matches!(cause, Cause::Module { .. }) || self.has_answered == Some(true) {
+            return;
+        }
+        let text = match (self.stack, self.position) {
+            (Some(Stack { text, has_sources: true }), _) => format!("{cause}{}\n{text}", likely_reason(cause)),
+            (_, Some(position)) => format!("{cause}; its last known position:\n{position}"),
+            (Some(Stack { text, .. }), None) => format!("{cause}\n{text}"),
+            (None, None) => return,
+        };
+        log(module, Level::Error, &text, has_room_for_stack());
+    }
+}
+
+/// Compiled languages keep a stack of their own at the bottom of the memory, whose end the engine does not know as such.
+fn likely_reason(cause: &Cause) -> &'static str {
+    match cause {
+        Cause::Trapped { trap: Trap::MemoryOutOfBounds, .. } => " (in safe Rust: its stack is exhausted)",
+        _ => "",
+    }
+}
+
+fn has_room_for_stack() -> bool {
+    let mut stacks = STACKS.lock();
+    stacks.take_if(|(since, _)| since.elapsed() >= Duration::from_secs(1));
+    let (_, count) = stacks.get_or_insert_with(|| (Instant::now(), 0));
+    *count = count.saturating_add(1);
+    *count <= STACKS_PER_SECOND_MAX
+}
+
+/// Passes a line to the watcher, and with `to_host_log` to the host's log. There it takes one line, so that it cannot look like a
+/// line of the host.
+fn log(module: &Arc<str>, level: Level, message: &str, to_host_log: bool) {
+    let text = printable(message);
+    if to_host_log {
+        let (module, line) = (&**module, || text.replace('\n', "\\n"));
+        match level {
+            Level::Debug => tracing::debug!(target: "telegraft::guest", module, "{}", cut(&line(), LINE_BYTES_MAX)),
+            Level::Info => tracing::info!(target: "telegraft::guest", module, "{}", cut(&line(), LINE_BYTES_MAX)),
+            Level::Warn => tracing::warn!(target: "telegraft::guest", module, "{}", cut(&line(), LINE_BYTES_MAX)),
+            Level::Error => tracing::error!(target: "telegraft::guest", module, "{}", cut(&line(), LINE_BYTES_MAX)),
+        }
+    }
+    let level = match level {
+        Level::Debug => "debug",
+        Level::Info => "info",
+        Level::Warn => "warn",
+        Level::Error => "error",
+    };
+    watch::line(level, module, &text);
+}
+
+/// The beginning of a guest's text, with escapes for all control characters except line feeds.
+fn printable(message: &str) -> String {
+    let mut text = String::new();
+    for character in cut(message, LINE_BYTES_MAX).trim_end_matches('\n').chars() {
+        if character.is_control() && character != '\n' {
+            text.extend(character.escape_default());
+        } else {
+            text.push(character);
+        }
+    }
+    text.truncate(cut(&text, LINE_BYTES_MAX).len());
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_guest_message_keeps_its_lines_and_no_other_control_character() {
+        assert_eq!(printable("plain \u{e9}"), "plain \u{e9}");
+        assert_eq!(printable("a\nb\r\u{1b}[2J\0\n"), "a\nb\\r\\u{1b}[2J\\u{0}");
+        assert_eq!(printable(&"\u{1b}".repeat(1 << 20)).len(), LINE_BYTES_MAX);
+    }
+
+    #[test]
+    fn an_error_after_too_many_lines_is_logged_if_the_call_fails() {
+        let module = Arc::from("a 1");
+        let ((), seen) = watch::watch(Duration::MAX, || {
+            watch::begin(1, true);
+            let mut lines = Lines::default();
+            (0..500).for_each(|number| lines.write(&module, Level::Error, &number.to_string()));
+            lines.write(&module, Level::Info, "later");
+            lines.log_failure(&module, &Cause::RowIdMax);
+        });
+        let last: Vec<_> = seen.lines.iter().skip(99).map(|line| line.text.as_str()).collect();
+        assert_eq!(last, ["99", "499"]);
+    }
+}
