@@ -124,7 +124,20 @@ impl Dev {
         }
     }
 
-    /// Reads the next event other than "changed".
+    /// Reads the events up to the first one that `is_last`, which is included.
+    ///
+    /// # Errors
+    ///
+    /// If there is no such event.
+    pub async fn events_until(&mut self, is_last: impl Fn(&Value) -> bool) -> Result<Vec<Value>> {
+        let mut events = Vec::new();
+        while !events.last().is_some_and(&is_last) {
+            events.push(self.next(PATIENCE).await.with_context(|| format!("after {events:?}"))?);
+        }
+        Ok(events)
+    }
+
+    /// Reads the next event other than "changed", and those of calls.
     ///
     /// # Errors
     ///
@@ -132,7 +145,7 @@ impl Dev {
     pub async fn event(&mut self, wanted: &str, within: Duration) -> Result<Value> {
         loop {
             let event = self.next(within).await?;
-            if event["event"] == "changed" {
+            if matches!(event["event"].as_str(), Some("changed" | "log" | "rejected")) {
                 continue;
             }
             ensure!(event["event"] == wanted, "not {wanted}: {event}");

@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
-use telegraft_modules::{CHAT, KV};
+use telegraft_modules::{BEACON, CHAT, KV};
 use telegraft_tests::{
     command::telegraft,
     dev::{Dev, DevPorts},
@@ -62,6 +62,49 @@ async fn a_rewritten_component_is_swapped_on_every_host_and_its_data_is_kept() -
     ensure!(dev.introduction["data_bytes"].as_u64().is_some_and(|bytes| bytes > 0), "{}", dev.introduction);
     let again = dev.ask(1, &["call", "chat.v1.Chat/CreateUser", alice]).await?;
     ensure!(again.stderr.contains("ALREADY_EXISTS"), "alice is gone after a restart: {again:?}");
+    ensure!(dev.stop().await?.success());
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lines_and_failed_calls_are_printed_once_and_every_machine_of_the_module_is_updated() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let (module, probe) = (folder.path().join("module.wasm"), folder.path().join("probe.wasm"));
+    fs::write(&module, BEACON)?;
+    fs::write(&probe, PROBE.build()?)?;
+    let ports = DevPorts::reserve()?;
+    let mut dev = Dev::start(&ports, &module, folder.path(), PATIENCE * 2).await?;
+    dev.ask(1, &["machine", "create", "venue", "--from", "main"]).await?.json()?;
+    dev.ask(1, &["machine", "create", "other", "--module", &probe.to_string_lossy()]).await?.json()?;
+
+    let script = r#"{"steps": [{"log": "looking"}, {"fail": "sold out"}]}"#;
+    let refused = dev.ask(2, &["call", "Run", script, "--machine", "venue"]).await?;
+    let index = serde_json::from_str::<Value>(&refused.stderr)?["error"]["index"].clone();
+    let mut events = dev.events_until(|event| event["event"] == "rejected").await?;
+    // Each replica has had the write before its read, so a further copy would be printed before the last read.
+    for host in 1..=3 {
+        let fresh = ["call", "Try", script, "--machine", "venue", "--consistency", "linearizable"];
+        ensure!(dev.ask(host, &fresh).await?.code == 1);
+        events.extend(dev.events_until(|event| event["event"] == "rejected").await?);
+    }
+    let seen: Vec<_> = events.iter().map(|event| json!([event["source"], event["text"], event["message"]])).collect();
+    let of = |source| [json!([source, "looking", null]), json!([source, null, "sold out"])];
+    ensure!(seen == ["command", "read", "read", "read"].map(of).concat(), "{events:?}");
+    ensure!(events.iter().all(|event| event["machine"] == "venue") && events[0]["index"] == index, "{events:?}");
+    let command = format!("telegraft machine explain {index} --machine venue --host {}", dev.address(1));
+    ensure!(events[1]["explain"] == command && events[3]["explain"].is_null(), "{events:?}");
+
+    // The same module with an empty custom section.
+    fs::write(folder.path().join("next"), [BEACON, &[0, 1, 0]].concat())?;
+    fs::rename(folder.path().join("next"), &module)?;
+    let digest = dev.event("swapped", PATIENCE).await?["module"]["digest"].clone();
+    let updated = dev.event("updated", PATIENCE).await?;
+    ensure!(updated["machines"] == json!(["venue"]), "{updated}");
+    for (machine, has_it) in [("venue", true), ("other", false)] {
+        let listed = dev.ask(3, &["module", "list", "--machine", machine]).await?.json()?;
+        let active = listed["modules"].as_array().context("no modules")?.iter().find(|one| one["active"] == true);
+        ensure!(active.is_some_and(|one| (one["digest"] == digest) == has_it), "{listed}");
+    }
     ensure!(dev.stop().await?.success());
     Ok(())
 }

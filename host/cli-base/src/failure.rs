@@ -93,6 +93,15 @@ impl Failure {
         self
     }
 
+    /// If this machine has rejected an entry, adds its index, and the command that explains it.
+    pub fn with_entry(mut self, machine: &str) -> Self {
+        if let Some(index) = self.details["index"].as_u64() {
+            let command = explain_command(index, machine);
+            self.message.push_str(&format!("\n  index: {index}; `{command}` shows what the module did"));
+        }
+        self
+    }
+
     /// Says that the failed call was a step of a change that the cluster may have begun.
     pub fn of_begun_change(self) -> Self {
         let mut failure = self.after(
@@ -138,17 +147,20 @@ impl Failure {
             Code::DeadlineExceeded if applied != "no" => Some(MORE_TIME),
             _ => advice(code, &reason, "no", &cause),
         };
-        let of_module = || advice_for_module(code, &limit, &cause, &of_metadata("index"));
+        let of_module = || advice_for_module(code, &limit, &cause);
         if let Some(advice) = advice.map(str::to_owned).or_else(|| (reason == "REJECTED").then(of_module)?) {
             message.push_str(&format!("\n  what to do: {advice}"));
         }
         if is_broken(status) {
             message.push_str(&format!("\n  {PORT_MAY_BE_FULL}"));
         }
-        let details = json!({
+        let mut details = json!({
             "message": text, "code": code_name, "reason": reason, "leader": leader, "applied": applied,
             "cause": cause, "limit": limit,
         });
+        if let Some(index) = of_metadata("index").parse::<u64>().ok().filter(|_| reason == "REJECTED") {
+            details["index"] = index.into();
+        }
         // UNAVAILABLE without error details does not come from a host: the connection failed.
         let kind = if code == Code::Unavailable && info.is_none() { Kind::Unreachable } else { Kind::Refused };
         Self { kind, message, details }
@@ -188,6 +200,14 @@ impl From<Mistakes> for Failure {
 impl From<anyhow::Error> for Failure {
     fn from(error: anyhow::Error) -> Self {
         Self::refused(chain(&*error))
+    }
+}
+
+/// The command that explains an entry of a machine. An empty name means `main`.
+pub fn explain_command(index: u64, machine: &str) -> String {
+    match machine {
+        "" | "main" => format!("telegraft machine explain {index}"),
+        _ => format!("telegraft machine explain {index} --machine {machine}"),
     }
 }
 
@@ -328,14 +348,10 @@ fn advice(code: Code, reason: &str, applied: &str, cause: &str) -> Option<&'stat
     }
 }
 
-/// How to find out why a module's call failed; `None` if the module has refused it on purpose. `index` is that of a write's entry,
-/// and empty for a read.
-fn advice_for_module(code: Code, limit: &str, cause: &str, index: &str) -> Option<String> {
+/// How to find out why a module's call failed; `None` if the module has refused it on purpose.
+fn advice_for_module(code: Code, limit: &str, cause: &str) -> Option<String> {
     const LIMITS: &str = "`telegraft machine limits` shows and sets the machine's limits";
-    let mut find = "`telegraft logs` shows where the module was".to_owned();
-    if let Ok(index) = index.parse::<u64>() {
-        find.push_str(&format!(", and `telegraft machine explain {index}` what it did"));
-    }
+    let find = "`telegraft logs` shows where the module was".to_owned();
     match (limit, cause) {
         ("fuel", _) => Some(format!("look for an endless loop: {find}. If the call needs more fuel, {LIMITS}")),
         ("module_bytes" | "reply_bytes" | "database_bytes", _) => Some(LIMITS.to_owned()),
@@ -438,10 +454,10 @@ mod tests {
     #[test]
     fn a_mistake_of_a_module_points_to_its_log_and_its_entry() {
         let message = |code, further: &[(&str, &str)]| {
-            Failure::of_status("sending", &refusal_with(code, "REJECTED", "no", further)).message
+            Failure::of_status("sending", &refusal_with(code, "REJECTED", "no", further)).with_entry("shop").message
         };
         let endless = message(Code::Aborted, &[("cause", "LIMIT_REACHED"), ("limit", "fuel"), ("index", "17")]);
-        for part in ["endless loop", "`telegraft logs`", "`telegraft machine explain 17`"] {
+        for part in ["endless loop", "`telegraft logs`", "`telegraft machine explain 17 --machine shop`"] {
             assert!(endless.contains(part), "{endless}");
         }
         for (code, cause) in [(Code::Aborted, "TRAPPED"), (Code::Internal, "MODULE")] {

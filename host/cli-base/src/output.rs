@@ -134,6 +134,17 @@ pub fn time(time_us: u64) -> String {
     humantime::format_rfc3339_seconds(SystemTime::UNIX_EPOCH + Duration::from_micros(time_us)).to_string()
 }
 
+/// Formats nanoseconds in a suitable unit.
+pub fn elapsed(nanoseconds: u64) -> String {
+    let value = nanoseconds as f64;
+    match nanoseconds {
+        0 => "0".to_owned(),
+        1..1_000_000 => format!("{:.1} µs", value / 1e3),
+        1_000_000..1_000_000_000 => format!("{:.1} ms", value / 1e6),
+        _ => format!("{:.2} s", value / 1e9),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -178,6 +189,13 @@ mod tests {
         let (heading, row) = text.split_once('\n').unwrap();
         assert!(heading.starts_with('\u{1b}') && heading.contains("mHOST"), "{text:?}");
         assert!(row.starts_with("one"), "{text:?}");
+    }
+
+    #[test]
+    fn times_are_shown_in_a_suitable_unit() {
+        for (ns, text) in [(0, "0"), (1_500, "1.5 µs"), (2_500_000, "2.5 ms"), (61_000_000_000, "61.00 s")] {
+            assert_eq!(elapsed(ns), text);
+        }
     }
 
     #[test]

@@ -44,7 +44,8 @@ pub async fn activate(connection: &Connection, digest: &str, reuse: bool) -> Res
     let is_result = |entry: &HistoryEntry| {
         matches!(&*entry.what, "activated" | "activation-refused") && entry.digest.starts_with(digest)
     };
-    match operation.wait(switch(connection, call, is_result)).await.map_err(|status| operation.failure(&status))? {
+    let done = operation.wait(switch(connection, call, is_result)).await;
+    match done.map_err(|status| failure_of(&operation, connection, &status))? {
         Done::Replied(activated) => Ok(activated),
         Done::Recorded(found) => {
             let (entry, module) = unless_refused(*found, "the activation")?;
@@ -68,7 +69,7 @@ pub async fn roll_back(connection: &Connection, from: &str, discards: bool) -> R
     }
     let is_result = |entry: &HistoryEntry| matches!(&*entry.what, "rolled-back" | "rollback-refused");
     let done = operation.wait(switch(connection, call, is_result)).await.map_err(|status| {
-        let mut failure = operation.failure(&status);
+        let mut failure = failure_of(&operation, connection, &status);
         if discards && was_rejected(&status) {
             failure.message.push_str(
                 "\n  what to do: try without --discard-since-activation; that works if the previous module can use the data \
@@ -81,6 +82,12 @@ pub async fn roll_back(connection: &Connection, from: &str, discards: bool) -> R
         Done::Replied(rolled_back) => Ok(rolled_back),
         Done::Recorded(found) => unless_refused(*found, "the rollback").map(rolled_back),
     }
+}
+
+/// The failure of a switch. That of a migration says how to explain it.
+fn failure_of(operation: &Operation, connection: &Connection, status: &Status) -> Failure {
+    let failure = operation.failure(status);
+    if failure.details["cause"] == "MIGRATION_FAILED" { failure.with_entry(&connection.machine) } else { failure }
 }
 
 /// Makes the call. If the host stops waiting before this command does, waits for a new entry in the history that `is_result`.

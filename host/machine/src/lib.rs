@@ -32,7 +32,7 @@
 //! | `snapshots` | the whole state in files, and its replacement; backups, and segments of the log |
 //! | `apply` | entries, transactions, halting, short reads between entries; in `apply/reuse`, the audit of reused instances and replays |
 //! | `open` | opening a machine |
-//! | [`trial`] | trials of another module on copies of the state |
+//! | [`trial`] | trials of another module, and explanations of entries, on copies of the state |
 //!
 //! Start reading at `apply_batch` in `apply`.
 //!
@@ -149,6 +149,6 @@ pub use self::{
     },
 };
 pub use telegraft_sqlite::{
-    CHANGES_PREFIX, CHECKPOINT_BYTES, Rows, THREAD_STACK_BYTES, Value, files::free_bytes, keep_less_memory,
-    return_free_memory, stop_counting_memory,
+    CHANGES_PREFIX, CHECKPOINT_BYTES, Output, Rows, THREAD_STACK_BYTES, TracedStatement, Value, files::free_bytes,
+    keep_less_memory, return_free_memory, stop_counting_memory,
 };

@@ -9,7 +9,7 @@
 //! reason statements are dropped from the cache after every change of the schema, and the schema is reloaded, outside
 //! the count, after every rollback in a transaction that has changed it (SQLite then discards it entirely).
 
-use std::{fs::File, path::Path, sync::Arc};
+use std::{cell::RefCell, fs::File, path::Path, sync::Arc};
 
 use rusqlite::{Connection, Error as SqlError, ErrorCode, OpenFlags, config::DbConfig, ffi, limits::Limit};
 use telegraft_ports::{Cancellation, MachineFault, cause::BadOutput};
@@ -26,6 +26,7 @@ use crate::{
     outputs::Output,
     policy::{self, Mode, Policy},
     stamp::Stamp,
+    trace::Trace,
     wal::{Job, checkpoint},
 };
 
@@ -56,6 +57,8 @@ pub struct Database {
     pub(crate) transaction: Transaction,
     /// The call that the connection is lent to.
     pub(crate) call: Option<Call>,
+    /// The trace of the newest call; `None` unless one was asked for.
+    pub(crate) trace: Option<RefCell<Trace>>,
     /// Set if a thread keeps the WAL short. Dropped after the connection.
     checkpointer: Option<Checkpointer>,
 }
@@ -217,6 +220,7 @@ impl Database {
             schema: Schema::default(),
             transaction: Transaction::default(),
             call: None,
+            trace: None,
             checkpointer: None,
         })
     }
@@ -360,6 +364,19 @@ impl Database {
         self.policy.set_mode(if self.writable { Mode::Write } else { Mode::Read });
         self.policy.call.entry.begin(stamp);
         self.call = Some(Call::new(limits, restart_reach));
+        if let Some(trace) = &self.trace {
+            trace.take();
+        }
+    }
+
+    /// Keeps the trace of each call until the next one begins. Of an entry that runs several times, the last run counts.
+    pub fn begin_trace(&mut self) {
+        self.trace = Some(RefCell::default());
+    }
+
+    /// Stops tracing, and returns the trace of the newest call.
+    pub fn end_trace(&mut self) -> Trace {
+        self.trace.take().unwrap_or_default().into_inner()
     }
 
     /// Lends the connection to a guest for a read. Its statements end when it is canceled.
@@ -445,11 +462,11 @@ impl Database {
     ///
     /// If the call is a read, or the output is not valid or exceeds a bound. The call must end then.
     pub fn add(&self, output: Output) -> Result<(), BadOutput> {
-        if self.writable && !self.is_in_short_read() {
-            self.effects().add(output)
-        } else {
-            Err(BadOutput::OutsideWrite)
+        if !self.writable || self.is_in_short_read() {
+            return Err(BadOutput::OutsideWrite);
         }
+        let Some(trace) = &self.trace else { return self.effects().add(output) };
+        self.effects().add(output.clone()).map(|()| trace.borrow_mut().outputs.push(output))
     }
 
     /// Must be called after a rollback to a savepoint. Reloads the schema if the transaction had changed it, in this

@@ -30,6 +30,7 @@
 //! | `errors` | SQLite's errors: whether the statement or the host caused them |
 //! | `stamp`, `call` | the entry's time and randomness; the state that one call shares with SQL functions |
 //! | `outputs` | the events and alarms of a call, and its changes of watched tables |
+//! | `trace` | the statements and outputs of a call, for people |
 //! | `effects` | the rows that an entry has changed, as the pre-update hook sees them |
 //! | `functions` | the SQL functions that a guest may call, and who computes each |
 //! | `policy` | the statements that a guest may run: the authorizer and the other hooks |
@@ -67,6 +68,7 @@ mod stack;
 mod stamp;
 mod statement;
 mod tables;
+mod trace;
 mod value;
 mod wal;
 
@@ -84,6 +86,7 @@ pub use outputs::{CHANGES_PREFIX, ChangedRow, NAME_BYTES_MAX, Output, Outputs};
 pub use stack::{STACK_BYTES, THREAD_STACK_BYTES, on_large_stack};
 pub use stamp::Stamp;
 pub use tables::is_without_rowid;
+pub use trace::{Trace, TracedStatement};
 pub use value::{Rows, StoreError, Value};
 pub use wal::CHECKPOINT_BYTES;
 

@@ -23,6 +23,7 @@
 //! | `bindings` | generated from the contract, `wit/machine.wit`; its versions |
 //! | `slots`, `limits` | the number of instances for reads, and the room for kept ones; the limits of an instance |
 //! | `stack` | the stack of a failed call, with the author's files and lines |
+//! | `spent` | the fuel and the time of the newest calls, for the host's monitoring |
 //! | `engine` | every setting of Wasmtime, each with its reason |
 //! | `inspect`, `traps` | the checks before a module runs; the ends of calls |
 //! | `watch`, `lines` | the lines and the slow calls of guests, for the host's monitoring; what one call logs |
@@ -50,6 +51,7 @@ mod prepared;
 mod restore;
 mod slots;
 mod spares;
+mod spent;
 mod stack;
 mod state;
 mod traps;
@@ -66,4 +68,5 @@ pub use instance::{Ask, Context, Cost, Guest, describe};
 pub use limits::{InstanceLimits, MEMORY_BYTES_MAX};
 pub use prepared::Prepared;
 pub use slots::SlotGuard;
+pub use spent::{Spent, with_spent};
 pub use watch::{Line, Seen, SlowCall, watch};

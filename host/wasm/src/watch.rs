@@ -8,6 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use crate::spent::{self, Spent};
+
 /// Maximum number of lines that are kept of one [`watch`]. The oldest ones are dropped.
 const LINES_MAX: usize = 1_000;
 /// Maximum number of slow calls that are kept of one [`watch`].
@@ -67,6 +69,7 @@ thread_local! {
 
 /// Runs `work`, and returns what guests have done in it. A call is slow if it takes `slow_after` or longer.
 pub fn watch<T>(slow_after: Duration, work: impl FnOnce() -> T) -> (T, Seen) {
+    spent::clear();
     let outer = WATCHING.replace(Some(Watching { slow_after, index: None, seen: Seen::default() }));
     let result = work();
     (result, WATCHING.replace(outer).map(|watching| watching.seen).unwrap_or_default())
@@ -90,6 +93,7 @@ pub(crate) fn end(begun: Instant, module: &Arc<str>, method: &str, fuel: u64) {
     WATCHING.with_borrow_mut(|watching| {
         let Some(Watching { slow_after, index, seen }) = watching else { return };
         let (index, time) = (index.take().unwrap_or_default(), begun.elapsed());
+        spent::add(Spent { index, fuel, time });
         if time >= *slow_after && seen.slow.len() < SLOW_CALLS_MAX {
             seen.slow.push(SlowCall { index, module: Arc::clone(module), method: method.to_owned(), time, fuel });
         }

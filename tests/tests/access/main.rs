@@ -97,6 +97,27 @@ async fn no_method_serves_a_stranger_or_the_admin_of_another_machine() -> Result
     closed.cluster.passed()
 }
 
+/// `author` and `reader` are tokens for the machine `shop/1`. Both have the permission `sql`.
+async fn entries_are_explained_to_those_who_may_read_all_data(
+    closed: &Closed,
+    author: &str,
+    reader: &str,
+) -> Result<()> {
+    let index = closed.json(1, author, &format!("{PUT} --machine shop/1")).await?["index"].clone();
+    let explain = format!("machine explain {index} --machine shop/1");
+    let operator = closed.token("ops --role operator").await?;
+    for host in 1..=3 {
+        let told = closed.json(host, reader, &explain).await?;
+        ensure!(told["caller"]["principal"] == "grace" && told["caller"]["roles"] == json!(["author"]), "{told}");
+        refused(&closed.run(host, &operator, &explain).await?, &["PERMISSION_DENIED", "`sql`"])?;
+    }
+    refused(&closed.run(1, reader, "machine explain 1").await?, &["PERMISSION_DENIED", "`sql`"])?;
+    for (token, code) in [(&*operator, Code::PermissionDenied), (reader, Code::PermissionDenied), (ADMIN, Code::Ok)] {
+        ensure!(code_of(closed, token, "/telegraft.v1.Monitor/Journal").await? == code);
+    }
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn grants_hold_on_every_host_and_changes_are_audited() -> Result<()> {
     let mut closed = Closed::start(3, "anonymous = [\"read@main\"]", &[]).await?;
@@ -117,6 +138,7 @@ async fn grants_hold_on_every_host_and_changes_are_audited() -> Result<()> {
         refused(&run("", GET).await?, &["UNAUTHENTICATED", "TELEGRAFT_TOKEN"])?;
         forged_identity_is_ignored(&closed, host).await?;
     }
+    entries_are_explained_to_those_who_may_read_all_data(&closed, &author, &reader).await?;
     closed.json(1, ADMIN, "module activate FOLDER/kv.wasm").await?;
     closed.json(1, ADMIN, PUT).await?;
     closed.json(2, "", GET).await?;

@@ -4,11 +4,16 @@ use std::{collections::BTreeMap, path::Path, sync::Arc};
 
 use parking_lot::Mutex;
 use telegraft_ports::{Digest, MachineFault, WaitsFor};
-use telegraft_raft::{Index, Snapshot};
-use telegraft_sqlite::TableChanges;
+use telegraft_proto::{internal::command::Body, v1::Alarm};
+use telegraft_raft::{Entry, Index, Snapshot};
+use telegraft_sqlite::{Database, TableChanges, Trace};
 use telegraft_wasm::Cost;
 
-use super::{open::Run, reuse::Reuse};
+use super::{
+    entry::{Decoded, request},
+    open::Run,
+    reuse::Reuse,
+};
 use crate::{
     core::{Core, Halt},
     read::short::ShortReads,
@@ -54,6 +59,33 @@ impl SqliteMachine {
     /// changes that were undone.
     pub fn take_table_changes(&mut self) -> BTreeMap<String, TableChanges> {
         self.core.database().map(|database| database.effects().take_tables()).unwrap_or_default()
+    }
+
+    /// Traces the calls from here on. Only for trials, like the next three methods.
+    pub(crate) fn begin_trace(&mut self) -> Result<(), MachineFault> {
+        self.core.database_mut().map(Database::begin_trace)
+    }
+
+    /// Returns the trace of the newest call.
+    pub(crate) fn end_trace(&mut self) -> Result<Trace, MachineFault> {
+        self.core.database_mut().map(Database::end_trace)
+    }
+
+    /// The earlier entry whose place in a session the next one has, if that is still remembered.
+    pub(crate) fn repeated_by(&self, next: &Entry) -> Option<Index> {
+        let Decoded::Command(command) = Decoded::of(next) else { return None };
+        self.core.first_of(next.index, &request(&command, command.body.as_ref()?).ok()??)
+    }
+
+    /// The alarm that the next entry fires, after a commit.
+    pub(crate) fn alarm_of(&self, next: &Entry) -> Result<Option<Alarm>, MachineFault> {
+        let now = self.core.committed();
+        match Decoded::of(next) {
+            Decoded::Command(command) if matches!(command.body, Some(Body::FireAlarm(_))) => {
+                now.live.due_alarm(self.core.conn()?, command.time_us.max(now.meta.time_us))
+            }
+            _ => Ok(None),
+        }
     }
 
     /// Stops computing the effect digest, so that a benchmark can measure its cost. The logical size of the data is not

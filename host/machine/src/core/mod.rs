@@ -451,6 +451,11 @@ impl Core {
         self.loaded.sessions.answer(self.conn()?, at, self.options.session_entries, request)
     }
 
+    /// The entry that has given that answer.
+    pub(crate) fn first_of(&self, at: Index, request: &Request<'_>) -> Option<Index> {
+        self.loaded.sessions.first(at, self.options.session_entries, request)
+    }
+
     /// Remembers the answer to a request, in the open transaction.
     pub(crate) fn remember(
         &mut self,

@@ -191,6 +191,12 @@ impl Sessions {
         Ok(sessions)
     }
 
+    /// The entry with the same session and number, if it is at most `window` entries before the entry `at`.
+    pub(crate) fn first(&self, at: Index, window: u64, request: &Request<'_>) -> Option<Index> {
+        let first = *self.by_client.get(&*request.session)?.get(&request.number)?;
+        (at.saturating_sub(first) <= window.min(REMEMBERED)).then_some(first)
+    }
+
     /// The earlier answer to the same request, if it was given at most `window` entries before the entry `at`.
     pub(crate) fn answer(
         &self,
@@ -199,16 +205,11 @@ impl Sessions {
         window: u64,
         request: &Request<'_>,
     ) -> Result<Option<Outcome>, MachineFault> {
-        let &Request { client, ref session, number: request, call } = request;
         if defects::active(Defect::RetryAppliedTwice) {
             return Ok(None);
         }
-        let Some(first) = self.by_client.get(&**session).and_then(|requests| requests.get(&request)).copied() else {
-            return Ok(None);
-        };
-        if at.saturating_sub(first) > window.min(REMEMBERED) {
-            return Ok(None);
-        }
+        let Some(first) = self.first(at, window, request) else { return Ok(None) };
+        let &Request { client, number: request, call, .. } = request;
         let read = || {
             conn.prepare_cached("SELECT call, code, body FROM _telegraft_sessions WHERE at = ?1")?
                 .query_row([first as i64], |row| {

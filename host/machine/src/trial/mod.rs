@@ -6,6 +6,7 @@
 //! - [`Trial::rehearse`]: the newest writes of the log, replayed by the modules that were active and by the new one, on
 //!   two copies of the state before them.
 //! - [`Trial::at`]: reads of an older state, which is rebuilt like that of a rehearsal.
+//! - [`Trial::explain`]: one entry, applied again to such a state, with a trace.
 //! - [`Trial::salvage`]: a backup with the whole log, also the entries that are not known to be committed.
 //! - [`RollForward`]: an older state from a backup and the archived log, without a live machine.
 //!
@@ -19,6 +20,7 @@
 mod candidate;
 mod copy;
 mod dry_run;
+mod explain;
 mod forward;
 mod past;
 mod rehearse;
@@ -30,6 +32,7 @@ mod window;
 pub use self::{
     candidate::{Activation, Candidate},
     dry_run::DryRun,
+    explain::Explained,
     forward::{RollForward, Stopped, Unconfirmed},
     rehearse::{Rehearsal, RehearsalEvent, RehearsalStage},
     replay::{Answer, Difference, ReplayCost},

@@ -29,6 +29,27 @@ pub(super) const ENTRIES_PER_TRANSACTION: u64 = 1_024;
 /// Maximum number of attempts to rebuild a state while the log is being compacted.
 const ATTEMPTS_MAX: usize = 5;
 
+/// The states that a host's snapshots and log lead to.
+pub(super) struct Reach {
+    /// The index of the oldest one; 0 for that of a new machine.
+    pub oldest: Index,
+    /// The newest applied index.
+    pub newest: Index,
+    /// The snapshots that the log can follow, the oldest first.
+    bases: Vec<SnapshotInfo>,
+}
+
+/// Repeats an attempt during which the log was compacted. A newer snapshot may lead to its state, or none does any more.
+pub(super) fn despite_compaction<T>(attempt: impl Fn() -> Result<T, TrialError>) -> Result<T, TrialError> {
+    let mut attempts = 1;
+    loop {
+        match attempt() {
+            Err(TrialError::Compacted { .. }) if attempts < ATTEMPTS_MAX => attempts += 1,
+            ended => return ended,
+        }
+    }
+}
+
 impl Trial<'_> {
     /// Calls `on` with the state after the entry at `index` of `log`, which is the live machine's log. Rebuilds it from the
     /// newest snapshot before it, in a folder of its own.
@@ -43,15 +64,15 @@ impl Trial<'_> {
         on: impl FnOnce(&MachineReader) -> Result<T, MachineFault>,
     ) -> Result<T, TrialError> {
         let _span = tracing::info_span!("trial").entered();
-        let mut attempts = 1;
         // The folder is declared first, so that it is dropped after the machine that uses it.
-        let (_folder, _machine, reader) = loop {
-            match self.rebuild(log, index) {
-                // The log was compacted meanwhile. A newer snapshot may lead to the state, or none does any more.
-                Err(TrialError::Compacted { .. }) if attempts < ATTEMPTS_MAX => attempts += 1,
-                rebuilt => break rebuilt?,
+        let (_folder, _machine, reader) = despite_compaction(|| {
+            let reach = self.reach(log)?;
+            let (oldest, newest) = (reach.oldest.max(1), reach.newest);
+            if !(oldest..=newest).contains(&index) {
+                return Err(TrialError::NotKept { index, oldest, newest });
             }
-        };
+            self.rebuild(log, reach, index)
+        })?;
         Ok(on(&reader)?)
     }
 
@@ -76,30 +97,28 @@ impl Trial<'_> {
         Ok(back_up(&reader, (&copy, left), names, to, self.stop)?)
     }
 
-    fn rebuild(
-        &self,
-        log: &dyn Storage,
-        index: Index,
-    ) -> Result<(TrialFolder, SqliteMachine, MachineReader), TrialError> {
-        let base = self.base_of(log, index)?;
-        let folder = TrialFolder::new(self.folder)?;
-        let (mut machine, reader) = self.begin_at(base.as_ref(), folder.path())?;
-        advance(&mut machine, log, index, self.stop, &mut |_| ())?;
-        Ok((folder, machine, reader))
-    }
-
-    /// The newest undamaged snapshot from which the log leads to the state at `index`; `None` if the log leads there from its beginning.
-    fn base_of(&self, log: &dyn Storage, index: Index) -> Result<Option<SnapshotInfo>, TrialError> {
+    /// The states that can be rebuilt now.
+    pub(super) fn reach(&self, log: &dyn Storage) -> Result<Reach, TrialError> {
         let (first, newest) = (log.first_index(), self.live.applied_index());
         let mut bases =
             self.live.folder().map(|folder| SnapshotFolder::of(folder).list()).transpose()?.unwrap_or_default();
         bases.retain(|info| info.index + 1 >= first);
-        let oldest = if first <= 1 { Some(1) } else { bases.first().map(|info| info.index) };
-        let Some(oldest) = oldest else { return Err(TrialError::NoSnapshot { first }) };
-        if !(oldest..=newest).contains(&index) {
-            return Err(TrialError::NotKept { index, oldest, newest });
-        }
-        undamaged(self.live, log, bases.into_iter().rev().filter(|info| info.index <= index))
+        let oldest = if first <= 1 { Some(0) } else { bases.first().map(|info| info.index) };
+        Ok(Reach { oldest: oldest.ok_or(TrialError::NoSnapshot { first })?, newest, bases })
+    }
+
+    /// Rebuilds a state within `reach`, from the newest undamaged snapshot before it, or from the log's beginning.
+    pub(super) fn rebuild(
+        &self,
+        log: &dyn Storage,
+        reach: Reach,
+        index: Index,
+    ) -> Result<(TrialFolder, SqliteMachine, MachineReader), TrialError> {
+        let base = undamaged(self.live, log, reach.bases.into_iter().rev().filter(|info| info.index <= index))?;
+        let folder = TrialFolder::new(self.folder)?;
+        let (mut machine, reader) = self.begin_at(base.as_ref(), folder.path())?;
+        advance(&mut machine, log, index, self.stop, &mut |_| ())?;
+        Ok((folder, machine, reader))
     }
 
     /// Opens a machine in the folder `dir`, with the state of a snapshot, or as a new one.

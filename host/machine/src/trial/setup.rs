@@ -75,6 +75,16 @@ pub enum TrialError {
         /// The newest applied index.
         newest: Index,
     },
+    /// The state before this entry cannot be rebuilt, or the entry is not applied.
+    #[error("entry {index} cannot be explained: {}", explainable(*index, *oldest, *newest))]
+    EntryNotKept {
+        /// The wanted index.
+        index: Index,
+        /// The oldest entry that can be explained.
+        oldest: Index,
+        /// The newest applied index.
+        newest: Index,
+    },
     /// No older state can be rebuilt, because the log was compacted, and there is no snapshot.
     #[error(
         "no older state can be rebuilt on this host now: its log begins at index {first}, and it has no snapshot before that. \
@@ -107,6 +117,18 @@ pub enum TrialError {
     /// The trial's caller is gone.
     #[error("the trial was stopped: its caller is gone")]
     Stopped,
+}
+
+fn explainable(index: Index, oldest: Index, newest: Index) -> String {
+    if index > newest {
+        format!("the newest entry that this host has applied is {newest}")
+    } else if oldest > newest {
+        format!("this host's oldest snapshot has all entries up to {newest}. Another host may reach further back")
+    } else {
+        format!(
+            "the snapshots and the log of this host reach from entry {oldest} to {newest}. Another host may reach further back"
+        )
+    }
 }
 
 /// The folder with the copies of one trial. Removed on drop.

@@ -285,7 +285,7 @@ async fn write(
     let others: Vec<_> = others.filter_map(|address| Connection::lasting(address, target).ok()).collect();
     let (client, operation) = (client(connection, &others)?, session.operation(method));
     let reply = operation.wait(client.write_bytes(method, payload, session.id())).await;
-    reply.map_err(|error| operation.failure(&status(error)))
+    reply.map_err(|error| operation.failure(&status(error)).with_entry(&connection.machine))
 }
 
 /// Has a read answered by the connected host, because `local` means that host's state. That host would refuse it again, so

@@ -149,34 +149,43 @@ impl WatchArgs {
 impl Printer {
     fn line(&self, event: &Event) -> String {
         let (Event { position, topic, .. }, time) = (event, time_text(event.time_us));
-        let (kind, payload) = self.decoded(event);
+        let (kind, payload) = decoded(&self.methods, topic, &event.payload);
         if self.output.json {
             return json!({ "position": position, "origin": self.origin, "time": time, "topic": topic, kind: payload })
                 .to_string();
         }
-        let payload = match payload {
-            Value::String(bytes) if kind == "hex" => format!("x'{bytes}'"),
-            Value::String(text) => printable(&text),
-            message => message.to_string(),
-        };
-        format!("{position}  {time}  {}  {payload}", printable(topic))
+        format!("{position}  {time}  {}  {}", printable(topic), payload_text(kind, &payload))
     }
+}
 
-    /// An event's payload, and the name of its form.
-    fn decoded(&self, Event { topic, payload, .. }: &Event) -> (&'static str, Value) {
-        let is_of = |method: &&Method| topic.strip_prefix(&method.name).is_some_and(|rest| rest.starts_with('/'));
-        if let Some(Ok(mut message)) = self.methods.iter().find(is_of).map(|method| method.decode(payload.clone())) {
-            // Only the method's own stream has a value in it.
-            message.as_object_mut().map(|fields| fields.remove("position"));
-            return ("message", message);
-        }
-        if let Some(change) = topic.starts_with(CHANGES_PREFIX).then(|| row_change(payload.clone())).flatten() {
-            return ("change", change);
-        }
-        match str::from_utf8(payload) {
-            Ok(text) => ("text", text.into()),
-            Err(_) => ("hex", to_hex(payload).into()),
-        }
+/// An event's payload, and the name of its form. `methods` are those of the module.
+pub fn decoded(methods: &[Method], topic: &str, payload: &Bytes) -> (&'static str, Value) {
+    let is_of = |method: &&Method| topic.strip_prefix(&method.name).is_some_and(|rest| rest.starts_with('/'));
+    if let Some(Ok(mut message)) = methods.iter().find(is_of).map(|method| method.decode(payload.clone())) {
+        // Only the method's own stream has a value in it.
+        message.as_object_mut().map(|fields| fields.remove("position"));
+        return ("message", message);
+    }
+    if let Some(change) = topic.starts_with(CHANGES_PREFIX).then(|| row_change(payload.clone())).flatten() {
+        return ("change", change);
+    }
+    text_or_hex(payload)
+}
+
+/// Like [`decoded`], for bytes of no known type.
+pub fn text_or_hex(payload: &[u8]) -> (&'static str, Value) {
+    match str::from_utf8(payload) {
+        Ok(text) => ("text", text.into()),
+        Err(_) => ("hex", to_hex(payload).into()),
+    }
+}
+
+/// A result of [`decoded`] for people, in one line.
+pub fn payload_text(kind: &str, payload: &Value) -> String {
+    match payload {
+        Value::String(bytes) if kind == "hex" => format!("x'{bytes}'"),
+        Value::String(text) => printable(text),
+        message => message.to_string(),
     }
 }
 

@@ -113,7 +113,7 @@ enum Command {
     /// Create, build, test, rehearse, activate, roll back, list and remove modules
     #[command(subcommand)]
     Module(module::ModuleCommand),
-    /// Create, list and drop machines, take their snapshots, show and set their limits, and show their history
+    /// Create, list and drop machines, take their snapshots, set their limits, show their history, and explain entries
     #[command(subcommand)]
     Machine(machine::MachineCommand),
     /// Write a backup of the whole cluster to a file, or of one machine with --machine

@@ -26,7 +26,7 @@ use super::call::{Freshness, to_hex};
 /// Deadline of a statement, unless `--timeout` sets another. Hosts allow no longer one by default.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The same for a statement on an older state, which is rebuilt first.
-const REBUILD_TIMEOUT: Duration = Duration::from_secs(3600);
+pub const REBUILD_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Maximum number of characters of a value in a table.
 const CELL_CHARS_MAX: usize = 100;
 
@@ -166,7 +166,7 @@ fn cut(text: String) -> String {
 }
 
 /// A value for people, in one line.
-fn shown(value: &SqlValue) -> String {
+pub fn shown(value: &SqlValue) -> String {
     match &value.value {
         Some(Sql::Text(value)) => text(value),
         _ => literal(value),

@@ -12,13 +12,19 @@ use telegraft_raft::{Entry, EntryKind, Index, StorageError};
 use tokio::sync::Semaphore;
 
 use super::Machine;
-use crate::refusal::{Cause, Refusal};
+use crate::{
+    refusal::{Cause, Refusal},
+    telemetry::{guests, outcomes},
+};
 
 /// Default and maximum number of entries in a reply. With full payloads, the reply stays below gRPC's usual 4 MiB.
 pub const ENTRIES_DEFAULT: usize = 50;
 pub const ENTRIES_MAX: usize = 200;
 /// Maximum size of a payload in a reply, in bytes.
 const PAYLOAD_BYTES_MAX: usize = 16 << 10;
+/// Maximum bytes of the log lines of one entry in a reply, and of those of all entries.
+const ENTRY_LINES_BYTES_MAX: usize = 16 << 10;
+const LINES_BYTES_MAX: usize = 256 << 10;
 /// A reply ends when its entries have this many bytes in the log.
 const READ_BYTES_MAX: u64 = 8 << 20;
 
@@ -47,15 +53,40 @@ fn newest(machine: &Machine, before: Index, limit: usize) -> Result<LogEntries, 
             read => read?,
         };
         bytes += read.iter().map(Entry::size).sum::<u64>();
-        entries.extend(read.into_iter().map(shown));
+        entries.extend(read.into_iter().map(|entry| shown(entry, PAYLOAD_BYTES_MAX)));
         if bytes >= READ_BYTES_MAX {
             break;
         }
     }
+    add_records(machine.group.id, &mut entries);
     Ok(LogEntries { entries, first_index, applied_index })
 }
 
-fn shown(Entry { term, index, kind, data }: Entry) -> LogEntry {
+/// Adds the outcomes and the log lines that this host remembers. The newest entry is the first.
+fn add_records(group: u64, entries: &mut [LogEntry]) {
+    let (Some(newest), Some(oldest)) = (entries.first(), entries.last()) else { return };
+    let indexes = oldest.index..=newest.index;
+    let (mut outcomes, mut lines) = (outcomes::of_entries(group, &indexes), guests::of_entries(group, &indexes));
+    let mut room = LINES_BYTES_MAX;
+    for entry in entries {
+        entry.outcome = outcomes.remove(&entry.index);
+        let mut bytes = 0;
+        // The last lines say why a call has failed.
+        for line in lines.split_off(&(entry.index, 0)).into_values().rev() {
+            entry.lines_truncated = bytes + line.encoded_len() > room.min(ENTRY_LINES_BYTES_MAX);
+            if entry.lines_truncated {
+                break;
+            }
+            bytes += line.encoded_len();
+            entry.lines.push(line);
+        }
+        entry.lines.reverse();
+        room -= bytes;
+    }
+}
+
+/// An entry with at most `payload_bytes_max` of its request, and without an outcome.
+pub(super) fn shown(Entry { term, index, kind, data }: Entry, payload_bytes_max: usize) -> LogEntry {
     let entry = LogEntry { index, term, bytes: data.len() as u64, ..LogEntry::default() };
     if kind != EntryKind::Normal || data.is_empty() {
         return LogEntry { kind: if kind == EntryKind::Normal { "new-leader" } else { "members" }.into(), ..entry };
@@ -66,7 +97,7 @@ fn shown(Entry { term, index, kind, data }: Entry) -> LogEntry {
     let entry = LogEntry { kind: kind.into(), detail, time_us, client_id, request_id, principal, ..entry };
     let Some(Body::Call(call)) = body else { return entry };
     // A copy, so that the reply does not keep a large entry in memory.
-    let payload = Bytes::copy_from_slice(&call.payload[..call.payload.len().min(PAYLOAD_BYTES_MAX)]);
+    let payload = Bytes::copy_from_slice(&call.payload[..call.payload.len().min(payload_bytes_max)]);
     LogEntry { method: call.method, truncated: payload.len() < call.payload.len(), payload, ..entry }
 }
 

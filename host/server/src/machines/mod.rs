@@ -17,7 +17,7 @@
 //! | `applied_log`, `overview` | a log as it was applied; all machines at a glance, their status and activity |
 //! | `methods` | which methods the active module has |
 //! | `requests`, `for_peers` | operators' requests with several steps; what other hosts ask about replicas |
-//! | `entries` | what people see of a log's entries |
+//! | `entries`, `explain` | what people see of a log's entries, and of one that is applied again |
 
 mod applied_log;
 pub mod calls;
@@ -28,6 +28,7 @@ pub mod directory_log;
 mod elsewhere;
 pub mod engines;
 pub mod entries;
+pub mod explain;
 pub mod follow;
 pub mod for_peers;
 mod frozen;

@@ -1,5 +1,5 @@
-//! Trials of modules (dry runs and rehearsals), and reads of older states. Owns who may run one and when, and how slowly
-//! its caller may read.
+//! Trials of modules (dry runs and rehearsals), reads of older states, and explanations of entries. Owns who may run one
+//! and when, and how slowly its caller may read.
 //! [`telegraft_machine::trial`] runs the trial itself, and `api` formats its reports.
 //!
 //! A host runs one trial at a time, on a thread of its own, so that a trial takes only CPU time and disk from the
@@ -21,7 +21,7 @@ use anyhow::Context as _;
 use parking_lot::Mutex;
 use telegraft_machine::{
     MachineReader, free_bytes,
-    trial::{self, Candidate, DryRun, Rehearsal, RehearsalEvent, Trial, TrialError, TrialFolder},
+    trial::{self, Candidate, DryRun, Explained, Rehearsal, RehearsalEvent, Trial, TrialError, TrialFolder},
 };
 use telegraft_ports::{Cancellation, MachineFault};
 use telegraft_raft::{Index, Storage};
@@ -171,6 +171,18 @@ impl Trials {
     ) -> Result<T, Refusal> {
         let run = move |trials: &Self, gone: &Cancellation| {
             trials.trial(&|| gone.is_canceled()).at(&*trials.log, index, |reader| read(reader, gone))
+        };
+        self.run(self.admit(PAST_COPIES).await?, run).await
+    }
+
+    /// Applies the entry at `index` again, to the state before it, which is rebuilt. `render` runs on the trial's thread.
+    pub async fn explain<T: Send + 'static>(
+        self: &Arc<Self>,
+        index: Index,
+        render: impl FnOnce(Explained) -> T + Send + 'static,
+    ) -> Result<T, Refusal> {
+        let run = move |trials: &Self, gone: &Cancellation| {
+            trials.trial(&|| gone.is_canceled()).explain(&*trials.log, index).map(render)
         };
         self.run(self.admit(PAST_COPIES).await?, run).await
     }
@@ -373,6 +385,7 @@ fn refused(error: TrialError) -> Refusal {
         | TrialError::Stalled { .. }
         | TrialError::Compacted { .. }
         | TrialError::NotKept { .. }
+        | TrialError::EntryNotKept { .. }
         | TrialError::NoSnapshot { .. }
         | TrialError::Damaged { .. }
         | TrialError::NoCommands { .. } => Refusal::new(Cause::TrialNotPossible, error.to_string()),

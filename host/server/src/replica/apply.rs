@@ -13,6 +13,7 @@ use std::{
 use bytes::Bytes;
 use futures::future::OptionFuture;
 use prost::Message as _;
+use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_machine::CommitPolicy;
 use telegraft_node::{AppliedEntry, Backlog, Due};
 use telegraft_ports::{Machine, MachineFault, ReadsNeed};
@@ -314,7 +315,7 @@ impl Applier {
 }
 
 fn apply(machine: &mut dyn Machine, entries: &[Entry], group: &GroupState) -> Result<(Vec<AppliedEntry>, bool), Fault> {
-    let begun = Instant::now();
+    let (begun, before) = (Instant::now(), machine.applied_index());
     let (outcomes, is_cut) =
         guests::watched(group.logger(), Source::Command, || machine.apply_until(entries, begun + SLICE))?;
     let time = begun.elapsed();
@@ -330,6 +331,11 @@ fn apply(machine: &mut dyn Machine, entries: &[Entry], group: &GroupState) -> Re
     positions.apply_batches.add(1);
     positions.applied_bytes.add(applied.clone().map(|entry| entry.data.len() as u64).sum());
     applied.clone().for_each(|entry| note(entry, group));
+    if group.id != DIRECTORY_GROUP {
+        // The machine does not know the outcomes of entries that it has applied before.
+        let new = applied.clone().zip(&outcomes).filter(|(entry, _)| entry.index > before);
+        telegraft_wasm::with_spent(|spent| telemetry::outcomes::applied(group.id, new, spent));
+    }
     let applied =
         applied.zip(outcomes).map(|(entry, outcome)| AppliedEntry { index: entry.index, term: entry.term, outcome });
     Ok((applied.collect(), is_cut))

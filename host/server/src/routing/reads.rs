@@ -41,6 +41,7 @@ use crate::{
         inbox::{Answer, NodeHandle, Refused},
         state::{GroupState, Leadership, REFRESH_PATIENCE},
     },
+    telemetry::outcomes,
 };
 
 /// Maximum number of reads that wait for a thread. Further reads are refused as overload.
@@ -209,13 +210,14 @@ impl Reads {
             if !may_be_short || is_ahead() {
                 needed.until_visible(&self.group).await?;
             }
-            let name = read.method.clone();
+            let (name, read) = (read.method.clone(), read.clone());
             let query =
                 move |canceled: &_| machine.query_until(&read.method, &read.payload, read.caller.as_ref(), canceled);
             self.run_here(name, Box::new(query), deadline).await
         };
         let (index, outcome) = self.while_serving(pin!(answer)).await?;
-        outcome.map(|reply| (index, reply)).map_err(Refusal::rejected)
+        let failed = |rejection: &_| outcomes::read_failed(self.group.id, index, &read.method, rejection);
+        outcome.inspect_err(failed).map(|reply| (index, reply)).map_err(Refusal::rejected)
     }
 
     /// Like [`Self::read`], for a read that is not a call of the module. `name` is for this host's log.

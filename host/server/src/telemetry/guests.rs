@@ -2,7 +2,8 @@
 //! the lines, which all machines share.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
+    ops::RangeInclusive,
     sync::{
         Arc, LazyLock, OnceLock,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -19,6 +20,7 @@ use tokio::sync::watch;
 use super::{
     histogram::{micros, millis},
     meters::METERS,
+    ring::Page,
     slow::{self, Rate},
 };
 
@@ -67,16 +69,19 @@ pub fn watched<T>(logger: &Logger, source: Source, work: impl FnOnce() -> T) -> 
         return result;
     }
     let time_us = micros(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
-    let of_guests = lines.into_iter().map(|Line { index, position, level, module, text }| {
-        let (level, module) = (level.to_owned(), module.to_string());
-        LogLine { time_us, level, module, text, index, source: source.into(), position }
-    });
+    let of_guests = lines.into_iter().map(|line| shown(line, source, time_us));
     let of_host = slow.iter().filter_map(|call| report(logger.group, source, call));
     let all: Vec<LogLine> = of_guests.chain(of_host.map(|line| LogLine { time_us, ..line })).collect();
     let mut kept = KEPT.lock();
     logger.lines.fetch_add(dropped, Relaxed);
     all.into_iter().for_each(|line| kept.add(logger, line));
     result
+}
+
+/// A guest's line as the API has it.
+pub fn shown(Line { index, position, level, module, text }: Line, source: Source, time_us: u64) -> LogLine {
+    let (level, module) = (level.to_owned(), module.to_string());
+    LogLine { time_us, level, module, text, index, source: source.into(), position }
 }
 
 /// Counts and logs a slow call. Returns the line for `telegraft logs`, unless there are too many.
@@ -102,6 +107,25 @@ fn report(group: u64, source: Source, SlowCall { index, module, method, time, fu
 /// At most `limit` lines of a machine: the first ones after `cursor`, or the newest ones. The reply has no host id.
 pub fn lines(logger: &Logger, cursor: Option<LogCursor>, limit: usize) -> LogLines {
     KEPT.lock().read(logger, cursor, limit)
+}
+
+/// The lines that are kept of these entries of a machine, by index and position. An entry that ran again has them once.
+pub fn of_entries(group: u64, indexes: &RangeInclusive<u64>) -> BTreeMap<(u64, u32), LogLine> {
+    let kept = KEPT.lock();
+    let own = kept.lines.iter().filter(|(of, _, line)| *of == group && indexes.contains(&line.index));
+    let of_commands = own.map(|(.., line)| line).filter(|line| line.source() == Source::Command);
+    of_commands.map(|line| ((line.index, line.position), line.clone())).collect()
+}
+
+/// At most `limit` lines of all machines after `position`, each with its machine's group.
+pub fn all_after(position: u64, limit: usize) -> Page<(u64, LogLine)> {
+    let kept = KEPT.lock();
+    Page::of(&kept.lines, kept.removed, (position, limit), |(group, _, line)| (*group, line.clone()))
+}
+
+/// The number that tells this process from earlier ones in a cursor.
+pub fn process() -> u64 {
+    KEPT.lock().process
 }
 
 impl Kept {

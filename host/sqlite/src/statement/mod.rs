@@ -69,14 +69,30 @@ use crate::{
 impl Database {
     /// Runs a statement, and returns the number of rows that it changed: 0 for DDL. Ignores rows that it returns.
     pub fn execute(&mut self, sql: &str, params: &[Value]) -> Result<u64, SqlEnd> {
-        self.run(sql, params, &mut SteppedOver)
+        let before = self.steps_left();
+        let ended = self.run(sql, params, &mut SteppedOver);
+        self.trace((sql, params), &ended, None, before);
+        ended
     }
 
     /// Runs a statement, and returns its rows.
     pub fn query(&mut self, sql: &str, params: &[Value]) -> Result<Rows, SqlEnd> {
         let mut collected = Collected::new(Context::of(self)?.call.limits);
-        self.run(sql, params, &mut collected)?;
-        Ok(collected.rows)
+        let before = self.steps_left();
+        let ended = self.run(sql, params, &mut collected);
+        self.trace((sql, params), &ended, Some(&collected.rows), before);
+        ended.map(|_| collected.rows)
+    }
+
+    fn steps_left(&self) -> i64 {
+        self.call.as_ref().map_or(0, |call| call.steps_left)
+    }
+
+    /// Adds a statement to the trace, if one is kept. `before` are the steps that were left before it.
+    fn trace(&self, statement: (&str, &[Value]), ended: &Result<u64, SqlEnd>, rows: Option<&Rows>, before: i64) {
+        if let Some(trace) = &self.trace {
+            trace.borrow_mut().add(statement, ended, rows, before.abs_diff(self.steps_left()));
+        }
     }
 
     /// Like [`Database::query`], but denies statements that can write.

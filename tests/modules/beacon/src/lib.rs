@@ -8,7 +8,7 @@ mod proto {
 }
 
 use telegraft_guest::{
-    Alarm, Command, Context, Failure, Migration, Param, Query, Rows, Selection, Store, StoreError, params,
+    Alarm, Command, Context, Failure, Level, Migration, Param, Query, Rows, Selection, Store, StoreError, log, params,
     prost::Message as _,
 };
 
@@ -87,6 +87,7 @@ fn carry_out(cx: &Command<'_>, action: &Action, time: Option<u32>) -> Result<(),
         Action::CancelAlarm(name) => cx.cancel_alarm(&numbered(name)),
         Action::Sql(sql) => drop(cx.execute(sql, params![])),
         Action::Fail(message) => return Err(Failure::failed_precondition(message)),
+        Action::Log(text) => log(Level::Info, text),
         Action::Trap(_) => std::process::abort(),
         Action::TrapIf(sql) => {
             if !cx.query_rows(sql, params![])?.values.is_empty() {

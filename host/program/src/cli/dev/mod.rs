@@ -1,5 +1,6 @@
 //! `telegraft dev`: runs a whole cluster on this computer until Ctrl-C.
 
+mod journal;
 mod watch;
 
 use std::{
@@ -26,7 +27,10 @@ use telegraft_cli_base::{
 };
 use telegraft_proto::v1::ModuleInfo;
 
-use self::watch::{Source, Watcher, active, ensure_active, is_worth_watching, wait_for_engine, wait_until_active};
+use self::{
+    journal::Journal,
+    watch::{Source, Watcher, active, ensure_active, is_worth_watching, wait_for_engine, wait_until_active},
+};
 use crate::cli::module::examples::Example;
 
 /// Difference between the ports of two hosts.
@@ -45,6 +49,7 @@ const DEFAULT_BASE_PORT: u16 = 7400;
 #[command(after_help = "\
 Set options that all hosts share through TELEGRAFT_… variables, for example: TELEGRAFT_RAFT_HEARTBEAT=20ms telegraft dev
 With TELEGRAFT_ACCESS_REQUIRED=true, the folder gets an admin token.
+The log lines and the failed calls of all machines are printed, each once.
 The data stays in the folder, and the next start continues with it.
 Older versions of a module are removed, except for those that the two newest rollbacks return to.")]
 pub struct DevArgs {
@@ -58,8 +63,8 @@ pub struct DevArgs {
     /// Example module to activate, instead of your own
     #[arg(long, value_name = "NAME", group = "source", conflicts_with = "watch")]
     example: Option<Example>,
-    /// Rebuild and swap the module whenever its file or a source of its project changes; data is
-    /// kept
+    /// Rebuild and swap the module whenever its file or a source of its project changes, in `main` and in
+    /// every machine that runs a module of its name; data is kept
     #[arg(long, requires = "module")]
     watch: bool,
     /// Folder for data and logs
@@ -107,29 +112,32 @@ pub async fn run(args: &DevArgs, timeout: Timeout, output: Output) -> Result<(),
     cluster.start()?;
 
     let until_stopped = async {
-        cluster.wait_for_leader(LEADER_LIMIT).await?;
-        // That may change the leader.
-        wait_for_engine(&addresses).await;
-        let leader = cluster.wait_for_leader(LEADER_LIMIT).await?;
-        let address = cluster.hosts.iter().find(|host| host.id == leader).map(|host| host.client()).unwrap_or_default();
-        let connection = Connection::to_any(&[address], timeout).await?;
+        let (leader, connection) = connect_to_leader(&mut cluster, &addresses, timeout).await?;
+        let mut journal = Journal::begin(&addresses, host_flag(&cluster), output).await;
+        let mut running = None;
         if let Some(bytes) = module {
-            let activated = ensure_active(&connection, bytes, args.activate_reuse, output).await;
+            let activated = ensure_active(&connection, bytes.clone(), args.activate_reuse, output).await;
+            if activated.is_err() && !output.json {
+                // The lines of a migration say why it has failed, and the command may end here.
+                journal.print_new().await;
+            }
             if let Some(module) = continue_if_watched(activated, args.watch, output)? {
-                wait_until_active(&addresses, &module.digest).await;
+                wait_until_active(&addresses, "", &module.digest).await;
+                running = Some((module, bytes));
             }
         }
         let module = active(&connection).await?;
         print_introduction(&cluster, args, bytes_before, leader, module.as_ref(), &connection, output).await?;
         let swap = async {
             match &mut watcher {
-                Some(watcher) => watcher.run().await,
+                Some(watcher) => watcher.run(running).await,
                 None => std::future::pending().await,
             }
         };
         tokio::select! {
             result = watch(&mut cluster, output) => result,
             () = swap => Ok(()),
+            () = journal.follow() => Ok(()),
         }
     };
     let result = tokio::select! {
@@ -145,6 +153,20 @@ pub async fn run(args: &DevArgs, timeout: Timeout, output: Output) -> Result<(),
         stderr_line(format_args!("host {id} did not stop within {} s and was killed", STOP_GRACE.as_secs()));
     }
     result
+}
+
+/// Waits until the cluster serves `main`. Returns the leader's id, and a connection to it.
+async fn connect_to_leader(
+    cluster: &mut LocalCluster,
+    addresses: &[String],
+    timeout: Timeout,
+) -> Result<(u64, Connection), Failure> {
+    cluster.wait_for_leader(LEADER_LIMIT).await?;
+    // That may change the leader.
+    wait_for_engine(addresses).await;
+    let leader = cluster.wait_for_leader(LEADER_LIMIT).await?;
+    let address = cluster.hosts.iter().find(|host| host.id == leader).map(|host| host.client()).unwrap_or_default();
+    Ok((leader, Connection::to_any(&[address], timeout).await?))
 }
 
 /// Decides whether a failure ends the command. With `--watch` it does not, because the next change may fix it: the
@@ -250,14 +272,19 @@ fn token_file(cluster: &LocalCluster) -> Option<&Path> {
     access.required.then_some(&access.admin_token_file)
 }
 
+/// What a command needs at its end to reach the cluster; empty if it does so by default.
+fn host_flag(cluster: &LocalCluster) -> String {
+    let first = cluster.hosts.first().map(|host| host.client()).unwrap_or_default();
+    // The variable may name another cluster.
+    let is_default = first.ends_with(&format!(":{DEFAULT_BASE_PORT}")) && std::env::var_os(HOST_VARIABLE).is_none();
+    if is_default { String::new() } else { format!(" --host {first}") }
+}
+
 async fn suggestions(cluster: &LocalCluster, has_module: bool, connection: &Connection) -> Vec<String> {
     let address = |position: usize| {
         cluster.hosts.get(position % cluster.hosts.len().max(1)).map(|host| host.client()).unwrap_or_default()
     };
-    let first = address(0);
-    // The variable may name another cluster.
-    let is_default = first.ends_with(&format!(":{DEFAULT_BASE_PORT}")) && std::env::var_os(HOST_VARIABLE).is_none();
-    let host = if is_default { String::new() } else { format!(" --host {first}") };
+    let host = host_flag(cluster);
     let mut lines: Vec<String> = cluster.client_files.iter().flat_map(ClientFiles::exports).collect();
     lines.extend(token_file(cluster).map(token::export));
     lines.extend([format!("telegraft status{host}"), format!("telegraft module list{host}")]);

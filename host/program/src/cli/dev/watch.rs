@@ -1,5 +1,6 @@
 //! The module of `telegraft dev`: a component's file, or a project that is built. With `--watch`, its files are polled
-//! while the cluster runs, and the module is replaced when they change.
+//! while the cluster runs, and the module is replaced when they change: in `main`, and then in every other machine that runs
+//! a module of its name.
 //!
 //! A failure, such as sources that do not compile or a refusal by the cluster, is reported, and the active module
 //! stays. The next change starts another attempt.
@@ -10,17 +11,20 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures::future::join_all;
 use serde_json::json;
 use telegraft_author::{Sources, project_of};
 use telegraft_cli_base::{
     connect::{Connection, Timeout},
     failure::{Failure, Kind},
+    machines,
     modules::{digest_of, info_json, list, read, upload},
     output::{Output, short_digest},
     streams::stderr_line,
     switch::activate,
 };
-use telegraft_proto::v1::{HostStatus, ModuleInfo, PruneModules};
+use telegraft_directory::MAIN_NAME;
+use telegraft_proto::v1::{Consistency, HostStatus, ModuleInfo, PruneModules, SelectRows, TakeSnapshot};
 
 use crate::cli::module::{author::build_with_progress, remove::prune_modules};
 
@@ -105,7 +109,8 @@ pub async fn ensure_active(
     let activated = activate(connection, &uploaded.digest, reuse).await?;
     let module = activated.module.ok_or_else(|| Failure::refused("the host did not say which module it activated"))?;
     let (name, rollbacks) = (module.name.clone(), Some(ROLLBACKS_KEPT));
-    let prune = PruneModules { name, keep: 1, rollbacks, ..PruneModules::default() };
+    let prune =
+        PruneModules { machine: connection.machine.clone(), name, keep: 1, rollbacks, ..PruneModules::default() };
     if let Err(failure) = prune_modules(connection, prune).await {
         // Report the failure only: the next change removes the older modules.
         failure.report(output.json);
@@ -126,14 +131,15 @@ pub async fn wait_for_engine(hosts: &[String]) {
     }
 }
 
-/// Waits until all reachable hosts have switched to the module, so that the next call uses it on any host. Gives up
-/// after [`SWITCH_LIMIT`]; `telegraft status` shows which hosts are behind.
-pub async fn wait_until_active(hosts: &[String], digest: &str) {
+/// Waits until all reachable hosts have switched a machine to the module, so that the next call uses it on any host. Gives
+/// up after [`SWITCH_LIMIT`]; `telegraft status` shows which hosts are behind.
+pub async fn wait_until_active(hosts: &[String], machine: &str, digest: &str) {
     let begin = Instant::now();
     for host in hosts {
         while begin.elapsed() < SWITCH_LIMIT {
             // Skip a host that cannot be reached: it may have been killed on purpose.
             let Ok(connection) = Connection::to(host, Timeout(Some(ANSWER_LIMIT))).await else { break };
+            let connection = Connection { machine: machine.to_owned(), ..connection };
             if active(&connection).await.is_ok_and(|module| module.is_some_and(|module| module.digest == digest)) {
                 break;
             }
@@ -179,15 +185,25 @@ impl Watcher {
         Self { source, data, seen, hosts, timeout, reuse, output }
     }
 
-    /// Watches the source forever.
-    pub async fn run(&mut self) {
+    /// Watches the source forever. `running` is the module that `main` got at the start, with its bytes.
+    pub async fn run(&mut self, mut running: Option<(ModuleInfo, Bytes)>) {
         loop {
+            if let Some((module, bytes)) = running.take() {
+                self.update_others(&module, &bytes).await;
+            }
             let changed = self.change().await;
             self.report_change(&changed);
             let begin = Instant::now();
             match self.swap().await {
-                Ok(Some(module)) => self.report_swap(&module, begin.elapsed()),
-                Ok(None) => self.report_unchanged(),
+                Ok((module, bytes, is_new)) => {
+                    if is_new {
+                        self.report_swap(&module, begin.elapsed());
+                        self.take_snapshots("").await;
+                    } else {
+                        self.report_unchanged();
+                    }
+                    running = Some((module, bytes));
+                }
                 Err(failure) => self.report_failure(&failure).await,
             }
         }
@@ -222,14 +238,73 @@ impl Watcher {
         }
     }
 
-    /// Builds and activates the module. Returns `None` if the module is the same as before.
-    async fn swap(&self) -> Result<Option<ModuleInfo>, Failure> {
+    /// Builds the module, and activates it in `main`. Also returns its bytes, and whether it is another one than before.
+    async fn swap(&self) -> Result<(ModuleInfo, Bytes, bool), Failure> {
         let bytes = self.source.bytes(self.output).await?;
         let connection = Connection::to_any(&self.hosts, self.timeout).await?;
         let before = active(&connection).await?;
-        let now = ensure_active(&connection, bytes, self.reuse, self.output).await?;
-        wait_until_active(&self.hosts, &now.digest).await;
-        Ok(Some(now).filter(|now| before.is_none_or(|before| before.digest != now.digest)))
+        let now = ensure_active(&connection, bytes.clone(), self.reuse, self.output).await?;
+        wait_until_active(&self.hosts, "", &now.digest).await;
+        let is_new = before.is_none_or(|before| before.digest != now.digest);
+        Ok((now, bytes, is_new))
+    }
+
+    /// Activates the module of `main` in the machines that run another one of its name. One that refuses it keeps its own.
+    async fn update_others(&self, module: &ModuleInfo, bytes: &Bytes) {
+        let listed = async {
+            let connection = Connection::to_any(&self.hosts, self.timeout).await?;
+            Ok((machines::all(&connection, "").await?, connection))
+        };
+        let (all, mut connection) = match listed.await {
+            Ok(listed) => listed,
+            Err(failure) => return self.report_failure(&failure).await,
+        };
+        let mut updated = Vec::new();
+        for name in all.into_iter().map(|machine| machine.name).filter(|name| name != MAIN_NAME) {
+            connection.machine.clone_from(&name);
+            match self.update(&connection, module, bytes).await {
+                Ok(is_updated) => updated.extend(is_updated.then_some(name)),
+                Err(failure) if self.output.json => {
+                    self.report_json(json!({ "event": "failed", "machine": name, "error": failure.details }));
+                }
+                Err(failure) => stderr_line(format_args!("error: the machine {name} keeps its module: {failure}")),
+            }
+        }
+        if updated.is_empty() {
+            return;
+        }
+        if self.output.json {
+            return self.report_json(json!({ "event": "updated", "machines": updated, "digest": module.digest }));
+        }
+        self.output.line(&format!("{} {} is also active in {}", module.name, module.version, some_of(&updated)));
+    }
+
+    /// Updates the machine of a connection, if it runs another module of this name. Returns whether it did.
+    async fn update(&self, connection: &Connection, module: &ModuleInfo, bytes: &Bytes) -> Result<bool, Failure> {
+        let is_older =
+            active(connection).await?.is_some_and(|own| own.name == module.name && own.digest != module.digest);
+        if is_older {
+            ensure_active(connection, bytes.clone(), self.reuse, self.output).await?;
+            wait_until_active(&self.hosts, &connection.machine, &module.digest).await;
+            self.take_snapshots(&connection.machine).await;
+        }
+        Ok(is_older)
+    }
+
+    /// Has each host take a snapshot of a machine whose module was just swapped, so that later entries can be explained without
+    /// compiling older modules. Otherwise a host soon takes one by itself, to get rid of the removed modules, and gives up all
+    /// entries before that. Nothing else depends on it, so a failure is ignored.
+    async fn take_snapshots(&self, machine: &str) {
+        let take = async |host: &String| {
+            let connection = Connection::to(host, self.timeout).await.ok()?;
+            let (machine, sql, consistency) =
+                (machine.to_owned(), "SELECT 1".to_owned(), Consistency::Linearizable.into());
+            // After this read the host has applied the removal.
+            let read = SelectRows { machine: machine.clone(), sql, consistency, ..SelectRows::default() };
+            connection.machines().select(connection.request(read)).await.ok()?;
+            connection.machines().snapshot(connection.request(TakeSnapshot { machine })).await.ok()
+        };
+        join_all(self.hosts.iter().map(take)).await;
     }
 
     fn report_change(&self, changed: &[PathBuf]) {
@@ -237,9 +312,7 @@ impl Watcher {
         if self.output.json {
             return self.report_json(json!({ "event": "changed", "files": names }));
         }
-        let more = if names.len() > 3 { format!(" and {} more", names.len() - 3) } else { String::new() };
-        let first: Vec<&str> = names.iter().take(3).map(String::as_str).collect();
-        self.output.line(&format!("\n{}{more} changed", first.join(", ")));
+        self.output.line(&format!("\n{} changed", some_of(&names)));
     }
 
     fn report_swap(&self, module: &ModuleInfo, took: Duration) {
@@ -285,6 +358,12 @@ impl Watcher {
         // Printing cannot fail for a value that contains only text and numbers.
         let _ = self.output.json(&event);
     }
+}
+
+/// The first three names, and the number of the others.
+fn some_of(names: &[String]) -> String {
+    let more = if names.len() > 3 { format!(" and {} more", names.len() - 3) } else { String::new() };
+    format!("{}{more}", names.get(..3).unwrap_or(names).join(", "))
 }
 
 /// Whether to continue watching after a failed first attempt. The next change may fix the sources, but not a missing

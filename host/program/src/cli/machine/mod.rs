@@ -3,6 +3,7 @@
 
 mod alarms;
 mod events;
+mod explain;
 pub mod lifecycle;
 mod resume;
 
@@ -25,6 +26,7 @@ use telegraft_proto::v1::{
 use self::{
     alarms::AlarmsArgs,
     events::EventsArgs,
+    explain::ExplainArgs,
     lifecycle::{CreateArgs, DropArgs, ListArgs, RebuildArgs, RenameArgs, SnapshotArgs},
     resume::{ResumeArgs, resume},
 };
@@ -87,6 +89,15 @@ hosts serve the machine meanwhile. A host does this by itself when it finds that
     Recover(salvage::RecoverArgs),
     /// Show what was done to the machine: activations, rollbacks, limits, warnings; newest first
     History(HistoryArgs),
+    /// Apply a log entry again on a copy, and show its request, SQL, log lines, events and outcome
+    #[command(after_help = "\
+Examples:
+  telegraft machine explain 4711
+  telegraft machine explain 4711 --machine orders --json | jq '.statements[] | select(.error)'
+
+The host rebuilds the state before the entry from a snapshot and its log, as for `telegraft sql --at-index`. Nothing is changed \
+or sent. It needs the permission `sql`. The exit code is 0 also if the entry was rejected.")]
+    Explain(ExplainArgs),
     /// List the alarms that the machine's module has set; retry or cancel them
     #[command(after_help = "\
 Examples:
@@ -225,6 +236,7 @@ pub async fn run(target: &Target, command: &MachineCommand, output: Output) -> R
         MachineCommand::Events(args) => events::run(target, args, output).await,
         MachineCommand::Limits(args) => limits(target, args, output).await,
         MachineCommand::Alarms(args) => alarms::run(target, args, output).await,
+        MachineCommand::Explain(args) => explain::run(target, args, output).await,
         MachineCommand::History(args) => {
             let connection = target.connect().await?;
             let request = GetHistory { machine: connection.machine.clone(), limit: args.limit.unwrap_or(0) };

@@ -14,7 +14,7 @@ use telegraft_cli_base::{
     failure::{Failure, Kind, code_name},
     modules::{UPLOAD_CHUNK_BYTES, info_json},
     operation::Operation,
-    output::{Output, counted, grouped, number, short_digest},
+    output::{Output, counted, elapsed, grouped, number, short_digest},
     shown::{Shown, marked_lines, one_line},
     token,
 };
@@ -285,9 +285,9 @@ fn print_dry_run(report: &DryRunReport, output: Output) {
         "fuel {}, SQL steps {}, init {}; copying the state {}, compiling {}",
         grouped(report.fuel),
         grouped(report.sql_steps),
-        time(report.init_us.saturating_mul(1_000)),
-        time(report.copy_us.saturating_mul(1_000)),
-        time(report.compile_us.saturating_mul(1_000)),
+        elapsed(report.init_us.saturating_mul(1_000)),
+        elapsed(report.copy_us.saturating_mul(1_000)),
+        elapsed(report.compile_us.saturating_mul(1_000)),
     ));
 }
 
@@ -445,7 +445,7 @@ fn print_costs(report: &RehearsalReport, old: &str, new: &str, output: Output) {
     for (name, before, after) in
         [("time, total", before.time_ns, after.time_ns), ("time, longest write", before.time_ns_max, after.time_ns_max)]
     {
-        table.add_row(vec![name.into(), number(time(before)), number(time(after))]);
+        table.add_row(vec![name.into(), number(elapsed(before)), number(elapsed(after))]);
     }
     output.print_table(&table);
 }
@@ -469,17 +469,6 @@ fn print_differences(received: &Received, sides: &Sides, output: Output) {
     if report.differing > shown {
         output.line("");
         output.line(&format!("and {} more (--json shows up to 1,000)", grouped(report.differing - shown)));
-    }
-}
-
-/// Formats nanoseconds in a suitable unit.
-fn time(nanoseconds: u64) -> String {
-    let value = nanoseconds as f64;
-    match nanoseconds {
-        0 => "0".to_owned(),
-        1..1_000_000 => format!("{:.1} µs", value / 1e3),
-        1_000_000..1_000_000_000 => format!("{:.1} ms", value / 1e6),
-        _ => format!("{:.2} s", value / 1e9),
     }
 }
 
@@ -536,12 +525,5 @@ mod tests {
         assert_eq!(sent.iter().flat_map(|chunk| chunk.data.clone()).collect::<Vec<_>>(), bytes);
         // An empty file is sent too, so that the host reports what is wrong with it.
         assert_eq!(chunks(Bytes::new(), TryModule::default()).collect::<Vec<_>>().await.len(), 1);
-    }
-
-    #[test]
-    fn times_are_shown_in_a_suitable_unit() {
-        for (ns, text) in [(0, "0"), (1_500, "1.5 µs"), (2_500_000, "2.5 ms"), (61_000_000_000, "61.00 s")] {
-            assert_eq!(time(ns), text);
-        }
     }
 }

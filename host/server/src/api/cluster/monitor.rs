@@ -1,20 +1,22 @@
-//! `telegraft.v1.Monitor`: what this host tells `telegraft logs`, `top`, `debug bundle` and the console.
+//! `telegraft.v1.Monitor`: what this host tells `telegraft logs`, `top`, `dev`, `machine explain`, `debug bundle` and the
+//! console.
 
 use telegraft_directory::Permission;
 use telegraft_proto::v1::{
-    Diagnosis, GetActivity, GetDiagnosis, GetEntries, GetLogs, GetReplicas, GetSamples, HostActivity, HostSamples,
-    LogEntries, LogLines, ReplicaList, monitor_server::Monitor,
+    Diagnosis, ExplainEntry, Explanation, GetActivity, GetDiagnosis, GetEntries, GetJournal, GetLogs, GetReplicas,
+    GetSamples, HostActivity, HostSamples, JournalPage, LogEntries, LogLines, ReplicaList, monitor_server::Monitor,
 };
 use tonic::{Request, Response, Status};
 
 use crate::{
     access::who::Who,
     api::{request::page_size, service::Service},
-    machines::{Machines, entries, overview},
+    machines::{Machines, entries, explain, overview},
     refusal::Refusal,
     telemetry::{
         bundle, guests,
         http::{ready, samples},
+        journal,
     },
 };
 
@@ -64,6 +66,17 @@ impl Monitor for Service {
         let entries = entries::read(named.machine.clone(), before, limit).await?;
         named.check_name()?;
         Ok(Response::new(entries))
+    }
+
+    async fn explain(&self, request: Request<ExplainEntry>) -> Result<Response<Explanation>, Status> {
+        let (by, ExplainEntry { machine, index }) = self.open(request);
+        let named = self.named(&by, Permission::Sql, &machine).await?;
+        Ok(Response::new(explain::explain(named, index, by.timeout).await?))
+    }
+
+    async fn journal(&self, request: Request<GetJournal>) -> Result<Response<JournalPage>, Status> {
+        let page = journal::after(request.get_ref().cursor, &self.host.directory.current());
+        Ok(Response::new(JournalPage { host_id: self.host.id(), ..page }))
     }
 
     async fn samples(&self, request: Request<GetSamples>) -> Result<Response<HostSamples>, Status> {

@@ -74,7 +74,9 @@ fn need_of_own(method: &str) -> Option<Need> {
         ("Events", "Settings") => OfMachine(Inspect),
         ("Events", "Configure") => OfMachine(Machines),
         ("Monitor", "Logs" | "Replicas") => OfMachine(Inspect),
-        ("Monitor", "Entries") => OfMachine(Sql),
+        ("Monitor", "Entries" | "Explain") => OfMachine(Sql),
+        // The messages of failures are a machine's data.
+        ("Monitor", "Journal") => OfCluster(Sql),
         ("Monitor", "Activity" | "Diagnose" | "Samples") => OfCluster(Inspect),
         ("Access", "WhoAmI") => Need::Valid,
         ("Access", "CreateToken" | "Set" | "Remove" | "List") => OfCluster(Access),

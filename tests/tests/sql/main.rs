@@ -1,4 +1,7 @@
 //! Whole-cluster tests of `telegraft sql`: what people see of a machine's data, and what they are told if they cannot.
+//! `explain` has those of `telegraft machine explain`.
+
+mod explain;
 
 use std::{
     io::Write as _,
@@ -157,5 +160,11 @@ async fn an_older_state_is_read_as_far_back_as_the_host_can_go() -> Result<()> {
     ensure!(oldest > first, "{refused:?}");
     let read = at_index(oldest).await?.json()?;
     ensure!(read["index"] == oldest, "{read}");
+    // An entry needs the state before it.
+    let too_old = at(cluster.client(2)?, &["machine", "explain", &oldest.to_string()]).await?;
+    ensure!(too_old.code == 1 && too_old.stderr.contains(&format!("from entry {} to ", oldest + 1)), "{too_old:?}");
+    let explained =
+        at(cluster.client(2)?, &["--json", "machine", "explain", &(oldest + 1).to_string()]).await?.json()?;
+    ensure!(explained["oldest_index"] == oldest + 1, "{explained}");
     cluster.passed()
 }

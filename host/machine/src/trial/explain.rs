@@ -1,0 +1,83 @@
+//! Explanations: one entry of the log is applied again on a copy of the state before it, with a trace of its call.
+
+use std::sync::{Arc, mpsc};
+
+use telegraft_ports::{Machine as _, Outcome};
+use telegraft_proto::v1::Alarm;
+use telegraft_raft::{Entry, Index, Storage};
+use telegraft_sqlite::{CHANGES_PREFIX, Output, Trace};
+use telegraft_wasm::{Cost, Line, watch};
+
+use super::{
+    candidate::stalled,
+    past::despite_compaction,
+    setup::{Trial, TrialError, give_up_if},
+    window::read,
+};
+use crate::state::active::ActiveModule;
+
+/// What an entry does to the state before it.
+#[derive(Debug)]
+pub struct Explained {
+    /// The entry.
+    pub entry: Entry,
+    /// The oldest and the newest entry that this host can explain.
+    pub reach: (Index, Index),
+    /// The module that was active before the entry.
+    pub module: Option<Arc<ActiveModule>>,
+    /// The earlier entry with the same request of a session. Then this one is not run.
+    pub repeats: Option<Index>,
+    /// The alarm that the entry fires.
+    pub alarm: Option<Alarm>,
+    /// The statements and the outputs of the module's call. The events of the row feed come last.
+    pub trace: Trace,
+    /// What the module has logged.
+    pub lines: Vec<Line>,
+    /// The cost of the call; `None` if no module has run.
+    pub cost: Option<Cost>,
+    /// The entry's outcome.
+    pub outcome: Outcome,
+}
+
+impl Trial<'_> {
+    /// Applies the entry at `index` of `log`, which is the live machine's log, to the state before it. That is rebuilt as for
+    /// [`Trial::at`].
+    ///
+    /// # Errors
+    ///
+    /// If the state cannot be rebuilt: see [`TrialError`]. An entry that is rejected is explained like any other.
+    pub fn explain(&self, log: &dyn Storage, index: Index) -> Result<Explained, TrialError> {
+        let _span = tracing::info_span!("trial").entered();
+        despite_compaction(|| self.explain_once(log, index))
+    }
+
+    fn explain_once(&self, log: &dyn Storage, index: Index) -> Result<Explained, TrialError> {
+        let reach = self.reach(log)?;
+        let (oldest, newest) = (reach.oldest + 1, reach.newest);
+        if !(oldest..=newest).contains(&index) {
+            return Err(TrialError::EntryNotKept { index, oldest, newest });
+        }
+        let entry = read(log, index, index + 1)?.swap_remove(0);
+        // The folder is declared first, so that it is dropped after the machine that uses it.
+        let (_folder, mut machine, reader) = self.rebuild(log, reach, index - 1)?;
+        give_up_if(self.stop)?;
+        let (module, repeats, alarm) = (reader.active(), machine.repeated_by(&entry), machine.alarm_of(&entry)?);
+        let (tell, told) = mpsc::channel();
+        reader.listen(Some(Box::new(move |range| drop(tell.send(range.entries.clone())))));
+        machine.measure(true);
+        machine.begin_trace()?;
+        let (outcomes, seen) = watch(std::time::Duration::MAX, || machine.apply(std::slice::from_ref(&entry)));
+        let outcome = outcomes?.pop().ok_or_else(|| stalled(&machine))?;
+        let mut trace = machine.end_trace()?;
+        for events in told.try_iter().flatten() {
+            let changes = events.events.iter().filter(|event| event.topic.starts_with(CHANGES_PREFIX));
+            trace.outputs.extend(
+                changes.map(|event| Output::Emit { topic: event.topic.clone(), payload: event.payload.to_vec() }),
+            );
+        }
+        // The last run counts.
+        let cost = machine.take_costs().pop().map(|(_, cost)| cost);
+        let (reach, lines) = ((oldest, newest), seen.lines.into());
+        Ok(Explained { entry, reach, module, repeats, alarm, trace, lines, cost, outcome })
+    }
+}

@@ -1,0 +1,340 @@
+//! `telegraft machine explain`: has a host apply an entry again on a copy, and prints what happened, as text or as JSON.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::Args;
+use indicatif::ProgressBar;
+use serde_json::{Value, json};
+use telegraft_cli_base::{
+    connect::{Connection, Target},
+    descriptors::{Method, Service},
+    failure::{Failure, code_name},
+    modules::info_json,
+    output::{Output, counted, elapsed, grouped, short_digest},
+    shown::{Shown, marked_lines, one_line},
+};
+use telegraft_proto::v1::{
+    CallOutcome, ExplainEntry, ExplainedOutput, ExplainedStatement, Explanation, GetEntries, LogEntry, SqlValue,
+};
+use tonic::{Code, Status};
+
+use crate::cli::{
+    events::{decoded, payload_text, text_or_hex},
+    monitor::{each_host::monitor, logs::time_text},
+    sql::{REBUILD_TIMEOUT, json_value, printable, shown},
+};
+
+/// Maximum number of characters of a payload in the text. The JSON has all that the host has sent.
+const PAYLOAD_CHARS_MAX: usize = 2_000;
+
+/// `telegraft machine explain`
+#[derive(Args, Debug)]
+pub struct ExplainArgs {
+    /// The entry's log index, as the error of a write, `telegraft dev`, `telegraft logs` and the console show it
+    #[arg(value_name = "INDEX", value_parser = clap::value_parser!(u64).range(1..))]
+    index: u64,
+}
+
+/// An explanation, with the methods of its module.
+struct Report {
+    told: Explanation,
+    entry: LogEntry,
+    outcome: CallOutcome,
+    methods: Vec<Method>,
+}
+
+/// A payload, decoded as far as that is possible.
+struct Payload {
+    /// The name of its form, and its value in that form.
+    decoded: (&'static str, Value),
+    is_whole: bool,
+}
+
+/// Explains an entry.
+///
+/// # Errors
+///
+/// Returns the host's refusal.
+pub async fn run(target: &Target, args: &ExplainArgs, output: Output) -> Result<(), Failure> {
+    let connection = target.connect().await?;
+    let request = ExplainEntry { machine: connection.machine.clone(), index: args.index };
+    let spinner = if output.json { ProgressBar::hidden() } else { ProgressBar::new_spinner() };
+    spinner.set_message(format!("rebuilding the state before entry {}", args.index));
+    spinner.enable_steady_tick(Duration::from_millis(100));
+    let told = monitor(&connection).explain(connection.request_within(request, REBUILD_TIMEOUT)).await;
+    spinner.finish_and_clear();
+    let mut told = match told {
+        Ok(reply) => reply.into_inner(),
+        Err(status) => return Err(refused(&connection, &status).await),
+    };
+    let mut entry = told.entry.take().unwrap_or_default();
+    let methods = Service::decode(&told.service).map(|service| service.methods().collect()).unwrap_or_default();
+    let report = Report { told, outcome: entry.outcome.take().unwrap_or_default(), entry, methods };
+    if output.json {
+        return output.json(&report.json());
+    }
+    report.print(output);
+    Ok(())
+}
+
+/// The failure for a host's refusal. A host that does not know the method denies it to all but admins. Such a one still shows
+/// its entries, which need the same permission.
+async fn refused(connection: &Connection, status: &Status) -> Failure {
+    let entries = GetEntries { machine: connection.machine.clone(), before: 1, limit: 1 };
+    let is_older = match status.code() {
+        Code::Unimplemented => true,
+        Code::PermissionDenied => monitor(connection).entries(connection.request(entries)).await.is_ok(),
+        _ => false,
+    };
+    if !is_older {
+        return Failure::of_read("explaining the entry", status);
+    }
+    Failure::refused(format!(
+        "{}, or the host to which it forwards this machine's calls, runs a release that cannot explain entries\n  what to do: \
+         name an upgraded host that has the machine with --host ADDR; `telegraft cluster hosts` shows their versions",
+        connection.address
+    ))
+}
+
+impl Payload {
+    /// A message, if it was decoded, or else its bytes.
+    fn new(message: Option<Value>, bytes: &Bytes, is_whole: bool) -> Self {
+        let message = message.filter(|_| is_whole).map(|message| ("message", message));
+        Self { decoded: message.unwrap_or_else(|| text_or_hex(bytes)), is_whole }
+    }
+
+    fn json(self) -> Value {
+        let (kind, value) = self.decoded;
+        json!({ kind: value, "truncated": !self.is_whole })
+    }
+
+    fn text(&self) -> String {
+        let text = payload_text(self.decoded.0, &self.decoded.1);
+        let beginning: String = text.chars().take(PAYLOAD_CHARS_MAX).collect();
+        match &*beginning {
+            "" => "(empty)".to_owned(),
+            _ if beginning.len() < text.len() => format!("{beginning}… (--json has more)"),
+            _ if !self.is_whole => format!("{beginning}…"),
+            _ => beginning,
+        }
+    }
+}
+
+/// The parts of both forms.
+impl Report {
+    fn method(&self) -> Option<&Method> {
+        self.methods.iter().find(|method| method.name == self.entry.method)
+    }
+
+    fn is_write(&self) -> bool {
+        self.entry.kind == "write"
+    }
+
+    fn request(&self) -> Option<Payload> {
+        let LogEntry { payload, truncated, .. } = &self.entry;
+        let message = self.method().and_then(|method| method.decode_request(payload.clone()).ok());
+        self.is_write().then(|| Payload::new(message, payload, !truncated))
+    }
+
+    fn reply(&self) -> Option<Payload> {
+        let Explanation { reply, reply_bytes, .. } = &self.told;
+        let message = self.method().and_then(|method| method.decode(reply.clone()).ok());
+        let has_reply = self.is_write() && self.outcome.code == 0;
+        has_reply.then(|| Payload::new(message, reply, reply.len() as u64 == *reply_bytes))
+    }
+
+    fn payload_of(&self, ExplainedOutput { kind, name, payload, payload_bytes, .. }: &ExplainedOutput) -> Payload {
+        let is_whole = payload.len() as u64 == *payload_bytes;
+        let is_event = kind == "event" && is_whole;
+        Payload {
+            decoded: if is_event { decoded(&self.methods, name, payload) } else { text_or_hex(payload) },
+            is_whole,
+        }
+    }
+
+    fn code(&self) -> &'static str {
+        code_name(Code::from_i32(self.outcome.code))
+    }
+}
+
+/// The JSON.
+impl Report {
+    fn json(&self) -> Value {
+        let Self { told, entry, outcome, .. } = self;
+        let session = json!({ "client_id": entry.client_id, "request_id": entry.request_id });
+        let alarm = told.alarm.as_ref().map(|alarm| {
+            let payload = Payload::new(None, &alarm.payload, true).json();
+            json!({ "name": alarm.name, "at": time_text(alarm.at_us), "failures": alarm.failures, "payload": payload })
+        });
+        let lines: Vec<_> = entry.lines.iter().map(|line| json!({ "level": line.level, "text": line.text })).collect();
+        json!({
+            "index": entry.index, "kind": entry.kind, "detail": entry.detail,
+            "time": (entry.time_us > 0).then(|| time_text(entry.time_us)),
+            "module": told.module.as_ref().map(info_json),
+            "caller": { "principal": entry.principal, "kind": told.caller_kind, "roles": told.roles, "claims": told.claims },
+            "session": (!entry.client_id.is_empty()).then_some(session),
+            "repeats_index": (told.repeats_index > 0).then_some(told.repeats_index),
+            "method": entry.method, "request": self.request().map(Payload::json), "alarm": alarm,
+            "statements": told.statements.iter().map(statement_json).collect::<Vec<_>>(),
+            "statement_count": told.statement_count,
+            "lines": lines,
+            "outputs": told.outputs.iter().map(|one| self.output_json(one)).collect::<Vec<_>>(),
+            "output_count": told.output_count,
+            "outcome": {
+                "code": self.code(), "message": outcome.message, "cause": outcome.cause, "reply": self.reply().map(Payload::json),
+                "fuel": outcome.fuel, "sql_steps": told.sql_steps, "time_ns": (outcome.time_ns > 0).then_some(outcome.time_ns),
+            },
+            "notes": told.notes, "host_id": told.host_id, "oldest_index": told.oldest_index, "newest_index": told.newest_index,
+        })
+    }
+
+    fn output_json(&self, one: &ExplainedOutput) -> Value {
+        let (ExplainedOutput { kind, name, other, .. }, payload) = (one, self.payload_of(one).json());
+        match kind.as_str() {
+            "event" => json!({ "kind": kind, "topic": name, "payload": payload }),
+            "set-alarm" => json!({ "kind": kind, "name": name, "at": time_text(one.at_us), "payload": payload }),
+            "cancel-alarm" => json!({ "kind": kind, "name": name }),
+            _ => json!({ "kind": kind, "topic": name, "other": other }),
+        }
+    }
+}
+
+fn statement_json(statement: &ExplainedStatement) -> Value {
+    let values = |values: &[SqlValue]| values.iter().map(json_value).collect::<Vec<_>>();
+    let ExplainedStatement { number, sql, parameters, columns, rows, changed, steps, error, truncated, .. } = statement;
+    json!({
+        "number": number, "sql": sql, "parameters": values(parameters), "rows": rows, "changed": changed, "steps": steps,
+        "columns": columns, "first_rows": first_rows(statement).map(values).collect::<Vec<_>>(),
+        "error": (!error.is_empty()).then_some(error), "truncated": truncated,
+    })
+}
+
+fn first_rows(statement: &ExplainedStatement) -> impl Iterator<Item = &[SqlValue]> {
+    statement.values.chunks(statement.columns.len().max(1))
+}
+
+/// The text.
+impl Report {
+    fn print(&self, output: Output) {
+        let Self { told, entry, .. } = self;
+        self.print_head(output);
+        if told.statement_count > 0 {
+            output.line(&format!("\n{}", counted(told.statement_count, "statement")));
+        }
+        let mut next = 1;
+        for statement in &told.statements {
+            if statement.number > next {
+                output.line(&format!("  … {} left out", grouped(statement.number - next)));
+            }
+            print_statement(statement, output);
+            next = statement.number.saturating_add(1);
+        }
+        if !entry.lines.is_empty() {
+            output.line("\nlog");
+        }
+        for line in &entry.lines {
+            output.line(&format!("  {:<5} {}", line.level.to_uppercase(), marked_lines(&line.text)));
+        }
+        if told.output_count > 0 {
+            let undone = if self.outcome.code == 0 { "" } else { ", undone with the entry" };
+            output.line(&format!("\nevents and alarms{undone}"));
+        }
+        told.outputs.iter().for_each(|one| output.line(&format!("  {}", self.output_text(one))));
+        if let more @ 1.. = told.output_count.saturating_sub(told.outputs.len() as u64) {
+            output.line(&format!("  … {} left out", grouped(more)));
+        }
+        self.print_outcome(output);
+        let Explanation { host_id, oldest_index, newest_index, .. } = told;
+        output.line(&format!(
+            "\nThis ran on a copy, and changed nothing. Host {host_id} can explain the entries {oldest_index} to {newest_index}."
+        ));
+    }
+
+    fn print_head(&self, output: Output) {
+        let Self { told, entry, .. } = self;
+        let what = if self.is_write() { &entry.method } else { &entry.detail };
+        fact(output, "entry", format!("{}: {} {}", entry.index, entry.kind, one_line(what)).trim_end());
+        if entry.time_us > 0 {
+            fact(output, "time", &time_text(entry.time_us));
+        }
+        if let Some(module) = told.module.as_ref().filter(|_| self.is_write() || told.alarm.is_some()) {
+            fact(output, "module", &format!("{} {} ({})", module.name, module.version, short_digest(&module.digest)));
+        }
+        if self.is_write() || !entry.principal.is_empty() {
+            let mut caller = match &*entry.principal {
+                "" => told.caller_kind.clone(),
+                name => format!("{} ({})", printable(name), told.caller_kind),
+            };
+            for (title, names) in [("roles", &told.roles), ("claims", &told.claims)] {
+                caller.extend((!names.is_empty()).then(|| format!("; {title}: {}", names.join(", "))));
+            }
+            fact(output, "caller", &caller);
+        }
+        if !entry.client_id.is_empty() {
+            fact(output, "session", &format!("{}, request {}", printable(&entry.client_id), entry.request_id));
+        }
+        if let Some(request) = self.request() {
+            fact(output, "request", &request.text());
+        }
+        if let Some(alarm) = &told.alarm {
+            let (name, at, attempt) = (printable(&alarm.name), time_text(alarm.at_us), u64::from(alarm.failures) + 1);
+            fact(output, "alarm", &format!("{name}, set for {at}, attempt {attempt}"));
+            fact(output, "payload", &Payload::new(None, &alarm.payload, true).text());
+        }
+    }
+
+    fn output_text(&self, one: &ExplainedOutput) -> String {
+        let (name, payload) = (printable(&one.name), self.payload_of(one).text());
+        match &*one.kind {
+            "event" => format!("event {name}  {payload}"),
+            "set-alarm" => format!("alarm {name} is set for {}  {payload}", time_text(one.at_us)),
+            "cancel-alarm" => format!("alarm {name} is canceled"),
+            "follow" => format!("topic {name} follows {}", printable(&one.other)),
+            _ => format!("topic {name} no longer follows {}", printable(&one.other)),
+        }
+    }
+
+    fn print_outcome(&self, output: Output) {
+        let CallOutcome { code, message, fuel, time_ns, .. } = &self.outcome;
+        let why = if *code == 0 { String::new() } else { format!(": {}", marked_lines(message)) };
+        output.print(&Shown::new("\noutcome  ").and(&output.verdict(self.code(), *code == 0)).and(&Shown::new(why)));
+        if let Some(reply) = self.reply() {
+            fact(output, "reply", &reply.text());
+        }
+        if *fuel > 0 {
+            let time =
+                if *time_ns > 0 { format!(", {} when it was applied", elapsed(*time_ns)) } else { String::new() };
+            fact(
+                output,
+                "cost",
+                &format!("{} fuel, {}{time}", grouped(*fuel), counted(self.told.sql_steps, "SQL step")),
+            );
+        }
+        self.told.notes.iter().for_each(|note| fact(output, "note", note));
+    }
+}
+
+fn fact(output: Output, title: &str, text: &str) {
+    output.line(&format!("{title:<8} {}", one_line(text)));
+}
+
+fn print_statement(statement: &ExplainedStatement, output: Output) {
+    let ExplainedStatement { number, sql, parameters, columns, rows, changed, steps, error, truncated, .. } = statement;
+    let detail = |text: &str| output.line(&format!("       {text}"));
+    output.line(&format!("{number:>5}  {}", marked_lines(sql.trim())));
+    if !parameters.is_empty() {
+        let numbered: Vec<_> = (1..).zip(parameters).map(|(at, value)| format!("?{at} = {}", shown(value))).collect();
+        detail(&numbered.join(", "));
+    }
+    let (steps, cut) = (counted(*steps, "step"), if *truncated { " (long texts and values are cut here)" } else { "" });
+    if !error.is_empty() {
+        let why = Shown::new(format_args!(" after {steps}: {}{cut}", one_line(error)));
+        return output.print(&Shown::new("       ").and(&output.verdict("failed", false)).and(&why));
+    }
+    detail(&format!("{} returned, {} changed, {steps}{cut}", counted(*rows, "row"), grouped(*changed)));
+    for row in first_rows(statement) {
+        let named = columns.iter().zip(row).map(|(name, value)| format!("{} = {}", printable(name), shown(value)));
+        detail(&format!("> {}", named.collect::<Vec<_>>().join(", ")));
+    }
+}
