@@ -4,6 +4,7 @@ import { createFileRegistry, fromBinary, toJson } from "@bufbuild/protobuf";
 import type { DescMessage, DescMethod, Registry } from "@bufbuild/protobuf";
 import { FileDescriptorSetSchema, MethodOptions_IdempotencyLevel } from "@bufbuild/protobuf/wkt";
 
+import { Chat } from "../generated/chat/v1/chat_pb";
 import { Modules, type ModuleInfo } from "../generated/telegraft/v1/telegraft_pb";
 import { isFailure, nameOf } from "./connect";
 import { textOrHex } from "./format";
@@ -21,6 +22,10 @@ export class Service {
 
   method(name: string) {
     return this.methods.find((method) => nameOf(method) === name);
+  }
+
+  isChat() {
+    return !!this.method(nameOf(Chat.method.subscribe));
   }
 
   /** A message as JSON; as text or in hexadecimal if it does not have this type. */

@@ -5,6 +5,7 @@ import { useEffect, useRef } from "preact/hooks";
 
 import type { CallerIdentity } from "../generated/telegraft/v1/telegraft_pb";
 import { CallError, originOf } from "./connect";
+import { useActive } from "./descriptors";
 import { Dialogs, announce, confirm } from "./dialogs";
 import { AlarmsPage } from "./pages/alarms";
 import { CallPage } from "./pages/call";
@@ -115,6 +116,7 @@ function Bar({ who }: { who: CallerIdentity }) {
 
 function Navigation({ page, machine }: { page: string; machine: string }) {
   const nav = useRef<HTMLElement>(null);
+  const hasChat = useActive(machine).value?.service.isChat();
   // On a narrow screen, the links are in a row that scrolls.
   useEffect(() => {
     const row = nav.current!;
@@ -138,7 +140,7 @@ function Navigation({ page, machine }: { page: string; machine: string }) {
         Machine <strong>{machine}</strong>
       </p>
       {Object.keys(PAGES)
-        .filter((name) => !OF_CLUSTER.includes(name))
+        .filter((name) => !OF_CLUSTER.includes(name) && (name !== "chat" || hasChat))
         .map(link)}
     </nav>
   );

@@ -1,6 +1,6 @@
 // The parts that pages are made of.
 
-import type { ComponentChildren as Children } from "preact";
+import { Fragment, type ComponentChildren as Children } from "preact";
 import { useId, useLayoutEffect, useRef } from "preact/hooks";
 
 import { CallError } from "./connect";
@@ -87,15 +87,16 @@ export function Facts({ items }: { items: [label: string, value: Children][] }) 
 
 export type Column<T> = [title: string, cell: (row: T) => Children, style?: "number" | "wide" | "actions"];
 
-/** A table, which scrolls by itself on a narrow screen. `rows` is undefined while they load. */
+/** A table, which scrolls by itself on a narrow screen. `rows` is undefined while they load. `below` may add to a row, in the full width. */
 export function Table<T>(props: {
   label: string;
   rows?: T[];
   columns: Column<T>[];
   empty?: Children;
   id?: (row: T) => unknown;
+  below?: (row: T) => Children;
 }) {
-  const { label, rows, columns, empty, id } = props;
+  const { label, rows, columns, empty, id, below } = props;
   return (
     <div class="table" role="group" aria-label={label} tabIndex={0}>
       <table>
@@ -109,13 +110,24 @@ export function Table<T>(props: {
           </tr>
         </thead>
         <tbody>
-          {rows?.map((row, place) => (
-            <tr key={String(id ? id(row) : place)}>
-              {columns.map(([, cell, style]) => (
-                <td class={style}>{cell(row)}</td>
-              ))}
-            </tr>
-          ))}
+          {rows?.map((row, place) => {
+            const more = below?.(row);
+            return (
+              <Fragment key={String(id ? id(row) : place)}>
+                <tr>
+                  {columns.map(([, cell, style]) => (
+                    <td class={style}>{cell(row)}</td>
+                  ))}
+                </tr>
+                {more && (
+                  <tr class="below">
+                    <td />
+                    <td colSpan={columns.length - 1}>{more}</td>
+                  </tr>
+                )}
+              </Fragment>
+            );
+          })}
         </tbody>
       </table>
       {!rows?.length && <Empty>{rows ? empty : "Loading…"}</Empty>}

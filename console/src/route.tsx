@@ -1,4 +1,4 @@
-// The page and the machine that the URL names: /ui/PAGE?machine=NAME.
+// The page, the machine and the log entry that the URL names: /ui/PAGE?machine=NAME&entry=INDEX.
 
 import type { ComponentChildren } from "preact";
 
@@ -7,16 +7,21 @@ import { Store } from "./store";
 const current = () => ({
   page: location.pathname.split("/")[2] || "cluster",
   machine: new URLSearchParams(location.search).get("machine") || "main",
+  entry: BigInt(new URLSearchParams(location.search).get("entry")?.match(/^\d{1,19}$/)?.[0] ?? 0),
 });
 
 export const route = new Store(current());
 addEventListener("popstate", () => route.set(current()));
 
-export const pathOf = (page: string, machine = route.value.machine) =>
-  `/ui/${page}${machine === "main" ? "" : `?machine=${encodeURIComponent(machine)}`}`;
+export function pathOf(page: string, machine = route.value.machine, entry = 0n) {
+  const query = [machine !== "main" && `machine=${encodeURIComponent(machine)}`, entry && `entry=${entry}`].filter(
+    Boolean,
+  );
+  return `/ui/${page}${query.length ? `?${query.join("&")}` : ""}`;
+}
 
-export function go(page: string, machine?: string) {
-  history.pushState(null, "", pathOf(page, machine));
+export function go(page: string, machine?: string, entry?: bigint) {
+  history.pushState(null, "", pathOf(page, machine, entry));
   route.set(current());
   scrollTo(0, 0);
 }
@@ -24,6 +29,7 @@ export function go(page: string, machine?: string) {
 export function Link(props: {
   page: string;
   machine?: string;
+  entry?: bigint;
   class?: string;
   current?: boolean;
   children: ComponentChildren;
@@ -31,11 +37,11 @@ export function Link(props: {
   function onClick(event: MouseEvent) {
     if (event.ctrlKey || event.metaKey || event.shiftKey) return;
     event.preventDefault();
-    go(props.page, props.machine);
+    go(props.page, props.machine, props.entry);
   }
   return (
     <a
-      href={pathOf(props.page, props.machine)}
+      href={pathOf(props.page, props.machine, props.entry)}
       class={props.class}
       aria-current={props.current ? "page" : undefined}
       onClick={onClick}

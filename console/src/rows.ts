@@ -9,7 +9,7 @@ export function textOf({ value }: SqlValue) {
   return value.value?.toString();
 }
 
-export function rowsOf({ columns, values }: SelectedRows) {
+export function rowsOf({ columns, values }: Pick<SelectedRows, "columns" | "values">) {
   const width = columns.length;
   return Array.from({ length: width && values.length / width }, (_, row) =>
     values.slice(row * width, (row + 1) * width),

@@ -126,6 +126,7 @@ test("a form made from the descriptors calls a write, a read and a stream", asyn
   indexOfCall = Number((await page.getByText("Applied at index").textContent()).match(/index (\d+)/)[1]);
   await button(page, "Send the write").click();
   await seen(page.getByRole("alert"), "Already exists");
+  await page.getByRole("link", { name: "Explain entry" }).waitFor();
   await choose("GetChats");
   await button(page, "JSON").click();
   await page.getByRole("textbox").fill(JSON.stringify({ userId }));
@@ -172,6 +173,41 @@ test("entries and events are decoded, and new ones appear", async () => {
   await page.getByLabel("Topic prefix").fill("changes/");
   await page.keyboard.press("Enter");
   await until(async () => assert.equal(await page.locator("tbody tr").count(), 1));
+});
+
+test("the log shows how writes have ended and explains them, and only a chat has one in its menu", async () => {
+  await stage.run("machine", "create", "lab", "--module", modulePath("beacon"));
+  const send = (method, steps) => stage.run("call", method, JSON.stringify({ steps }), "--machine", "lab");
+  await send("Run", [{ follow: { key: "a", other: "b" } }, { log: "linked <img src=x>" }]);
+  const doomed = [{ sql: "SELEC 1" }, { send: { key: "a", text: "hi" } }, { setAlarm: { name: "bell", inUs: 1e9 } }];
+  await assert.rejects(send("Run", [...doomed, { log: "two\nlines" }, { trapIf: "SELECT * FROM links" }]));
+  await send("Try", [{ log: "from a read" }]);
+  await page.getByRole("navigation").getByRole("link", { name: "Chat" }).waitFor();
+  const own = await stage.open(stage.hosts[0], "/ui/log?machine=lab");
+  await signIn(own, ADMIN);
+  await seen(row(own, '"follow"'), /^OK$/);
+  assert.match(await row(own, '"follow"').textContent(), /OK[\d,.]+ [mµ]?s/);
+  await seen(own, "linked <img src=x>");
+  await seen(row(own, "the module trapped"), "two lines");
+  await seen(card(own, "Log lines of reads on this host"), "from a read");
+  // The requests are decoded, so the module is known.
+  assert.equal(await own.getByRole("navigation").getByRole("link", { name: "Chat" }).count(), 0);
+  await inspect(own, "log-outcomes");
+
+  await row(own, "Aborted").getByRole("link", { name: "Explain" }).click();
+  await seen(card(own, "SQL"), "syntax error");
+  await own.reload();
+  await seen(own.getByRole("group", { name: "First rows of statement 2" }), /^b$/);
+  await seen(card(own, "Events and alarms"), '"text":"hi"');
+  await seen(card(own, "Events and alarms"), "Undone with the entry");
+  await seen(own, "can explain the entries 1 to");
+  await inspect(own, "explain");
+  await own.getByRole("link", { name: "Back to the log" }).click();
+  await row(own, '"follow"').getByRole("link", { name: "Explain" }).click();
+  await seen(card(own, "SQL"), "?1 = 'a', ?2 = 'b'");
+  await seen(card(own, "Reply"), '"index"');
+  await own.close();
+  await stage.run("machine", "drop", "lab", "--yes");
 });
 
 test("an alarm is listed and removed", async () => {

@@ -69,6 +69,8 @@ export class Stage {
     });
     const run = (...words) =>
       promisify(execFile)(TELEGRAFT_BIN, [...words, "--json", "--host", address(1, 0), "--token-file", tokenFile]);
+    /** Runs the command line as the admin. */
+    this.run = run;
     await until(() => run("cluster", "init"));
     await this.untilAllVote();
     const { digest } = JSON.parse((await until(() => run("module", "upload", modulePath("chat")))).stdout);

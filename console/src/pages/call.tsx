@@ -4,7 +4,7 @@ import { fromJson, toBinary, toJson } from "@bufbuild/protobuf";
 import type { DescMethod, JsonObject } from "@bufbuild/protobuf";
 import { useState } from "preact/hooks";
 
-import { nameOf } from "../connect";
+import { CallError, nameOf } from "../connect";
 import { kindOf, useActive, type Service } from "../descriptors";
 import { useFeed, type Watched } from "../feed";
 import { count, duration, named } from "../format";
@@ -89,6 +89,11 @@ function Caller({ machine, service, method }: { machine: string; service: Servic
         </form>
       </Card>
       <Failure error={error ?? feed.error} />
+      {error instanceof CallError && error.reason === "REJECTED" && error.metadata.index && (
+        <Link page="log" entry={BigInt(error.metadata.index)}>
+          Explain entry {error.metadata.index}
+        </Link>
+      )}
       {answer && (
         <Card
           title="Reply"

@@ -137,7 +137,7 @@ export function ChatPage({ machine }: { machine: string }) {
     setUser(user);
   }
   if (!active) return <Failure error={error} />;
-  if (!active.service.method(nameOf(Chat.method.subscribe))) {
+  if (!active.service.isChat()) {
     return (
       <div class="alone">
         <div class="card body stack">

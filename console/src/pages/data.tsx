@@ -13,9 +13,9 @@ import { useAction, useLoad } from "../store";
 const ROWS = 100;
 const CELL_CHARACTERS = 80;
 /** An earlier state is rebuilt from a snapshot and the log. */
-const AT_INDEX_TIMEOUT_MS = 300_000;
+export const AT_INDEX_TIMEOUT_MS = 300_000;
 
-function Cell({ value }: { value: SqlValue }) {
+export function Cell({ value }: { value: SqlValue }) {
   const text = textOf(value);
   if (text === undefined) return <span class="muted">NULL</span>;
   return text.length > CELL_CHARACTERS ? (

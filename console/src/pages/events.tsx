@@ -34,7 +34,11 @@ function rowChange(payload: Uint8Array, indent?: number) {
 }
 
 /** The topic of an event for a streaming method begins with the method's name. */
-function show(service: Service | undefined, { topic, payload }: Event, indent?: number) {
+export function showEvent(
+  service: Service | undefined,
+  { topic, payload }: Pick<Event, "topic" | "payload">,
+  indent?: number,
+) {
   if (topic.startsWith("changes/")) return rowChange(payload, indent);
   return service?.show(service.method(topic.split("/", 2).join("/"))?.output, payload, indent) ?? "";
 }
@@ -105,7 +109,7 @@ export function EventsPage({ machine }: { machine: string }) {
             ],
             [
               "Payload",
-              (event) => <Payload line={show(service, event)} whole={() => show(service, event, 2)} />,
+              (event) => <Payload line={showEvent(service, event)} whole={() => showEvent(service, event, 2)} />,
               "wide",
             ],
           ]}

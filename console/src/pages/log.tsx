@@ -1,20 +1,68 @@
-// A machine's log, decoded by the descriptors of its active module.
+// A machine's log, decoded by the descriptors of its active module, with the outcomes and log lines that the host remembers.
 
 import { useState } from "preact/hooks";
 
-import { Monitor, type LogEntry } from "../../generated/telegraft/v1/monitor_pb";
+import { LogLine_Source, Monitor, type LogEntry } from "../../generated/telegraft/v1/monitor_pb";
 import { useActive } from "../descriptors";
 import { bytes, count, time } from "../format";
+import { Level, Lines, Outcome, took } from "../outcomes";
 import { Badge, Card, Failure, Field, Heading, Payload, Table, submitted } from "../parts";
+import { Link, route } from "../route";
 import { ask } from "../session";
 import { useLoad } from "../store";
+import { ExplainedEntry } from "./explain";
 
 const ROWS = 50;
+/** How many of a machine's newest lines are searched for those of reads, and how many of these are shown. */
+const [LINES_ASKED, READ_LINES] = [200, 20];
+
+/** The entries of the hosts themselves show an outcome only if they fail. */
+function outcomeOf({ kind, outcome }: LogEntry) {
+  if (outcome) return (outcome.code > 0 || outcome.fuel > 0 || kind === "write") && <Outcome outcome={outcome} />;
+  return kind === "write" && <span class="muted">not kept</span>;
+}
+
+function details({ outcome, lines, linesTruncated }: LogEntry) {
+  if (!outcome?.message && !lines.length && !linesTruncated) return null;
+  return (
+    <>
+      {outcome?.message && <pre class="notice bad">{outcome.message}</pre>}
+      {linesTruncated && <small>The explanation has the earlier log lines.</small>}
+      {lines.length > 0 && <Lines lines={lines} />}
+    </>
+  );
+}
+
+/** Reads have no entries. Their lines need another permission, without which they are left out. */
+function LinesOfReads({ machine }: { machine: string }) {
+  const { value } = useLoad(() => ask(Monitor.method.logs, { machine, limit: LINES_ASKED }), [machine], 2000);
+  const lines = value?.lines.filter((line) => line.source === LogLine_Source.READ).slice(-READ_LINES);
+  if (!lines?.length) return null;
+  return (
+    <Card title="Log lines of reads on this host" flush>
+      <Table
+        label="List of lines"
+        rows={lines.reverse()}
+        columns={[
+          ["Read at", (line) => count(line.index), "number"],
+          ["Time", (line) => time(line.timeUs)],
+          ["Level", (line) => <Level line={line} />],
+          ["Line", (line) => <pre>{line.text}</pre>, "wide"],
+        ]}
+      />
+    </Card>
+  );
+}
 
 export function LogPage({ machine }: { machine: string }) {
+  // 0 follows the newest entries. It is kept while an entry is explained.
+  const [[before, setBefore], { entry }] = [useState(0n), route.use()];
+  return entry ? <ExplainedEntry machine={machine} index={entry} /> : <Entries {...{ machine, before, setBefore }} />;
+}
+
+function Entries(props: { machine: string; before: bigint; setBefore: (index: bigint) => void }) {
+  const { machine, before, setBefore } = props;
   const active = useActive(machine).value;
-  // 0 follows the newest entries.
-  const [before, setBefore] = useState(0n);
   const { value: log, error } = useLoad(
     () => ask(Monitor.method.entries, { machine, before, limit: ROWS }),
     [machine, before],
@@ -88,6 +136,7 @@ export function LogPage({ machine }: { machine: string }) {
           rows={log?.entries ?? (error ? [] : undefined)}
           id={(entry) => entry.index}
           empty={log && "The log does not have these entries any more."}
+          below={details}
           columns={[
             ["Index", (entry) => count(entry.index), "number"],
             ["Term", (entry) => count(entry.term), "number"],
@@ -95,10 +144,23 @@ export function LogPage({ machine }: { machine: string }) {
             ["Entry", what],
             ["Content", content, "wide"],
             ["Caller", (entry) => entry.principal],
+            ["Outcome", outcomeOf],
+            ["Fuel", ({ outcome }) => !!outcome?.fuel && count(outcome.fuel), "number"],
+            ["Took", ({ outcome }) => took(outcome), "number"],
             ["Size", (entry) => bytes(entry.bytes), "number"],
+            [
+              "Explanation",
+              ({ index }) => (
+                <Link page="log" entry={index}>
+                  Explain<span class="hidden"> entry {String(index)}</span>
+                </Link>
+              ),
+              "actions",
+            ],
           ]}
         />
       </Card>
+      <LinesOfReads machine={machine} />
     </>
   );
 }
