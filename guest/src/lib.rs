@@ -28,6 +28,8 @@ mod service;
 #[cfg(feature = "sqlite")]
 mod sqlite;
 mod store;
+#[cfg(telegraft_build)]
+mod system;
 #[cfg(feature = "sqlite")]
 mod testing;
 

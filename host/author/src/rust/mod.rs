@@ -1,6 +1,10 @@
-//! Builds modules written in Rust: cargo builds a small core module without paths of the build
-//! computer, and `wit-component` makes it a component. Only the toolchain's Wasm target needs to be
-//! installed.
+//! Builds modules written in Rust: cargo builds a small core module without paths of the build computer, `finish` prepares it
+//! for hosts, and `wit-component` makes it a component. Only the toolchain's Wasm target needs to be installed.
+
+mod finish;
+mod linked;
+mod places;
+mod stand_ins;
 
 use std::{
     env, fs,
@@ -21,6 +25,10 @@ const GET_RUST: &str = "install Rust with rustup, https://rustup.rs";
 /// overflow traps and never corrupts the heap.
 const STACK_BYTES: u32 = 16 * 1024;
 
+/// Size of the shadow stack of a module that uses other crates, in bytes. Parsers and generators of random numbers need more than
+/// [`STACK_BYTES`].
+const STACK_WITH_CRATES_BYTES: u32 = 128 * 1024;
+
 /// Builds the project's component into the file `out`. Passes cargo's output to `say`, line by line.
 ///
 /// # Errors
@@ -29,17 +37,57 @@ const STACK_BYTES: u32 = 16 * 1024;
 pub fn build(project: &Path, _: &Manifest, out: &Path, say: &mut dyn FnMut(&str)) -> Result<(), BuildError> {
     require_target(project)?;
     let project = project.canonicalize().map_err(BuildError::at(project))?;
-    let library = library_of(&project)?;
+    let Library { name, has_crates } = library_of(&project)?;
     let target_folder = project.join("target");
     let mut command = cargo(&project);
     command.args(["build", "--release", "--lib", "--target", TARGET, "--target-dir"]).arg(&target_folder);
     // The flags are encoded because a path may contain a space. They apply only to the Wasm target.
-    command.env("CARGO_ENCODED_RUSTFLAGS", flags(&project, &target_folder).join("\x1f"));
-    tool::run(&mut command, "cargo", GET_RUST, say)?;
+    command.env("CARGO_ENCODED_RUSTFLAGS", flags(&project, &target_folder, has_crates).join("\x1f"));
+    tool::run(&mut command, "cargo", GET_RUST, say).map_err(|mut error| {
+        if let BuildError::ToolFailed { output, .. } = &mut error
+            && let Some(advice) = advice(output)
+        {
+            say(&advice);
+            *output = format!("{output}\n{advice}");
+        }
+        error
+    })?;
 
-    let core = target_folder.join(TARGET).join("release").join(format!("{library}.wasm"));
+    let core = target_folder.join(TARGET).join("release").join(format!("{name}.wasm"));
     let bytes = fs::read(&core).map_err(BuildError::at(&core))?;
-    fs::write(out, component::encode(&bytes, &core)?).map_err(BuildError::at(out))
+    let finished = finish::finish(&bytes).map_err(|why| BuildError::component(&core, why))?;
+    fs::write(out, component::encode(&finished, &core)?).map_err(BuildError::at(out))
+}
+
+/// What to do about a dependency that cargo's output blames. Cargo has no other form of this than its text.
+fn advice(output: &str) -> Option<String> {
+    if output.contains("failed to select a version for the requirement `uuid-rng-internal") {
+        let advice = "In a module, the crate uuid needs uuid-rng-internal of its own version, which the registry lacks: allow an \
+                      earlier uuid in Cargo.toml (version = \"1\")";
+        return Some(advice.to_owned());
+    }
+    let name = failed_dependency(output)?;
+    let remedy = if ["getrandom", "uuid"].contains(&name) {
+        "`telegraft module update` brings a library that gives it random numbers".to_owned()
+    } else {
+        format!(
+            "a module has no operating system and no C library. `cargo tree --invert {name}` shows what needs it: turn off that \
+             feature (default-features = false), or use another crate"
+        )
+    };
+    Some(format!("The crate {name} does not compile for modules ({TARGET}): {remedy}"))
+}
+
+/// The crate that cargo could not build, if its sources are from a registry.
+fn failed_dependency(output: &str) -> Option<&str> {
+    let after = |start: &str| output.lines().find_map(|line| line.strip_prefix(start));
+    if let Some(rest) = after("error: failed to run custom build command for `") {
+        // Only a package with a path has it in parentheses.
+        return rest.split_once(' ').filter(|(_, version)| !version.contains('(')).map(|(name, _)| name);
+    }
+    let (name, _) = after("error: could not compile `")?.split_once('`')?;
+    let is_in_registry = |line: &str| line.contains("/registry/src/") && line.contains(&format!("/{name}-"));
+    output.lines().any(is_in_registry).then_some(name)
 }
 
 fn cargo(project: &Path) -> Command {
@@ -87,6 +135,14 @@ struct Metadata {
 struct Package {
     manifest_path: PathBuf,
     targets: Vec<Target>,
+    dependencies: Vec<Dependency>,
+}
+
+#[derive(Deserialize)]
+struct Dependency {
+    name: String,
+    /// `None` unless it is only for tests or for the build script.
+    kind: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -100,8 +156,15 @@ struct Target {
 #[error("the output of cargo metadata cannot be read")]
 struct UnknownMetadata(#[source] serde_json::Error);
 
-/// The name of the package's library, as its file name has it.
-fn library_of(project: &Path) -> Result<String, BuildError> {
+/// A package's library.
+struct Library {
+    /// The name, as its file name has it.
+    name: String,
+    /// Whether it depends on more than Telegraft's library.
+    has_crates: bool,
+}
+
+fn library_of(project: &Path) -> Result<Library, BuildError> {
     let file = project.join("Cargo.toml");
     let wrong = |why: String| BuildError::invalid(&file, why);
     let mut command = cargo(project);
@@ -113,9 +176,10 @@ fn library_of(project: &Path) -> Result<String, BuildError> {
     let metadata: Metadata =
         serde_json::from_slice(&printed.stdout).map_err(|error| BuildError::invalid(&file, UnknownMetadata(error)))?;
     let package = metadata.packages.into_iter().find(|package| package.manifest_path == file);
-    let targets = package.ok_or_else(|| wrong("it defines no package".to_owned()))?.targets;
+    let Package { targets, dependencies, .. } = package.ok_or_else(|| wrong("it defines no package".to_owned()))?;
+    let has_crates = dependencies.iter().any(|it| it.kind.is_none() && it.name != "telegraft-guest");
     let library = targets.into_iter().find(|target| target.crate_types.iter().any(|kind| kind == "cdylib"));
-    library.map(|library| library.name.replace('-', "_")).ok_or_else(|| {
+    library.map(|library| Library { name: library.name.replace('-', "_"), has_crates }).ok_or_else(|| {
         wrong(
             "its library is not a cdylib, so no module can be built; add\n  [lib]\n  crate-type = [\"cdylib\", \"rlib\"]"
                 .to_owned(),
@@ -125,13 +189,37 @@ fn library_of(project: &Path) -> Result<String, BuildError> {
 
 /// The compiler flags of the module. They remap paths, because paths in panic messages would give
 /// the same sources a different digest on each computer.
-fn flags(project: &Path, target_folder: &Path) -> Vec<String> {
+fn flags(project: &Path, target_folder: &Path, has_crates: bool) -> Vec<String> {
     let remap = |from: &Path, to: &str| format!("--remap-path-prefix={}={to}", from.display());
-    let mut flags = vec![format!("-Clink-arg=-zstack-size={STACK_BYTES}")];
+    let stack_bytes = if has_crates { STACK_WITH_CRATES_BYTES } else { STACK_BYTES };
+    let mut flags = vec![format!("-Clink-arg=-zstack-size={stack_bytes}")];
+    // These override the profile. The line tables are made from the debug information, which does not stay in the module.
+    flags.extend(["-Cdebuginfo=1", "-Cstrip=none", "-Clink-arg=--no-demangle"].map(str::to_owned));
+    // For `guest/src/system.rs`.
+    flags.extend(["--cfg=telegraft_build", "--cfg=getrandom_backend=\"custom\""].map(str::to_owned));
     let home = env::var_os("CARGO_HOME").map(PathBuf::from);
     let home = home.or_else(|| env::home_dir().map(|home| home.join(".cargo")));
     flags.extend(home.map(|home| remap(&home, "/cargo")));
     // If two mappings match, the last one applies.
     flags.extend([remap(project, "/module"), remap(target_folder, "/target")]);
     flags
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_crate_from_a_registry_is_blamed() {
+        let at = " --> /home/ada/.cargo/registry/src/index-1/mio-1.1.0/src/lib.rs:44:1";
+        let script = "error: failed to run custom build command for";
+        for (output, blamed) in [
+            (format!("{at}\nerror: could not compile `mio` (lib) due to 48 previous errors"), Some("mio")),
+            (format!("{at}\nerror: could not compile `poll` (lib) due to 1 previous error"), None),
+            (format!("{script} `openssl-sys v0.9.1`"), Some("openssl-sys")),
+            (format!("{script} `poll v0.1.0 (/home/ada/poll)`"), None),
+        ] {
+            assert_eq!(failed_dependency(&output), blamed, "{output}");
+        }
+    }
 }

@@ -1,0 +1,230 @@
+//! Rewrites the linker's core module for hosts: calls the [stand-ins](super::stand_ins), removes the functions that nothing
+//! calls any more, and replaces the DWARF with [line tables](super::places).
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
+    error::Error,
+};
+
+use wasm_encoder::{
+    CodeSection, EntityType, ExportSection, Function, FunctionSection, ImportSection, Module, NameMap, NameSection,
+    reencode::{self, Reencode},
+};
+use wasmparser::{Export, ExternalKind, FunctionBody, Operator, Parser, TypeRef};
+
+use super::{
+    linked::{Code, Linked, callees},
+    places::Places,
+    stand_ins::{self, NO_JAVASCRIPT, javascript_name},
+};
+
+type Failure = Box<dyn Error + Send + Sync>;
+
+/// Number of instructions at the beginning of a loop among which its place is searched. The instruction `loop` itself, at which
+/// fuel ends, has no place of its own.
+const LOOP_HEAD_MAX: usize = 64;
+
+/// The module that hosts get.
+///
+/// # Errors
+///
+/// If the module calls a function that no host has. The message names the caller.
+pub(super) fn finish(bytes: &[u8]) -> Result<Vec<u8>, Failure> {
+    let linked = Linked::read(bytes)?;
+    let (places, stand_ins) = (Places::of(&linked)?, stand_ins::find(&linked));
+    let used = used(&linked, &stand_ins, &places)?;
+    // An import of JavaScript gets a body, and imports must have the first indexes.
+    let stays_import = |index: &u32| {
+        let code = linked.function(*index).map(|function| &function.code);
+        matches!(code, Some(Code::Import { module, name }) if javascript_name(module, name).is_none())
+    };
+    let (imported, defined): (Vec<u32>, Vec<u32>) = used.into_iter().partition(stays_import);
+    let mut indexes: BTreeMap<u32, u32> = imported.iter().chain(&defined).copied().zip(0..).collect();
+    for (replaced, stand_in) in stand_ins {
+        indexes.extend(indexes.get(&stand_in).map(|index| (replaced, *index)));
+    }
+    let mut writer = Writer { linked: &linked, indexes, imported, defined: Vec::new(), code: CodeSection::new() };
+    let mut names = NameMap::new();
+    for index in defined {
+        let name = writer.define(index, &places)?;
+        if !name.is_empty() {
+            names.append(writer.function_index(index)?, &name);
+        }
+    }
+    let mut module = Module::new();
+    writer.parse_core_module(&mut module, Parser::new(0), bytes)?;
+    let mut section = NameSection::new();
+    section.functions(&names);
+    module.section(&section);
+    Ok(module.finish())
+}
+
+/// Whether a host or `wit-component` may call an export. The linker also exports the stand-ins, and thousands of functions for the
+/// tool of `wasm-bindgen`.
+fn is_needed(export: &Export<'_>) -> bool {
+    export.kind != ExternalKind::Func || !export.name.starts_with("__")
+}
+
+/// The functions that can be called.
+fn used(linked: &Linked<'_>, stand_ins: &BTreeMap<u32, u32>, places: &Places<'_>) -> Result<BTreeSet<u32>, Failure> {
+    let exported = linked.exports.iter().filter(|it| it.kind == ExternalKind::Func && is_needed(it)).map(|it| it.index);
+    let mut open: Vec<_> = exported.chain(linked.called_indirectly.iter().copied()).map(|it| (it, None)).collect();
+    let mut used = BTreeSet::new();
+    while let Some((index, call)) = open.pop() {
+        let index = stand_ins.get(&index).copied().unwrap_or(index);
+        if !used.insert(index) {
+            continue;
+        }
+        match &linked.function(index).ok_or("it calls a function that it does not have")?.code {
+            Code::Body(body) => open.extend(callees(body)?.into_iter().map(|(callee, at)| (callee, Some(at)))),
+            Code::Import { module, name } if javascript_name(module, name).is_some() => {
+                open.extend(linked.exported(NO_JAVASCRIPT).map(|index| (index, None)));
+            }
+            // An interface of a component, which is checked later.
+            Code::Import { module, .. } if module.contains(':') => (),
+            Code::Import { module, name } => {
+                let caller = call.map(|at| places.owner(at)).transpose()?;
+                return Err(not_provided(&caller.unwrap_or_else(|| "a dependency".to_owned()), module, name).into());
+            }
+        }
+    }
+    Ok(used)
+}
+
+fn not_provided(caller: &str, module: &str, name: &str) -> String {
+    if name.starts_with("__getrandom") {
+        return "it uses the crate getrandom, for which the project's copy of the library is too old. Run `telegraft module update`"
+            .to_owned();
+    }
+    format!(
+        "{caller} calls `{name}` of `{module}`, which hosts do not provide: a module has no operating system and no C library. \
+         Turn off the feature that needs it (default-features = false), or use a crate in pure Rust"
+    )
+}
+
+/// Writes the module with new indexes of its functions.
+struct Writer<'a> {
+    linked: &'a Linked<'a>,
+    /// The new index for each old one that is used.
+    indexes: BTreeMap<u32, u32>,
+    /// The old indexes of the imports that stay.
+    imported: Vec<u32>,
+    /// The type of each function in `code`.
+    defined: Vec<u32>,
+    code: CodeSection,
+}
+
+impl Writer<'_> {
+    /// Adds a function to the code, and returns its name.
+    fn define(&mut self, index: u32, places: &Places<'_>) -> Result<String, Failure> {
+        let old = self.linked.function(index).ok_or("a function is missing")?;
+        let (function, name) = match &old.code {
+            Code::Body(body) => self.copy(body, places)?,
+            Code::Import { module, name } => {
+                let mut function = Function::new([]);
+                if let Some(stand_in) = self.linked.exported(NO_JAVASCRIPT) {
+                    function.instructions().call(self.function_index(stand_in)?);
+                }
+                function.instructions().unreachable().end();
+                (function, format!("JavaScript's {}", javascript_name(module, name).unwrap_or(name)))
+            }
+        };
+        self.defined.push(old.type_index);
+        self.code.function(&function);
+        Ok(name)
+    }
+
+    /// Copies a function, and returns it with its name and line table.
+    fn copy(&mut self, body: &FunctionBody<'_>, places: &Places<'_>) -> Result<(Function, String), Failure> {
+        let (mut function, mut table) =
+            (self.new_function_with_parsed_locals(body)?, places.table(body.range().start)?);
+        // The loops that have no place yet, and the number of instructions since the newest.
+        let (mut loops, mut head) = (Vec::new(), 0);
+        for operator in body.get_operators_reader()?.into_iter_with_offsets() {
+            let ((operator, at), offset) = (operator?, function.byte_len());
+            match operator {
+                Operator::Loop { .. } => {
+                    loops.push(offset);
+                    head = 0;
+                }
+                Operator::Call { .. }
+                | Operator::CallIndirect { .. }
+                | Operator::MemoryGrow { .. }
+                | Operator::Unreachable => table.add(offset, &places.of_author(at, false)?),
+                _ => (),
+            }
+            if !loops.is_empty() && head > 0 {
+                let frames = places.of_author(at, true)?;
+                if !frames.is_empty() || head == LOOP_HEAD_MAX {
+                    loops.drain(..).for_each(|offset| table.add(offset, &frames));
+                }
+            }
+            head += 1;
+            function.instruction(&self.instruction(operator)?);
+        }
+        Ok((function, table.finish()))
+    }
+}
+
+impl Reencode for Writer<'_> {
+    type Error = Infallible;
+
+    fn function_index(&mut self, index: u32) -> Result<u32, reencode::Error> {
+        // The validation of the component refuses an index that is missing.
+        Ok(self.indexes.get(&index).copied().unwrap_or(u32::MAX))
+    }
+
+    fn parse_import_section(
+        &mut self,
+        section: &mut ImportSection,
+        imports: wasmparser::ImportSectionReader<'_>,
+    ) -> Result<(), reencode::Error> {
+        let mut indexes = 0..;
+        for import in imports.into_imports() {
+            let import = import?;
+            let is_function = matches!(import.ty, TypeRef::Func(_));
+            if !is_function || indexes.next().is_some_and(|index| self.imported.contains(&index)) {
+                let entity: EntityType = self.entity_type(import.ty)?;
+                section.import(import.module, import.name, entity);
+            }
+        }
+        Ok(())
+    }
+
+    fn parse_function_section(
+        &mut self,
+        section: &mut FunctionSection,
+        _: wasmparser::FunctionSectionReader<'_>,
+    ) -> Result<(), reencode::Error> {
+        for type_index in &self.defined {
+            section.function(*type_index);
+        }
+        Ok(())
+    }
+
+    fn parse_export(&mut self, section: &mut ExportSection, export: Export<'_>) -> Result<(), reencode::Error> {
+        if is_needed(&export) { reencode::utils::parse_export(self, section, export) } else { Ok(()) }
+    }
+
+    fn parse_code_section(
+        &mut self,
+        section: &mut CodeSection,
+        _: wasmparser::CodeSectionReader<'_>,
+    ) -> Result<(), reencode::Error> {
+        *section = std::mem::take(&mut self.code);
+        Ok(())
+    }
+
+    /// Keeps only the world, which `wit-component` reads.
+    fn parse_custom_section(
+        &mut self,
+        module: &mut Module,
+        section: wasmparser::CustomSectionReader<'_>,
+    ) -> Result<(), reencode::Error> {
+        if section.name().starts_with("component-type") {
+            module.section(&self.custom_section(section)?);
+        }
+        Ok(())
+    }
+}

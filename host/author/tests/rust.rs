@@ -1,0 +1,147 @@
+//! Modules in Rust as authors write them: common crates work, the clock and the random source are the entry's, and the first
+//! message of each mistake names its cause and its line. One project, `rust-module/`, has all of it. Its crates come from the
+//! network.
+
+mod rig;
+
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    path::Path,
+};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use telegraft_author::{Language, Scaffolded, new};
+use telegraft_ports::{Machine as _, chain};
+
+use crate::rig::{Called, EPOCH_US, Rig, component, edit};
+
+const SOURCE: &str = include_str!("rust-module/lib.rs");
+
+/// With their default features, as `cargo add` writes them.
+const CRATES: &str = r#"[dependencies]
+chrono = "0.4"
+getrandom = "0.2"
+rand = "0.10"
+serde_json = "1"
+uuid = { version = "1", features = ["v4", "v7"] }
+"#;
+
+/// Each mistake: its name, a part of the reply, a part of the log, and the names of further lines of its stack.
+const MISTAKES: [(&str, &str, &str, &[&str]); 12] = [
+    ("panic", "a panic", "the len is 2 but the index is 5", &["calls seat"]),
+    ("loop", "(fuel)", "poll::spin", &["calls spin"]),
+    ("recursion", "trapped", "stack is exhausted", &[]),
+    ("memory", "(memory_bytes)", "memory limit", &[]),
+    ("steps", "(sql_steps)", "SQL steps", &[]),
+    ("rows", "(rows)", "rows", &[]),
+    ("events", "cannot emit this event", "at most", &[]),
+    ("instant", "a panic", "no Instant. For the entry's time, use cx.now_us()", &[]),
+    ("file", "a panic", "no files, sockets or processes. Keep data in tables", &[]),
+    ("socket", "a panic", "with events and webhooks", &[]),
+    ("thread", "a panic", "no threads", &[]),
+    ("zone", "a panic", "For time zones use UTC or chrono-tz", &[]),
+];
+
+/// Creates the project in a fixed folder, with the compiled crates of the previous run. The lock excludes other runs.
+fn project() -> Result<(File, Scaffolded)> {
+    let root = Path::new(env!("CARGO_TARGET_TMPDIR")).join("rust-module");
+    fs::create_dir_all(&root)?;
+    let lock = File::create(root.join("lock"))?;
+    lock.lock()?;
+    let (folder, kept) = (root.join("project"), root.join("kept"));
+    if folder.join("target").exists() {
+        fs::rename(folder.join("target"), &kept)?;
+    }
+    if folder.exists() {
+        fs::remove_dir_all(&folder)?;
+    }
+    let project = new("poll", Language::Rust, &folder)?;
+    if kept.exists() {
+        fs::rename(&kept, folder.join("target"))?;
+    }
+    fs::write(folder.join("src/lib.rs"), SOURCE)?;
+    fs::write(folder.join("proto/poll.proto"), include_str!("rust-module/tries.proto"))?;
+    edit(&project, "Cargo.toml", "[dependencies]\n", CRATES)?;
+    Ok((lock, project))
+}
+
+fn attempt(rig: &mut Rig, method: &str, text: &str) -> Result<Called> {
+    rig.call(method, &serde_json::json!({ "text": text }).to_string())
+}
+
+fn reply(rig: &mut Rig, method: &str, text: &str) -> Result<String> {
+    let Called { answer, log } = attempt(rig, method, text)?;
+    let reply = answer.map_err(|rejection| anyhow!("{text}: {rejection:?}\n{log}"))?;
+    Ok(reply["text"].as_str().context("no text")?.to_owned())
+}
+
+/// How a stack shows the line of the source that has this name.
+fn place(name: &str) -> Result<String> {
+    let index = SOURCE.lines().position(|line| line.ends_with(&format!("// {name}"))).context("no such line")?;
+    Ok(format!("(src/lib.rs:{})", index + 1))
+}
+
+fn check_mistakes(rig: &mut Rig) -> Result<()> {
+    for (name, in_reply, in_log, callers) in MISTAKES {
+        let Called { answer, log } = attempt(rig, "Attempt", name)?;
+        let message = answer.err().with_context(|| format!("{name} succeeds"))?.message();
+        println!("{name}: {message}\n{log}\n");
+        ensure!(message.contains(in_reply) && !message.contains("lib.rs") && log.contains(in_log), "{name}");
+        // The frames of a recursion fill the stack.
+        let handler = (name != "recursion").then_some(&"handler");
+        let mut rest = log.as_str();
+        for line in [&name].into_iter().chain(callers).chain(handler) {
+            rest = rest.split_once(&place(line)?).with_context(|| format!("{name}: the stack lacks {line:?}"))?.1;
+        }
+    }
+    Ok(())
+}
+
+fn check_time_and_entropy(rig: &mut Rig, module: &[u8]) -> Result<()> {
+    // The other replica has a new instance for its last write, and this one a restored instance.
+    let mut other = Rig::new(module)?;
+    let mut values = Vec::new();
+    for _ in 0..8 {
+        values.push(reply(rig, "Attempt", "random")?);
+    }
+    let different: BTreeSet<&str> = values.iter().flat_map(|values| values.split(' ')).collect();
+    ensure!(different.len() == 8 * 4, "{values:#?}");
+    ensure!(!cfg!(target_os = "linux") || rig.compiler.restored_bytes() > 0, "the module is not restorable");
+    for _ in 0..7 {
+        ensure!(attempt(&mut other, "Attempt", "panic")?.answer.is_err());
+    }
+    ensure!(Some(&reply(&mut other, "Attempt", "random")?) == values.last());
+    ensure!(reply(rig, "Read", "")? == reply(&mut other, "Read", "")?);
+
+    rig.skipped_us = 86_400_123_000;
+    let times = reply(rig, "Attempt", "times")?;
+    let us = EPOCH_US + rig.skipped_us + rig.machine.applied_index();
+    ensure!(times == format!("{us} {0} {0}", us / 1_000), "{times}");
+    Ok(())
+}
+
+#[test]
+fn common_crates_work_and_each_mistake_names_its_cause_and_its_line() -> Result<()> {
+    let (_lock, project) = project()?;
+    let module = component(&project)?;
+    let folder = project.folder.to_string_lossy();
+    ensure!(!module.windows(folder.len()).any(|bytes| bytes == folder.as_bytes()), "the module contains {folder}");
+    ensure!(module.len() < 512 << 10, "the module has {} bytes", module.len());
+
+    let mut rig = Rig::new(&module)?;
+    check_time_and_entropy(&mut rig, &module)?;
+    check_mistakes(&mut rig)?;
+    let nested = format!("{}{}", "[".repeat(120), "]".repeat(120));
+    ensure!(reply(&mut rig, "Attempt", &nested)? == nested);
+    ensure!(attempt(&mut rig, "Attempt", "7")?.log == "got 7");
+
+    edit(&project, "src/lib.rs", "Text { text: random() }", "Text { txet: random() }")?;
+    let error = chain(&*component(&project).unwrap_err());
+    ensure!(error.contains("no field named `txet`") && !error.contains("does not compile for modules"), "{error}");
+    let of_c = "Text { text: { unsafe extern \"C\" { safe fn getpid() -> i32; } getpid().to_string() } }";
+    edit(&project, "src/lib.rs", "Text { txet: random() }", of_c)?;
+    let error = chain(&*component(&project).unwrap_err());
+    ensure!(error.contains("Tries::read (src/lib.rs:") && error.contains("calls `getpid`"), "{error}");
+    Ok(())
+}
