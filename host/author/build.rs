@@ -12,7 +12,7 @@ use std::{
 
 /// The sources of each template: the constant's name, and pairs of a file or folder in the repository and its path in
 /// the project.
-const TEMPLATES: [(&str, &[(&str, &str)]); 3] = [
+const TEMPLATES: [(&str, &[(&str, &str)]); 5] = [
     (
         "RUST",
         &[
@@ -23,7 +23,9 @@ const TEMPLATES: [(&str, &[(&str, &str)]); 3] = [
         ],
     ),
     ("PYTHON", &[("host/author/templates/python", ""), ("tests/modules/poll/proto", "proto")]),
-    ("JAVASCRIPT", &[("host/author/templates/javascript", ""), ("tests/modules/poll/proto", "proto")]),
+    ("TYPESCRIPT", &[("host/author/templates/typescript", "")]),
+    ("JAVASCRIPT", &[("host/author/templates/javascript", "")]),
+    ("NODE", &[("host/author/templates/node", ""), ("tests/modules/poll/proto", "proto")]),
 ];
 
 /// Text in this repository's poll module that a new project must not have: the file's path in the

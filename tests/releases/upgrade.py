@@ -221,7 +221,7 @@ def check_commands(cluster: Cluster, new: Program) -> None:
 
 
 def check_modules(cluster: Cluster, new: Program, languages: list[str]) -> None:
-    """Has the old program create and build a project in each language. The new one must run, test and build it."""
+    """Has the old program create and build a project in each language. The new one must run, test, build and update it."""
     old = cluster.program
     for language in languages:
         say(f"a module in {language}")
@@ -237,6 +237,9 @@ def check_modules(cluster: Cluster, new: Program, languages: list[str]) -> None:
         ensure([int(option.get("votes", 0)) for option in options] == [0, 1], options)
         new.run("module", "test", f"{name}/{name}.wasm", "--scenario", f"{name}/scenarios/poll.toml", "--seeds", "1")
         new.run("module", "build", name)
+        new.run("module", "update", name)
+        new.run("module", "build", name)
+        new.run("module", "test", f"{name}/{name}.wasm", "--scenario", f"{name}/scenarios/poll.toml", "--seeds", "1")
 
 
 def check_clients(previous: Path, new: Program) -> None:

@@ -1,5 +1,5 @@
-//! Tools for module authors: new projects from templates ([`new`]), their builds ([`build`]), and the stubs of
-//! their clients ([`client`]).
+//! Tools for module authors: new projects from templates ([`new`]), their builds ([`build`]), updates of their
+//! libraries ([`update()`]), and the stubs of their clients ([`client`]).
 //!
 //! A project is a folder with a `telegraft.toml` ([`Manifest`]). The command line (`telegraft
 //! module new`, `telegraft module build`, `telegraft dev --module FOLDER --watch`) belongs to the
@@ -8,11 +8,11 @@
 //! # Templates
 //!
 //! `templates/LANGUAGE` is embedded in the binary unchanged, with two rules. A file whose name ends
-//! in `.template` loses the ending, and in its text `{{name}}` (`my-poll`) and `{{snake}}`
-//! (`my_poll`) are replaced; all other files are copied byte by byte, so they can be run and tested
-//! in place. A part of a path that begins with `dot-` begins with a dot in the project. Each
+//! in `.template` loses the ending, and in its text `{{name}}` (`my-poll`), `{{snake}}`
+//! (`my_poll`), `{{language}}` and `{{ending}}` (`ts`) are replaced; all other files are copied byte
+//! by byte. A part of a path that begins with `dot-` begins with a dot in the project. Each
 //! project also gets the folder `telegraft/`, with `telegraft/wit/machine.wit` and, for Rust, the
-//! guest crate.
+//! guest crate. `templates/node` has what TypeScript and JavaScript share.
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
@@ -22,6 +22,7 @@ mod component;
 mod error;
 mod generated;
 pub mod javascript;
+mod library;
 mod manifest;
 pub mod python;
 pub mod rust;
@@ -29,6 +30,7 @@ mod scaffold;
 pub mod service;
 mod sources;
 pub mod tool;
+mod update;
 
 use std::{fs, path::Path};
 
@@ -37,6 +39,7 @@ pub use error::BuildError;
 pub use manifest::{Language, MANIFEST_FILE, Manifest, check_name, wit_folder};
 pub use scaffold::{Scaffolded, new};
 pub use sources::{Sources, project_of};
+pub use update::{Updated, is_outdated, update};
 
 /// Builds the project in a folder, and checks the component. The component's file is replaced atomically, after the new
 /// one has passed the check. Reports progress to `say`, line by line.
@@ -55,7 +58,7 @@ pub fn build(project: &Path, say: &mut dyn FnMut(&str)) -> Result<Built, BuildEr
     let built = (match manifest.language {
         Language::Rust => rust::build(project, &manifest, &unfinished, say),
         Language::Python => python::build(project, &manifest, &unfinished, say),
-        Language::Javascript => javascript::build(project, &manifest, &unfinished, say),
+        Language::Typescript | Language::Javascript => javascript::build(project, &manifest, &unfinished, say),
     })
     .and_then(|()| check(&unfinished));
     match built {

@@ -51,20 +51,33 @@ pub enum Language {
     Rust,
     /// Python, with componentize-py.
     Python,
-    /// JavaScript, with componentize-js.
+    /// TypeScript, with componentize-qjs.
+    Typescript,
+    /// JavaScript: the same as TypeScript, without the check of types.
     Javascript,
 }
 
 impl Language {
     /// All languages.
-    pub const ALL: [Self; 3] = [Self::Rust, Self::Python, Self::Javascript];
+    pub const ALL: [Self; 4] = [Self::Rust, Self::Python, Self::Typescript, Self::Javascript];
 
     /// The language's name on the command line and in the manifest.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Rust => "rust",
             Self::Python => "python",
+            Self::Typescript => "typescript",
             Self::Javascript => "javascript",
+        }
+    }
+
+    /// The ending of the language's source files.
+    pub(crate) fn ending(self) -> &'static str {
+        match self {
+            Self::Rust => "rs",
+            Self::Python => "py",
+            Self::Typescript => "ts",
+            Self::Javascript => "js",
         }
     }
 }
@@ -80,7 +93,7 @@ impl FromStr for Language {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let known = Self::ALL.into_iter().find(|language| language.as_str() == text);
-        known.ok_or_else(|| format!("unknown language {text}: choose rust, python or javascript"))
+        known.ok_or_else(|| format!("unknown language {text}: choose typescript, javascript, rust or python"))
     }
 }
 

@@ -5,7 +5,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::{BuildError, Language, check_name};
+use crate::{
+    BuildError, Language, check_name,
+    library::{self, Files},
+};
 
 /// An embedded file of a template. [`in_project`] converts its path and its text.
 pub(crate) struct File {
@@ -35,27 +38,31 @@ pub struct Scaffolded {
 pub fn new(name: &str, language: Language, folder: &Path) -> Result<Scaffolded, BuildError> {
     check_name(name).map_err(BuildError::Usage)?;
     require_empty(folder)?;
-    let mut written = Vec::new();
-    for file in files_of(language) {
-        let (place, bytes) = in_project(file, name)?;
-        let path = folder.join(&place);
-        if let Some(parent) = path.parent() {
-            fs::create_dir_all(parent).map_err(BuildError::at(parent))?;
-        }
-        fs::write(&path, bytes).map_err(BuildError::at(&path))?;
-        written.push(place);
+    let mut files = files_of(name, language)?;
+    files.insert(library::RECORD.into(), library::record_of(&files).into_bytes());
+    for (place, bytes) in &files {
+        write(&folder.join(place), bytes)?;
     }
-    written.sort();
-    Ok(Scaffolded { folder: folder.to_owned(), files: written })
+    Ok(Scaffolded { folder: folder.to_owned(), files: files.into_keys().collect() })
 }
 
-fn files_of(language: Language) -> impl Iterator<Item = &'static File> {
-    let (template, guest): (&[File], &[File]) = match language {
+/// The files of a new project, except the record of its library.
+pub(crate) fn files_of(name: &str, language: Language) -> Result<Files, BuildError> {
+    let (template, library): (&[File], &[File]) = match language {
         Language::Rust => (RUST, GUEST),
         Language::Python => (PYTHON, &[]),
-        Language::Javascript => (JAVASCRIPT, &[]),
+        Language::Typescript => (TYPESCRIPT, NODE),
+        Language::Javascript => (JAVASCRIPT, NODE),
     };
-    template.iter().chain(SHARED).chain(guest)
+    template.iter().chain(SHARED).chain(library).map(|file| in_project(file, name, language)).collect()
+}
+
+/// Writes a file. Creates its folder if necessary.
+pub(crate) fn write(path: &Path, bytes: &[u8]) -> Result<(), BuildError> {
+    if let Some(parent) = path.parent() {
+        fs::create_dir_all(parent).map_err(BuildError::at(parent))?;
+    }
+    fs::write(path, bytes).map_err(BuildError::at(path))
 }
 
 fn require_empty(folder: &Path) -> Result<(), BuildError> {
@@ -76,7 +83,7 @@ fn require_empty(folder: &Path) -> Result<(), BuildError> {
 }
 
 /// The path and the content that a file has in the project `name`.
-fn in_project(file: &File, name: &str) -> Result<(PathBuf, Vec<u8>), BuildError> {
+fn in_project(file: &File, name: &str, language: Language) -> Result<(PathBuf, Vec<u8>), BuildError> {
     let (place, is_template) = match file.place.strip_suffix(TEMPLATE_ENDING) {
         Some(place) => (place, true),
         None => (file.place, false),
@@ -92,5 +99,6 @@ fn in_project(file: &File, name: &str) -> Result<(PathBuf, Vec<u8>), BuildError>
     let text = std::str::from_utf8(file.bytes)
         .map_err(|_| BuildError::Usage(format!("the template {} is not valid UTF-8", file.place)))?;
     let text = text.replace("{{name}}", name).replace("{{snake}}", &name.replace('-', "_"));
+    let text = text.replace("{{language}}", language.as_str()).replace("{{ending}}", language.ending());
     Ok((place, text.into_bytes()))
 }

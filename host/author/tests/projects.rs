@@ -9,8 +9,8 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use telegraft_author::{BuildError, Language, Manifest, Scaffolded, build, check, new};
-use telegraft_ports::chain;
+use telegraft_author::{BuildError, Language, Manifest, Scaffolded, Updated, build, check, is_outdated, new, update};
+use telegraft_ports::{Digest, chain};
 
 /// A project in a temporary folder, which is removed when the first value is dropped.
 fn scaffold(language: Language, name: &str) -> Result<(tempfile::TempDir, Scaffolded)> {
@@ -72,6 +72,44 @@ fn an_invalid_name_or_a_folder_in_use_is_refused_and_nothing_is_written() -> Res
     fs::remove_file(taken.join("mine"))?;
     new("ship", Language::Rust, &taken)?;
     Ok(())
+}
+
+#[test]
+fn an_update_replaces_the_library_and_loses_nothing_of_the_author() {
+    const TOOLS: &str = "requirements-build.txt";
+    const RECORD: &str = "telegraft/digests.txt";
+    let folder = tempfile::tempdir().unwrap();
+    let project = new("poll", Language::Python, &folder.path().join("poll")).unwrap().folder;
+    let text = |place: &str| fs::read_to_string(project.join(place)).unwrap();
+    let put = |place: &str, text: &str| fs::write(project.join(place), text).unwrap();
+    let (tools, library) = (text(TOOLS), text("telegraft/testing.py"));
+    put("telegraft/LICENSE", "edited");
+    assert!(!is_outdated(&project));
+    assert_eq!(update(&project, &mut |_| {}).unwrap(), Updated::default());
+
+    // An earlier library had other files, of which the author has changed some.
+    let mut record = text(RECORD);
+    for (name, now) in
+        [("codec.py", "earlier"), ("testing.py", "mine"), ("gone.py", "earlier"), ("../module.py", "earlier")]
+    {
+        record = format!("{record}{}  telegraft/{name}\n", Digest::of(b"earlier"));
+        put(&format!("telegraft/{name}"), now);
+    }
+    put(RECORD, &record);
+    put("telegraft/testing.py.old", "older");
+    put(TOOLS, "componentize-py==0.1\nmine==1\n");
+    assert!(is_outdated(&project));
+
+    let updated = update(&project, &mut |_| {}).unwrap();
+    assert_eq!(updated.written, [TOOLS, "telegraft/codec.py", "telegraft/testing.py"].map(PathBuf::from));
+    assert_eq!(updated.removed, [Path::new("telegraft/gone.py")]);
+    assert_eq!(updated.set_aside, [Path::new("telegraft/testing.py.old.old")]);
+    assert_eq!([text("telegraft/testing.py.old.old"), text("telegraft/testing.py")], ["mine".to_owned(), library]);
+    assert_eq!([text("telegraft/LICENSE"), text("module.py")], ["edited", "earlier"]);
+    let merged = text(TOOLS);
+    let mut wanted = tools.lines().filter(|line| !line.starts_with('#')).chain(["mine==1"]);
+    assert!(wanted.all(|line| merged.contains(line)) && !merged.contains("==0.1\n"), "{merged}");
+    assert!(!is_outdated(&project));
 }
 
 /// A new project in a fixed folder, with the target folder of the previous one, so that their dependencies are compiled

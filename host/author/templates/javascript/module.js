@@ -34,7 +34,7 @@ function createPoll(store, context, { question, options }) {
   return { pollId };
 }
 
-function vote(store, context, { pollId, voter, option }) {
+function vote(store, _context, { pollId, voter, option }) {
   checkSize("voter", voter, 64);
   if (isClosed(store, pollId)) {
     throw new Failure("FAILED_PRECONDITION", "the poll is closed");
@@ -47,13 +47,13 @@ function vote(store, context, { pollId, voter, option }) {
   return { changed: before !== undefined && before.option !== BigInt(option) };
 }
 
-function closePoll(store, context, { pollId }) {
+function closePoll(store, _context, { pollId }) {
   if (!isClosed(store, pollId)) {
     store.execute("UPDATE polls SET closed = 1 WHERE id = ?", pollId);
   }
 }
 
-function getPoll(store, context, { pollId }) {
+function getPoll(store, _context, { pollId }) {
   const row = store.first("SELECT id, question, closed, created_us FROM polls WHERE id = ?", pollId);
   if (!row) {
     throw new Failure("NOT_FOUND", "no such poll");

@@ -1,4 +1,4 @@
-//! `module new` and `module build`: the commands for module authors. `telegraft-author` does the
+//! `module new`, `build` and `update`: the commands for module authors. `telegraft-author` does the
 //! work; this file has the arguments and the output.
 
 use std::{
@@ -10,7 +10,7 @@ use std::{
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
-use telegraft_author::{BuildError, Built, Language, MANIFEST_FILE, Scaffolded};
+use telegraft_author::{BuildError, Built, Language, MANIFEST_FILE, Scaffolded, Updated};
 use telegraft_cli_base::{
     failure::{Failure, Kind},
     output::{Output, grouped, quoted},
@@ -26,13 +26,13 @@ const TURN: Duration = Duration::from_millis(100);
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Example:
-  telegraft module new my-poll --language rust     in the folder my-poll
+  telegraft module new my-poll --language typescript     in the folder my-poll
 
 The project contains a working poll with tests, and a README that lists every command.")]
 pub struct NewArgs {
     /// Name of the module and its package: lowercase letters, digits and hyphens
     name: String,
-    /// Programming language: rust, python or javascript
+    /// Programming language: typescript, javascript, rust or python
     #[arg(long, short, value_name = "LANGUAGE")]
     language: Language,
     /// Folder of the project; must be empty or not exist yet [default: the name]
@@ -40,12 +40,19 @@ pub struct NewArgs {
     folder: Option<PathBuf>,
 }
 
-/// `telegraft module build`
+/// `telegraft module build` and `update`
 #[derive(Args, Debug)]
 pub struct BuildArgs {
     /// Folder of the project, or its telegraft.toml
     #[arg(value_name = "DIR", default_value = ".")]
     project: PathBuf,
+}
+
+impl BuildArgs {
+    fn folder(&self) -> Result<PathBuf, Failure> {
+        let folder = telegraft_author::project_of(&self.project).filter(|_| self.project.exists());
+        folder.ok_or_else(|| Failure::usage(no_project(&self.project)))
+    }
 }
 
 /// Creates a project.
@@ -85,9 +92,7 @@ pub fn new(args: &NewArgs, output: Output) -> Result<(), Failure> {
 ///
 /// Fails with exit code 2 if a tool or the project is missing, and with 1 if the sources do not build.
 pub fn build(args: &BuildArgs, output: Output) -> Result<(), Failure> {
-    let Some(project) = telegraft_author::project_of(&args.project).filter(|_| args.project.exists()) else {
-        return Err(Failure::usage(no_project(&args.project)));
-    };
+    let project = args.folder()?;
     let begin = Instant::now();
     let built = build_with_progress(&project, output)?;
     let seconds = begin.elapsed().as_secs_f64();
@@ -101,6 +106,30 @@ pub fn build(args: &BuildArgs, output: Output) -> Result<(), Failure> {
         if built.imports.is_empty() { "none".to_owned() } else { built.imports.join(", ") }
     ));
     output.line(&format!("run it with: telegraft dev --module {}", quoted(&built.file)));
+    Ok(())
+}
+
+/// Updates a project's copy of the library.
+///
+/// # Errors
+///
+/// Fails with exit code 2 if a tool or the project is missing, and with 1 if a tool fails.
+pub fn update(args: &BuildArgs, output: Output) -> Result<(), Failure> {
+    let project = args.folder()?;
+    let Updated { written, removed, set_aside } =
+        with_progress("updating", output, |say| telegraft_author::update(&project, say))?;
+    if output.json {
+        return output.json(&json!({ "written": written, "removed": removed, "set_aside": set_aside }));
+    }
+    for (what, files) in [("written", &written), ("removed", &removed)] {
+        for file in files {
+            output.line(&format!("{what}  {}", file.display()));
+        }
+    }
+    for file in &set_aside {
+        output.line(&format!("your version of a changed file is now {}; the build does not use it", file.display()));
+    }
+    output.line("the project's library is up to date");
     Ok(())
 }
 
@@ -118,10 +147,25 @@ fn no_project(path: &Path) -> String {
     format!("{shown} is a file; name the project's folder, which contains {MANIFEST_FILE}{rest}")
 }
 
-/// Builds a project and shows progress: a spinner on a terminal, lines on any other stderr, nothing with `--json`.
+/// Builds a project and shows progress.
 pub fn build_with_progress(project: &Path, output: Output) -> Result<Built, Failure> {
+    if !output.json && telegraft_author::is_outdated(project) {
+        stderr_line(&format!(
+            "note: the project's library is of another version of Telegraft; update it with: telegraft module update {}",
+            quoted(project)
+        ));
+    }
+    with_progress("building", output, |say| telegraft_author::build(project, say))
+}
+
+/// Shows the progress of `work`: a spinner on a terminal, lines on any other stderr, nothing with `--json`.
+fn with_progress<T>(
+    doing: &'static str,
+    output: Output,
+    work: impl FnOnce(&mut dyn FnMut(&str)) -> Result<T, BuildError>,
+) -> Result<T, Failure> {
     let lines = !output.json && !std::io::stderr().is_terminal();
-    let bar = spinner("building", output);
+    let bar = spinner(doing, output);
     let mut say = |line: &str| {
         if lines {
             stderr_line(line);
@@ -129,9 +173,9 @@ pub fn build_with_progress(project: &Path, output: Output) -> Result<Built, Fail
             bar.set_message(one_line(line.trim()).into_owned());
         }
     };
-    let built = telegraft_author::build(project, &mut say);
+    let done = work(&mut say);
     bar.finish_and_clear();
-    built.map_err(|error| failure(error, lines))
+    done.map_err(|error| failure(error, lines))
 }
 
 /// A built module as JSON.
@@ -161,7 +205,7 @@ fn next(made: &Scaffolded, name: &str, language: Language) -> [(String, &'static
     let (test, what) = match language {
         Language::Rust => ("cargo test", "run the module's tests, without a cluster"),
         Language::Python => (".telegraft/venv/bin/python -m unittest", "after a build: run the module's tests"),
-        Language::Javascript => ("npm test", "after a build: run the module's tests"),
+        Language::Typescript | Language::Javascript => ("npm test", "after a build: run the module's tests"),
     };
     [
         (format!("cd {}", quoted(&made.folder)), ""),
@@ -181,6 +225,7 @@ fn in_words(language: Language) -> &'static str {
     match language {
         Language::Rust => "Rust",
         Language::Python => "Python",
+        Language::Typescript => "TypeScript",
         Language::Javascript => "JavaScript",
     }
 }

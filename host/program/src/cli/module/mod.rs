@@ -38,10 +38,16 @@ use crate::cli::access::signer;
 /// `telegraft module`
 #[derive(Subcommand, Debug)]
 pub enum ModuleCommand {
-    /// Create a project for your own module, in Rust, Python or JavaScript. Needs no cluster
+    /// Create a project for your own module, in TypeScript, JavaScript, Rust or Python. Needs no cluster
     New(author::NewArgs),
     /// Build a project's component. Needs no cluster
     Build(author::BuildArgs),
+    /// Update a project's copy of the library to this program's. Needs no cluster
+    #[command(after_help = "\
+Replaces the files in the project's folder telegraft/, and sets the tools that they need in package.json or \
+requirements-build.txt. Your sources and packages stay. If you have changed a file that is replaced, your version is kept \
+beside it, with the ending .old.")]
+    Update(author::BuildArgs),
     /// Write one of the example modules that this program carries to a file. Needs no cluster
     Example(examples::ExampleArgs),
     /// Sign a component, for clusters that take only signed modules. Needs no cluster
@@ -145,6 +151,7 @@ pub async fn run(target: &Target, command: &ModuleCommand, output: Output) -> Re
     match command {
         ModuleCommand::New(args) => author::new(args, output),
         ModuleCommand::Build(args) => author::build(args, output),
+        ModuleCommand::Update(args) => author::update(args, output),
         ModuleCommand::Example(args) => examples::write(args, output),
         ModuleCommand::Sign(args) => signer::sign_module(args, output),
         ModuleCommand::Inspect { file } => inspect(file, output),

@@ -1,10 +1,12 @@
-//! Builds modules written in JavaScript: npm installs the packages pinned in `package.json`,
-//! esbuild bundles the sources and their imports, and componentize-js puts the bundle into a
-//! component with a JavaScript engine, with all system interfaces disabled.
+//! Builds modules written in TypeScript or JavaScript: npm installs the packages pinned in `package.json`, and Node.js runs the
+//! library's own build, `telegraft/build/main.ts`. That checks the types, bundles the sources, and puts them into a component with
+//! the engine `QuickJS`.
 //!
-//! The build creates the project's `node_modules`, and recreates it when `package.json` or
-//! `package-lock.json` change. In `.telegraft` it writes `description.js` (name, version and
-//! service, from the manifest and the `.proto`) and `bundle.js`.
+//! The build creates the project's `node_modules`, and recreates it when `package.json` or `package-lock.json` change. In
+//! `.telegraft` it writes `description.js` (name, version and service, from the manifest and the `.proto`).
+
+mod older;
+pub(crate) mod packages;
 
 use std::{
     fs,
@@ -12,20 +14,14 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::{BuildError, Manifest, component, generated::Generated, service, tool, wit_folder};
+use self::packages::{GET_NODE, GET_PACKAGES, LOADER};
+use crate::{BuildError, Manifest, generated::Generated, service, tool};
 
-/// The oldest major version of Node.js that componentize-js supports.
+/// The oldest major version of Node.js that the tools support.
 const NODE_MIN: u32 = 20;
 
-const GET_NODE: &str =
-    "install Node.js 20 or later with npm: https://nodejs.org, or the distribution's packages nodejs and npm";
-
-const GET_PACKAGES: &str = "npm (it needs a package registry; `npm config set registry` sets another than the default)";
-
-/// A script that tells whether the module can migrate its data back. Its argument is the main source file.
-const IS_REVERSIBLE: &str = "process.exit((await import(process.argv[1])).default.isReversible ? 0 : 1)";
-
-const AGAIN: &str = "remove the project's folders .telegraft and node_modules, and build again";
+/// The library's build.
+const BUILD: &str = "telegraft/build/main.ts";
 
 /// Builds the project's component into the file `out`. Reports progress to `say`, line by line.
 ///
@@ -40,35 +36,25 @@ pub fn build(project: &Path, manifest: &Manifest, out: &Path, say: &mut dyn FnMu
     let version = manifest.version.as_deref().unwrap_or("0.0.0");
     made.write("description.js", &description(&manifest.name, version, &service))?;
 
-    say("Bundling the sources");
-    let tools = project.join("node_modules").join(".bin");
-    let bundle = made.path("bundle.js");
-    let mut command = Command::new(tools.join("esbuild"));
-    command.arg(project.join("telegraft").join("component.js"));
-    command.args(["--bundle", "--format=esm", "--target=es2022", "--log-level=warning", "--external:telegraft:*"]);
-    command.arg(format!("--alias:telegraft-module={}", main.display())).arg(format!("--outfile={}", bundle.display()));
-    tool::run(&mut command, "esbuild", AGAIN, say)?;
-
-    let mut question = Command::new("node");
-    question.args(["--input-type=module", "--eval", IS_REVERSIBLE]).arg(&main);
-    let world = component::world(tool::says_yes(&mut question)?);
-
+    if !project.join(BUILD).is_file() {
+        let main = project.join(main).canonicalize().map_err(BuildError::at(project))?;
+        return older::build(project, &made, &main, out, say);
+    }
     say("Building a component from the engine and the module");
-    let mut command = Command::new(tools.join("componentize-js"));
-    command.arg(&bundle).arg("--wit").arg(wit_folder(project)).args(["--world-name", world]);
-    // The component would import every interface that is not disabled, and hosts provide none of them.
-    command.args(["--disable", "stdio", "random", "clocks", "http", "fetch-event", "--out"]).arg(out);
-    tool::run(&mut command, "componentize-js", AGAIN, say)
+    let out = std::path::absolute(out).map_err(BuildError::at(out))?;
+    let mut command = Command::new("node");
+    command.current_dir(project).args(["--import", LOADER, BUILD, manifest.language.as_str()]).arg(main).arg(out);
+    tool::run(&mut command, "the build", GET_NODE, say)
 }
 
-/// The absolute path of the manifest's `main`, by default `module.js`.
+/// The manifest's `main`, by default `module.ts` or `module.js`.
 fn main_of(project: &Path, manifest: &Manifest) -> Result<PathBuf, BuildError> {
-    let file = project.join(manifest.main.clone().unwrap_or_else(|| PathBuf::from("module.js")));
-    if !file.is_file() {
+    let main = manifest.main.clone().unwrap_or_else(|| Path::new("module").with_extension(manifest.language.ending()));
+    if !project.join(&main).is_file() {
         let why = "the file does not exist; set `main` in telegraft.toml to the module's source";
-        return Err(BuildError::invalid(file, why));
+        return Err(BuildError::invalid(project.join(main), why));
     }
-    file.canonicalize().map_err(BuildError::at(file))
+    Ok(main)
 }
 
 /// Installs the packages if the package files have changed.
@@ -82,7 +68,7 @@ fn prepare(project: &Path, made: &Generated, say: &mut dyn FnMut(&str)) -> Resul
         return Ok(());
     }
     require_node()?;
-    say("Downloading the project's packages into node_modules (once; about 100 MB)");
+    say("Downloading the project's packages into node_modules (once; about 140 MB)");
     let mut command = Command::new("npm");
     command.current_dir(project).arg(if lock().is_empty() { "install" } else { "ci" });
     command.args(["--no-audit", "--no-fund", "--loglevel=error"]);

@@ -1,0 +1,91 @@
+// Bundles the main file, its imports and the library into one file.
+
+import { isBuiltin } from "node:module";
+import { relative, resolve } from "node:path";
+
+import { build, type Plugin } from "esbuild";
+
+import { packageOf } from "../engine/places.js";
+import { Mistake } from "./mistake.js";
+
+/** The parts of a source map (ECMA-426) that the build uses. */
+export interface SourceMap {
+  sources: string[];
+  mappings: string;
+}
+
+/** What to use instead of the modules of Node.js. */
+const INSTEAD: [RegExp, string][] = [
+  [/^fs/, "keep data in tables, or import a JSON file"],
+  [/^(http|net|tls|dgram|dns)/, "emit an event, and let a webhook or a subscriber make the request"],
+  [/^(worker_threads|child_process|cluster)/, "a call has one thread, so call the function directly"],
+  [/^timers/, "set an alarm with store.setAlarm"],
+  [/^crypto/, "use the global crypto for random values, and a package such as @noble/hashes for the rest"],
+  [/^buffer/, 'use Uint8Array, or install the package buffer and import "buffer"'],
+  [/^url/, "use the globals URL and URLSearchParams"],
+];
+
+/** Explains the imports of Node.js's own modules, unless a package stands in for them. */
+const withoutNode: Plugin = {
+  name: "telegraft",
+  setup(bundler) {
+    bundler.onResolve({ filter: /^(node:)?[a-z_0-9/]+$|\.node$/ }, async ({ path, importer, kind, resolveDir, pluginData }) => {
+      const isNative = path.endsWith(".node");
+      if (pluginData || !(isNative || isBuiltin(path))) {
+        return undefined;
+      }
+      if (!isNative && (await bundler.resolve(path, { importer, kind, resolveDir, pluginData: true })).errors.length === 0) {
+        return undefined;
+      }
+      const name = path.replace(/^node:/, "");
+      const user = packageOf(importer);
+      const instead = INSTEAD.find(([names]) => names.test(name))?.[1] ?? "use a package that also runs in browsers";
+      const what = isNative ? "native code" : `node:${name}`;
+      const text = user
+        ? `the package ${user} needs ${what}, which is not available in a module: use a package that also runs in browsers`
+        : `${what} is not available in a module: ${instead}`;
+      // Packages often require a module only if they run in Node.js.
+      return user && kind === "require-call" ? { path: text, namespace: "missing" } : { errors: [{ text }] };
+    });
+    bundler.onLoad({ filter: /^/, namespace: "missing" }, ({ path }) => ({ contents: `throw new Error(${JSON.stringify(path)});` }));
+  },
+};
+
+async function bundleWith(main: string, globals: string[]): Promise<{ code: string; map: SourceMap; warnings: string[] }> {
+  const imports = globals.map((name) => `import "./engine/${name}.js";`).join("");
+  const { outputFiles, warnings } = await build({
+    stdin: { contents: `${imports}export * from "./engine/component.js";`, resolveDir: resolve("telegraft"), sourcefile: "entry.js" },
+    alias: { "telegraft-module": resolve(main) },
+    external: ["telegraft:*"],
+    bundle: true,
+    format: "esm",
+    target: "es2022",
+    define: { global: "globalThis" },
+    // `instrument` counts lines by "\n" and columns by characters, and adds to the first line, which must have no code.
+    charset: "ascii",
+    legalComments: "none",
+    banner: { js: "/* The module. */" },
+    sourcemap: "external",
+    sourcesContent: false,
+    outfile: "bundle.js",
+    write: false,
+    logLevel: "error",
+    plugins: [withoutNode],
+  }).catch((error) => {
+    throw error.errors ? new Mistake("the sources cannot be bundled") : error;
+  });
+  const [map, code] = [".map", ".js"].map((ending) => outputFiles.find(({ path }) => path.endsWith(ending))!.text);
+  const texts = warnings.map(({ text, location }) => `warning: ${location ? `${location.file}:${location.line}: ` : ""}${text}`);
+  return { code, map: JSON.parse(map), warnings: texts };
+}
+
+/** The bundle, with a map whose files are relative to the project. */
+export async function bundle(main: string): Promise<{ code: string; map: SourceMap }> {
+  let bundled = await bundleWith(main, ["globals"]);
+  if (/\bURL(SearchParams)?\b(?![ "`][a-z])/.test(bundled.code)) {
+    bundled = await bundleWith(main, ["globals", "url"]);
+  }
+  bundled.warnings.forEach((warning) => console.error(warning));
+  const named = (file: string) => (file.startsWith("missing:") ? "telegraft/missing" : relative(".", file));
+  return { code: bundled.code, map: { ...bundled.map, sources: bundled.map.sources.map(named) } };
+}

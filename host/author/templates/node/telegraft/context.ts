@@ -1,0 +1,119 @@
+// What a call knows about its log entry and its caller.
+
+import { Failure } from "./failure.js";
+
+const TAIL = (1n << 62n) - 1n;
+
+export type CallerKind = "anonymous" | "certificate" | "token";
+
+export interface CallerFields {
+  principal?: string;
+  kind?: CallerKind;
+  roles?: string[];
+  claims?: Iterable<readonly [string, string]> | Record<string, string>;
+}
+
+/** Who made a call, as the host has verified. In tests: `new Caller({ principal: "ada", roles: ["admin"] })`. */
+export class Caller {
+  /** The caller's name; empty if the caller is anonymous. */
+  principal: string;
+  /** How the caller proved its name. */
+  kind: CallerKind;
+  /** The caller's roles on this machine. */
+  roles: string[];
+  /** The claims of the caller's token that the operator chose to pass. */
+  claims: Map<string, string>;
+
+  constructor({ principal = "", kind = principal ? "token" : "anonymous", roles = [], claims = [] }: CallerFields = {}) {
+    this.principal = principal;
+    this.kind = kind;
+    this.roles = roles;
+    this.claims = new Map(Symbol.iterator in claims ? claims : Object.entries(claims));
+  }
+
+  /** Whether the caller has not proved a name. */
+  isAnonymous(): boolean {
+    return this.kind === "anonymous";
+  }
+
+  /** Whether the caller has the role with exactly this name. No role includes another one here, not even "admin". */
+  hasRole(role: string): boolean {
+    return this.roles.includes(role);
+  }
+
+  /** Throws `Failure` unless the caller has this role: UNAUTHENTICATED if it is anonymous, else PERMISSION_DENIED. */
+  requireRole(role: string): void {
+    if (!this.hasRole(role)) {
+      throw this.isAnonymous()
+        ? new Failure("UNAUTHENTICATED", `this call needs the role ${role}, and the caller is anonymous`)
+        : new Failure("PERMISSION_DENIED", `this call needs the role ${role}, which ${this.principal} does not have`);
+    }
+  }
+}
+
+/** The context of a log entry: the same on every replica. */
+export class Context {
+  /** The index of the entry in the machine's log. */
+  index: bigint;
+  /** Microseconds since the Unix epoch, never smaller than an earlier entry's. */
+  timeUs: bigint;
+  /** Two numbers of 64 bits, drawn by the leader: the only source of randomness. Both are 0 in some reads. */
+  entropy: [bigint, bigint];
+  #caller: Caller | undefined;
+
+  constructor(index: bigint, timeUs: bigint, entropy: [bigint, bigint], caller?: Caller) {
+    this.index = index;
+    this.timeUs = timeUs;
+    this.entropy = entropy;
+    this.#caller = caller;
+  }
+
+  /** Who made this write or read. */
+  caller(): Caller {
+    return this.#caller ?? new Caller();
+  }
+
+  /** Throws `Failure` unless the caller has this role; see `Caller.requireRole`. */
+  requireRole(role: string): void {
+    this.caller().requireRole(role);
+  }
+
+  /** The entry's time as a Date, which has milliseconds. */
+  now(): Date {
+    return new Date(Number(this.timeUs / 1000n));
+  }
+
+  /**
+   * Generates an endless sequence of ids for this entry: UUIDs of version 7, as text. Equal contexts give equal ids, so create
+   * one sequence per call and take all ids from it: `const ids = context.ids(); const first = ids.next().value`.
+   *
+   * The head is the time (48 bits of milliseconds, 12 bits of 1/4,096 milliseconds); the last 62 bits are the mixed entropy
+   * plus the number of the id within the entry.
+   */
+  *ids(): Generator<string, never> {
+    const milliseconds = BigInt.asUintN(48, this.timeUs / 1000n);
+    const fraction = ((this.timeUs % 1000n) * 4096n) / 1000n;
+    const head = (milliseconds << 16n) | (7n << 12n) | fraction;
+    const [high, low] = this.entropy;
+    let tail = mix(high ^ mix(low)) & TAIL;
+    for (;;) {
+      const digits = ((head << 64n) | (1n << 63n) | tail).toString(16).padStart(32, "0");
+      yield withHyphens(digits);
+      tail = (tail + 1n) & TAIL;
+    }
+  }
+}
+
+/** The usual form of a UUID with these 32 digits. */
+export function withHyphens(digits: string): string {
+  return `${digits.slice(0, 8)}-${digits.slice(8, 12)}-${digits.slice(12, 16)}-${digits.slice(16, 20)}-${digits.slice(20)}`;
+}
+
+/** Mixes the bits, so that every input bit affects every output bit (splitmix64's finalizer). */
+export function mix(bits: bigint): bigint {
+  bits ^= bits >> 30n;
+  bits = BigInt.asUintN(64, bits * 0xbf58476d1ce4e5b9n);
+  bits ^= bits >> 27n;
+  bits = BigInt.asUintN(64, bits * 0x94d049bb133111ebn);
+  return bits ^ (bits >> 31n);
+}

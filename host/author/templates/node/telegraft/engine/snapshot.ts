@@ -1,0 +1,40 @@
+// Prepares the engine for its snapshot. Each call starts from that, so whatever is left for the first use is done in every call.
+
+import { create, fromBinary, toBinary } from "@bufbuild/protobuf";
+
+import { Context } from "../context.js";
+import { AlarmSchema, SelectionSchema, methodsOf } from "../descriptors.js";
+import { encode } from "../encode.js";
+import type { Module } from "../module.js";
+import { collectGarbage } from "./watch.js";
+
+/** Free memory for a call. If a call needs more, the memory grows, and the host cannot restore the instance. */
+const FREE_BYTES = 1 << 20;
+
+export function prepareSnapshot(module: Module): void {
+  // The engine creates each built-in function when it is first read.
+  for (const global of Object.values(Object.getOwnPropertyDescriptors(globalThis))) {
+    for (const owner of [global.value, global.value?.prototype]) {
+      for (let object = owner; object instanceof Object; object = Object.getPrototypeOf(object)) {
+        Object.getOwnPropertyDescriptors(object);
+      }
+    }
+  }
+  // Protobuf-ES and `encode` make their functions for a message at its first use.
+  const messages = [...module.registry].filter((type) => type.kind === "message");
+  const ofMethods = methodsOf(module.registry).flatMap(({ input, output }) => [input, output]);
+  for (const type of new Set([AlarmSchema, SelectionSchema, ...ofMethods, ...messages.filter((it) => !it.file.name.endsWith("/descriptor"))])) {
+    try {
+      fromBinary(type, new Uint8Array());
+      toBinary(type, create(type));
+      encode(type, {});
+    } catch {
+      // A required field of proto2 is missing.
+    }
+  }
+  fromBinary(AlarmSchema, encode(AlarmSchema, { name: "é", atUs: 1n << 60n }));
+  new Context(1n, 1n, [1n, 1n]).ids().next();
+  collectGarbage();
+  // The allocator keeps this memory when the buffer is freed.
+  void new ArrayBuffer(FREE_BYTES);
+}

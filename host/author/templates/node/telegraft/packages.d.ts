@@ -1,0 +1,56 @@
+// The types of the packages that the library uses and that have none, and of the host's interfaces (`wit/machine.wit`).
+
+declare module "sql.js" {
+  export interface Statement {
+    bind(params: unknown[]): boolean;
+    step(): boolean;
+    get(params: null, options: { useBigInt: boolean }): unknown[];
+    getColumnNames(): string[];
+    free(): boolean;
+  }
+  export interface Database {
+    prepare(sql: string): Statement;
+    exec(sql: string): { columns: string[]; values: (number | string)[][] }[];
+  }
+  export default function initSqlJs(): Promise<{ Database: new () => Database }>;
+}
+
+declare module "whatwg-url" {
+  export const URL: unknown;
+  export const URLSearchParams: unknown;
+}
+
+/** The project's main file. */
+declare module "telegraft-module" {
+  const module: unknown;
+  export default module;
+}
+
+declare module "telegraft:machine/store@0.2.0" {
+  export interface Tagged {
+    tag: string;
+    val?: bigint | number | string | Uint8Array;
+  }
+  export function execute(sql: string, params: Tagged[]): bigint;
+  export function query(sql: string, params: Tagged[]): { columns: string[]; values: Tagged[] };
+}
+
+/** Not the host's: see `build/flatten.ts`. */
+declare module "telegraft:machine/text@0.2.0" {
+  export function byteLength(text: string): number;
+}
+
+declare module "telegraft:machine/log@0.2.0" {
+  export function write(level: string, message: string): void;
+}
+
+declare module "telegraft:machine/events@0.2.0" {
+  export function emit(topic: string, payload: Uint8Array): void;
+  export function follow(topic: string, other: string): void;
+  export function unfollow(topic: string, other: string): void;
+}
+
+declare module "telegraft:machine/alarms@0.2.0" {
+  export function set(name: string, atUs: bigint, payload: Uint8Array): void;
+  export function cancel(name: string): void;
+}

@@ -1,0 +1,54 @@
+// The store as a module sees it. The host has one behind it, and `testing.ts` another.
+
+/** A value in a row. */
+export type Value = null | bigint | number | string | Uint8Array;
+
+/** A parameter of a statement. */
+export type Param = Value | boolean;
+
+/** A row of any statement, by the names of its columns. */
+export type Row = Record<string, Value>;
+
+/**
+ * SQLite. Parameters are null, bigint, number, string, boolean (as 0 or 1) or Uint8Array, in the order of the `?`; a number
+ * without a fraction becomes an integer. In rows every integer is a BigInt.
+ *
+ * Writes and migrations can also emit events and set alarms, which are undone like rows. A topic or a name has 1 to 256 bytes
+ * and no control characters. The host ends a call that breaks a rule; `wit/machine.wit` has all of them.
+ */
+export abstract class Store {
+  /** Runs one statement, and returns the number of rows it changed, a BigInt. Throws `StoreError`. */
+  abstract execute(sql: string, ...params: Param[]): bigint;
+
+  /** Runs one statement that returns rows: `{columns, rows}`, each row an array. Throws `StoreError`. */
+  abstract rows<R extends Value[] = Value[]>(sql: string, ...params: Param[]): { columns: string[]; rows: R[] };
+
+  /** All rows, each an object with the column names as keys. Nothing checks that they have the type `R`. */
+  query<R extends object = Row>(sql: string, ...params: Param[]): R[] {
+    const { columns, rows } = this.rows(sql, ...params);
+    return rows.map((row) => Object.fromEntries(row.map((value, at) => [columns[at], value])) as R);
+  }
+
+  /** The first row; undefined if there is none. */
+  first<R extends object = Row>(sql: string, ...params: Param[]): R | undefined {
+    return this.query<R>(sql, ...params)[0];
+  }
+
+  /** Emits an event for those who watch `topic`: a Uint8Array of at most 1 MiB. For a streaming method, use `Method.emit`. */
+  abstract emit(topic: string, payload?: Uint8Array): void;
+
+  /** Like `Method.follow`, with full topics. */
+  abstract follow(topic: string, other: string): void;
+
+  /** Like `Method.unfollow`, with full topics. */
+  abstract unfollow(topic: string, other: string): void;
+
+  /**
+   * Sets an alarm for `atUs`, a BigInt of microseconds since the Unix epoch, or replaces the one with this name. The payload is
+   * optional: a Uint8Array of at most 64 KiB.
+   */
+  abstract setAlarm(name: string, atUs: bigint, payload?: Uint8Array): void;
+
+  /** Removes the alarm with this name, if there is one. */
+  abstract cancelAlarm(name: string): void;
+}

@@ -1,0 +1,222 @@
+//! Modules in TypeScript: a new project passes its own checks, each mistake gets a message that names the cause, and the language's
+//! globals and some packages work. Needs node and npm, and their packages from the network.
+
+mod rig;
+
+use std::{fs, process::Command};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use serde_json::{Value, json};
+use telegraft_author::{Language, Scaffolded, check};
+use telegraft_ports::chain;
+
+use crate::rig::{EPOCH_US, Rig, component, edit, project};
+
+const PROBE: &str = include_str!("typescript/module.ts");
+
+/// The packages that [`PROBE`] uses.
+const PACKAGES: [&str; 4] = ["dayjs@1.11.23", "decimal.js@10.6.0", "uuid@14.0.3", "zod@4.6.7"];
+
+/// The cases of [`PROBE`] that fail at their own line, and a part of the rejection or of the log.
+const LOCATED: [(&str, &str); 12] = [
+    ("exception", "TypeError: cannot read property 'seat' of null"),
+    ("endless", "fuel"),
+    ("memory", "memory"),
+    ("sql", "no such column: seet"),
+    ("steps", "steps"),
+    ("fetch", "fetch is not available in a module: emit an event"),
+    ("timer", "setTimeout is not available in a module: set an alarm"),
+    ("promise", "waiting for a promise is not available in a module"),
+    ("thread", "Worker is not available in a module: a call has one thread"),
+    ("zone", "a time zone of the system is not available in a module: compute in UTC"),
+    ("locale", "Number.toLocaleString is not available in a module"),
+    ("buffer", "Buffer is not available in a module: use Uint8Array"),
+];
+
+/// The cases with a wrong reply, and a part of the rejection.
+const WRONG_REPLIES: [(&str, &str); 7] = [
+    ("field", "the reply of Try is wrong: probe.Outcome has no field seet; it has text, seats, byId, choice"),
+    ("inList", "probe.Seat has no field price"),
+    ("inLongList", "probe.Seat has no field price"),
+    ("inMap", "probe.Seat has no field price"),
+    ("inOneof", "one of the cases seat"),
+    ("type", "probe.Outcome.text takes a string, not number"),
+    ("fraction", "probe.Seat.cents takes an integer"),
+];
+
+fn run(project: &Scaffolded, program: &str, arguments: &[&str]) -> Result<String> {
+    let ran = Command::new(program).args(arguments).current_dir(&project.folder).output()?;
+    let printed = format!("{}{}", String::from_utf8_lossy(&ran.stdout), String::from_utf8_lossy(&ran.stderr));
+    ensure!(ran.status.success(), "{program} {arguments:?}: {printed}");
+    Ok(printed)
+}
+
+/// The place of the line of [`PROBE`] that has this text.
+fn place(text: &str) -> Result<String> {
+    let line = PROBE.lines().position(|line| line.contains(text)).with_context(|| format!("no {text}"))?;
+    Ok(format!("module.ts:{}", line + 1))
+}
+
+fn request(case: &str) -> String {
+    format!(r#"{{"name": "{case}"}}"#)
+}
+
+/// The text with which a case answers.
+fn answer(rig: &mut Rig, method: &str, case: &str) -> Result<String> {
+    let called = rig.call(method, &request(case))?;
+    let reply = called.answer.map_err(|rejection| anyhow!("{case}: {rejection:?}\n{}", called.log))?;
+    Ok(reply["text"].as_str().context("no text")?.to_owned())
+}
+
+/// The message with which a case is rejected, and its log.
+fn failure(rig: &mut Rig, case: &str) -> Result<(String, String)> {
+    let called = rig.call("Try", &request(case))?;
+    Ok((called.answer.err().with_context(|| format!("{case} has succeeded"))?.message(), called.log))
+}
+
+fn check_mistakes(rig: &mut Rig) -> Result<()> {
+    for (case, cause) in LOCATED {
+        let (message, log) = failure(rig, case)?;
+        let is_named = message.contains(cause) || log.contains(cause);
+        ensure!(is_named && log.contains(&place(&format!("  {case}: "))?), "{case}: {message}\n{log}");
+    }
+    for (case, cause) in WRONG_REPLIES {
+        let (message, _) = failure(rig, case)?;
+        ensure!(message.contains(cause), "{case}: {message}");
+    }
+    let (_, log) = failure(rig, "exception")?;
+    ensure!(log.contains(&format!("at run ({})", place("cases[name]")?)) && !log.contains("telegraft/"), "{log}");
+    let (_, log) = failure(rig, "recursion")?;
+    let frame = format!("at descend ({})", place("descend(depth + 1)")?);
+    ensure!(log.contains("RangeError: Maximum call stack size exceeded") && log.contains(&frame), "{log}");
+    Ok(())
+}
+
+fn check_globals(rig: &mut Rig, replica: &mut Rig) -> Result<()> {
+    let mut drawn = Vec::new();
+    for method in ["Try", "Look", "Try"] {
+        let ours = answer(rig, method, "random")?;
+        ensure!(ours == answer(replica, method, "random")?, "the replicas differ");
+        for value in ours.split([' ', ',']).map(str::to_owned) {
+            ensure!(!drawn.contains(&value), "{value} is in {drawn:?}");
+            drawn.push(value);
+        }
+    }
+    rig.skipped_us = 60_000_000;
+    let now_ms = (EPOCH_US + rig.skipped_us) / 1_000;
+    for (case, expected) in [
+        ("time", format!("{now_ms} 2023-11-14T22:14:20.000Z {now_ms} true").as_str()),
+        ("depth", "600"),
+        ("texts", "\u{e9}\u{1f600}\u{fffd}A a"),
+        ("clone", "5"),
+        ("packages", "2023-11-15 0.3 EUR"),
+        ("valid", "true false"),
+    ] {
+        for method in ["Try", "Look"] {
+            let text = answer(rig, method, case)?;
+            ensure!(text == expected, "{case}: {text}");
+        }
+    }
+    let log = rig.call("Try", &request("print"))?.log;
+    ensure!(
+        log == r#"order { id: 1n, seats: [ "A1" ], at: 1970-01-01T00:00:00.000Z, by: Map { "a" => null } }"#,
+        "{log}"
+    );
+    Ok(())
+}
+
+/// Checks that many rows fit the default fuel, and that a long list can have any values.
+fn check_lists(rig: &mut Rig) -> Result<()> {
+    let mut seats = |method, case| -> Result<Vec<Value>> {
+        let reply = rig.call(method, &request(case))?.answer.map_err(|rejection| anyhow!("{rejection:?}"))?;
+        reply["seats"].as_array().cloned().context("no seats")
+    };
+    let last = json!({ "id": "A20000", "state": "available", "cents": "24500" });
+    ensure!(seats("ListSeats", "")?.get(19_999..) == Some(&[last][..]));
+    let odd = [
+        json!({}),
+        json!({ "id": "\u{e9}\u{1f600}" }),
+        json!({ "id": "x".repeat(200), "cents": "-1" }),
+        json!({ "cents": (1_u64 << 60).to_string() }),
+        json!({ "cents": "70000" }),
+    ];
+    let got = seats("Try", "seats")?;
+    ensure!(got == [vec![json!({ "id": "A1", "cents": "300" }); 600], odd.to_vec(), odd.to_vec()].concat(), "{got:?}");
+    Ok(())
+}
+
+/// Builds [`PROBE`] with changes, and checks that the error has all these parts.
+fn check_refused(project: &Scaffolded, changes: &[(&str, &str)], parts: &[&str]) -> Result<()> {
+    fs::write(project.folder.join("module.ts"), PROBE)?;
+    for (from, to) in changes {
+        edit(project, "module.ts", from, to)?;
+    }
+    let error = chain(&*component(project).err().context("the build has succeeded")?);
+    ensure!(parts.iter().all(|part| error.contains(part)), "not all of {parts:?} in: {error}");
+    Ok(())
+}
+
+/// Types are checked beside the other steps, so each build can show a mistake of both kinds.
+fn check_builds(project: &Scaffolded) -> Result<()> {
+    let package = project.folder.join("node_modules/needy");
+    fs::create_dir(&package)?;
+    fs::write(package.join("index.js"), "import 'node:net';")?;
+    fs::write(package.join("seeded.js"), "export const seed = Math.random();")?;
+    let import = "import dayjs";
+    check_refused(
+        project,
+        &[(import, "import 'node:fs'; import 'needy'; import dayjs"), ("    look: run,\n", "")],
+        &[
+            "node:fs is not available in a module: keep data in tables",
+            "the package needy needs node:net",
+            "Property 'look' is missing",
+        ],
+    )?;
+    check_refused(
+        project,
+        &[
+            ("exception: () => ", "exception: async () => await "),
+            ("cents: bigint", "cent: bigint"),
+            ("State.SOLD", "7"),
+        ],
+        &[
+            &format!("{}: await is not available", place("  exception: ")?),
+            r#""the reply has no such field": "cent""#,
+            "Type '7' is not",
+        ],
+    )?;
+    check_refused(
+        project,
+        &[(import, "import 'needy/seeded.js'; import dayjs"), ("{ name }: Case", "{ nmae, name }: Case")],
+        &[
+            "Math.random() is not available at the top level",
+            "The package needy does this",
+            "Property 'nmae' does not exist",
+        ],
+    )
+}
+
+/// Uses one project for everything, because installing the packages takes longer than a build.
+#[test]
+fn a_module_in_typescript_explains_its_mistakes() -> Result<()> {
+    let (_folder, project) = project(Language::Typescript)?;
+    let exports = || check(&project.folder.join("poll.wasm")).map(|built| built.exports.join(" "));
+    ensure!(!exports()?.contains("downgrade"));
+    run(&project, "npx", &["tsc", "--strict"])?;
+    run(&project, "npm", &["run", "lint"])?;
+    ensure!(run(&project, "npm", &["test"])?.contains("pass 5"));
+
+    run(&project, "npm", &[&["install", "--no-save", "--no-audit", "--no-fund"], &PACKAGES[..]].concat())?;
+    fs::write(project.folder.join("module.ts"), PROBE)?;
+    fs::write(project.folder.join("config.json"), include_str!("typescript/config.json"))?;
+    fs::write(project.folder.join("proto/poll.proto"), include_str!("typescript/probe.proto"))?;
+    let module = component(&project)?;
+    ensure!(exports()?.contains("downgrade"));
+    let mut rig = Rig::new(&module)?;
+    let mut replica = Rig::new(&module)?;
+    check_globals(&mut rig, &mut replica)?;
+    check_mistakes(&mut rig)?;
+
+    check_lists(&mut rig)?;
+    check_builds(&project)
+}

@@ -1,0 +1,82 @@
+// A module that makes mistakes, and uses the language's clocks, random sources and globals, and some packages. Each case has one line.
+
+import dayjs from "dayjs";
+import Decimal from "decimal.js";
+import { v4, v7 } from "uuid";
+import { z } from "zod";
+
+import config from "./config.json";
+import { Module, type Context, type Store } from "./telegraft/index.js";
+import { State, type Case } from "./telegraft/messages.js";
+
+const Order = z.object({ seats: z.number().min(1), link: z.url() });
+
+const ODD_SEATS = [{}, { id: "é😀", state: null }, { id: "x".repeat(200), cents: -1n }, { state: "", cents: 1n << 60n }, { cents: 70_000n }];
+
+function descend(depth: number): number {
+  return depth < 0 ? 0 : descend(depth + 1) + 1;
+}
+
+function count(depth: number): number {
+  return depth === 0 ? 0 : count(depth - 1) + 1;
+}
+
+const text = (...values: unknown[]) => ({ text: values.join(" ") });
+
+const cases: Record<string, (store: Store) => unknown> = {
+  exception: () => JSON.parse("null").seat,
+  endless: () => { for (let at = 0; ; at++) JSON.stringify(Array(at % 9)); },
+  memory: () => { for (const all = []; ; ) all.push(new Uint8Array(1 << 19)); },
+  recursion: () => descend(0) + 1,
+  sql: (store) => void store.query("SELECT seet FROM seats"),
+  steps: (store) => void store.query("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"),
+  fetch: () => void fetch("/prices"),
+  timer: () => void setTimeout(() => {}, 1),
+  promise: () => void Promise.resolve().then(() => {}),
+  thread: () => void Reflect.construct(Reflect.get(globalThis, "Worker"), []),
+  zone: () => void new Intl.DateTimeFormat("de", { timeZone: "Europe/Berlin" }),
+  locale: () => void (1234.5).toLocaleString("de"),
+  buffer: () => void Buffer.from("a"),
+  field: () => ({ seet: "A1" }),
+  inList: () => ({ seats: [{ id: "A1", price: 1 }] }),
+  inLongList: () => ({ seats: [...Array(900).fill({ id: "A1" }), { price: 1 }, ...Array(20).fill({})] }),
+  inMap: () => ({ byId: { a: { price: 1 } } }),
+  inOneof: () => ({ choice: { case: "seet", value: {} } }),
+  type: () => ({ text: 1 }),
+  fraction: () => ({ seats: [{ cents: 1.5 }] }),
+  seats: () => ({ seats: [...Array(600).fill({ id: "A1", cents: 300 }), ...ODD_SEATS, ...ODD_SEATS] }),
+  time: () => text(Date.now(), new Date().toISOString(), Math.floor(performance.now()), new Date(0) instanceof Date),
+  random: () => text(Math.random(), crypto.randomUUID(), crypto.getRandomValues(new Uint32Array(2)), v4(), v7()),
+  print: () => console.log("order", { id: 1n, seats: ["A1"], at: new Date(0), by: new Map([["a", null]]) }),
+  depth: () => text(count(600)),
+  texts: () => text(new TextDecoder().decode(Uint8Array.of(...new TextEncoder().encode("é😀"), 0xe2, 0x82, 0x41)), atob(btoa("a"))),
+  clone: () => text(structuredClone({ a: new Map([[1, new Set([new Date(5)])]]) }).a.get(1)?.values().next().value?.getTime()),
+  packages: () => text(dayjs().add(1, "day").format("YYYY-MM-DD"), new Decimal("0.1").plus("0.2"), config.currency),
+  valid: () => text(...["https://a.example/?b=1", "no link"].map((link) => Order.safeParse({ seats: 1, link }).success)),
+};
+
+function run(store: Store, _context: Context, { name }: Case) {
+  return cases[name](store) as { text?: string };
+}
+
+function schema1(store: Store) {
+  store.execute("CREATE TABLE seats (id TEXT PRIMARY KEY, state TEXT, cents INTEGER) STRICT");
+  const numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 20000)";
+  store.execute(`${numbers} INSERT INTO seats SELECT 'A' || i, 'available', 4500 + i FROM n`);
+}
+
+function emitChange(store: Store) {
+  module.method("Watch").emit(store, "all", { state: State.SOLD });
+}
+
+const module = new Module({
+  migrations: [schema1, [emitChange, () => {}]],
+  commands: { try: run },
+  queries: {
+    look: run,
+    listSeats: (store) => ({ seats: store.query<{ id: string; state: string; cents: bigint }>("SELECT id, state, cents FROM seats") }),
+    watch: (_store, _context, { name }) => ({ keys: [name] }),
+  },
+});
+
+export default module;
