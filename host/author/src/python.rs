@@ -7,8 +7,9 @@
 //! | | |
 //! |---|---|
 //! | `venv/` | for this computer: the componentize-py version pinned in `requirements-build.txt`, and the Python for native tests |
-//! | `guest/lib/site-packages/` | for the component: the packages pinned in `requirements.txt`, pure Python only |
+//! | `guest/lib/site-packages/` | for the component: the packages pinned in `requirements.txt`, without their native code |
 //! | `generated/telegraft_description.py` | name, version and service, from the manifest and the `.proto` |
+//! | `generated/telegraft_main.py` | what componentize-py imports; beside it, the files in which that import reports to the build |
 //! | `sources/` | a copy of the project, without the output of tools |
 
 use std::{
@@ -16,6 +17,7 @@ use std::{
     ffi::OsString,
     fmt::Write as _,
     fs,
+    ops::RangeInclusive,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
@@ -33,16 +35,27 @@ const GET_PYTHON: &str = "install Python 3.10 or later with its module venv (on 
 
 const GET_PACKAGES: &str = "pip (it needs a package index; PIP_INDEX_URL sets another than the default)";
 
-/// A script that tells whether the module can migrate its data back. Its argument is the folder of the sources.
-const IS_REVERSIBLE: &str = "\
-import importlib, sys
-import telegraft_description
-sys.path.insert(0, sys.argv[1])
-sys.exit(not importlib.import_module(telegraft_description.MAIN).module.is_reversible)
-";
+/// What componentize-py imports.
+const MAIN: &str = include_str!("python/telegraft_main.py");
+
+/// A script that removes the native code of installed packages, and names those whose version was lowered.
+const PREPARE_PACKAGES: &str = include_str!("python/packages.py");
 
 /// The folder of the component's packages, relative to [`Generated`].
 const GUEST_PACKAGES: &str = "guest/lib/site-packages";
+
+/// What the sources' last import has written: the world that they need, lines for the author, and why it has failed.
+const WORLD: &str = "generated/world";
+const NOTES: &str = "generated/notes";
+const FAILURE: &str = "generated/failure";
+
+/// The minor versions of glibc that wheels are built for. Their native code is removed, so any of them will do.
+const GLIBC_MINORS: RangeInclusive<u32> = 17..=42;
+
+/// A line for the environment's `.pth` file, which Python runs when it starts. The library must replace the clocks before
+/// a test imports a file that keeps one, for example as a default value.
+const IMPORT_LIBRARY: &str =
+    "import os, sys; sys.path.append(os.path.dirname(os.path.dirname(sys.prefix))); import telegraft";
 
 /// Builds the project's component into the file `out`. Reports progress to `say`, line by line.
 ///
@@ -56,22 +69,47 @@ pub fn build(project: &Path, manifest: &Manifest, out: &Path, say: &mut dyn FnMu
     prepare(project, &made, say)?;
     let version = manifest.version.as_deref().unwrap_or("0.0.0");
     made.write("generated/telegraft_description.py", &description(&manifest.name, version, &main, &service))?;
+    made.write("generated/telegraft_main.py", MAIN)?;
     made.copy_sources(project, "sources")?;
-    let mut question = Command::new(made.path("venv/bin/python"));
-    question.args(["-B", "-c", IS_REVERSIBLE]).arg(made.path("sources"));
-    let world = component::world(tool::says_yes(&mut question)?);
 
     say("Building a component from Python and the module");
     let packages = made.path(GUEST_PACKAGES);
     let compiled = compiled_in(&packages)?;
-    componentize(project, world, &made, out, say)?;
-    if compiled_in(&packages)? > compiled {
+    // Only the sources know their world, and only while componentize-py runs them. It is usually the same as last time.
+    let guessed = needed_world(&made).unwrap_or(component::world(false));
+    componentize(project, guessed, &made, out, say)?;
+    let world = needed_world(&made)?;
+    if world != guessed {
+        say("The module has gained or lost its downgrade; building the component again (only this time)");
+        componentize(project, world, &made, out, say)?;
+    } else if has_old_library(project) && compiled_in(&packages)? > compiled {
         // The component contains Python's memory after the imports, and compiling the packages leaves megabytes of
-        // garbage in it. They are compiled now, so a second run only loads them.
+        // garbage in it, which only later libraries clear. They are compiled now, so a second run only loads them.
         say("The packages are compiled now; building the component again, which makes it smaller (only this time)");
         componentize(project, world, &made, out, say)?;
     }
+    if needed_world(&made)? != world {
+        return Err(BuildError::component(out, "its migrations have a downgrade in one import, and none in another"));
+    }
+    told(&made, NOTES).lines().for_each(say);
     Ok(())
+}
+
+/// Whether the project's library is that of release 021b4586 or an earlier one.
+fn has_old_library(project: &Path) -> bool {
+    !project.join("telegraft/loader.py").exists()
+}
+
+/// The world that the sources needed when they were last imported.
+fn needed_world(made: &Generated) -> Result<&'static str, BuildError> {
+    let file = made.path(WORLD);
+    let world = fs::read_to_string(&file).map_err(BuildError::at(file))?;
+    Ok(component::world(world == component::world(true)))
+}
+
+/// The text of a file that the library may have written.
+fn told(made: &Generated, name: &str) -> String {
+    fs::read_to_string(made.path(name)).unwrap_or_default()
 }
 
 /// Runs componentize-py on the prepared folders.
@@ -89,12 +127,24 @@ fn componentize(
     for folder in ["sources", "generated"] {
         command.arg("--python-path").arg(made.path(folder));
     }
-    command.arg("--output").arg(out).arg("telegraft.component");
+    command.arg("--output").arg(out).arg("telegraft_main");
     // componentize-py takes packages only from this environment.
     command.env("VIRTUAL_ENV", made.path("guest")).env_remove("PYTHONPATH").env_remove("PYTHONHOME");
     // The backtrace of componentize-py would hide the module's.
     command.env("RUST_BACKTRACE", "0");
-    tool::run(&mut command, "componentize-py", "remove the project's folder .telegraft, and build again", say)
+    made.write(NOTES, "")?;
+    made.write(FAILURE, "")?;
+    let advice = "remove the project's folder .telegraft, and build again";
+    match tool::run(&mut command, "componentize-py", advice, &mut |_| {}) {
+        Err(BuildError::ToolFailed { tool, status, output }) => {
+            // The tool's own output has the frames of the tool and of the library.
+            let failure = told(made, FAILURE);
+            let output = if failure.is_empty() { output } else { told(made, NOTES) + &failure };
+            output.lines().for_each(say);
+            Err(BuildError::ToolFailed { tool, status, output })
+        }
+        ran => ran,
+    }
 }
 
 /// The number of compiled Python files in a folder.
@@ -143,7 +193,8 @@ fn prepare(project: &Path, made: &Generated, say: &mut dyn FnMut(&str)) -> Resul
     let (build_file, build) = requirements("requirements-build.txt")?;
     let (guest_file, guest) = requirements("requirements.txt")?;
     let interpreter = interpreter();
-    let texts = [&*interpreter.to_string_lossy(), &build, &guest];
+    let start = if has_old_library(project) { "" } else { IMPORT_LIBRARY };
+    let texts = [&*interpreter.to_string_lossy(), &build, &guest, start, PREPARE_PACKAGES];
     let python = made.path("venv/bin/python");
     if made.is_made_from("python", &texts) && python.exists() {
         return Ok(());
@@ -155,18 +206,52 @@ fn prepare(project: &Path, made: &Generated, say: &mut dyn FnMut(&str)) -> Resul
     command.args(["-m", "venv", "--clear"]).arg(made.path("venv"));
     tool::run(&mut command, "python -m venv", GET_PYTHON, say)?;
     tool::run(pip(&python).arg("--requirement").arg(build_file), GET_PACKAGES, GET_PYTHON, say)?;
-    let packages = made.clear(GUEST_PACKAGES)?;
-    fs::create_dir_all(&packages).map_err(BuildError::at(&packages))?;
-    let mut command = pip(&python);
-    command.args(["--only-binary=:all:", "--implementation=py", "--platform=any", "--python-version", GUEST_PYTHON]);
-    command.arg("--target").arg(&packages).arg("--requirement").arg(guest_file);
-    tool::run(&mut command, GET_PACKAGES, GET_PYTHON, say)?;
+    install_packages(project, made, &guest_file, say)?;
 
     // Makes the packages visible to native tests.
     let site = site_packages(&python)?.join("telegraft.pth");
-    let paths = format!("{}\n{}\n", packages.display(), made.path("generated").display());
-    fs::write(&site, paths).map_err(BuildError::at(&site))?;
+    let (packages, generated) = (made.path(GUEST_PACKAGES), made.path("generated"));
+    let lines = format!("{}\n{}\n{start}\n", packages.display(), generated.display());
+    fs::write(&site, lines).map_err(BuildError::at(&site))?;
     made.made_from("python", &texts)
+}
+
+/// Installs the component's packages.
+fn install_packages(
+    project: &Path,
+    made: &Generated,
+    requirements: &Path,
+    say: &mut dyn FnMut(&str),
+) -> Result<(), BuildError> {
+    let (python, packages) = (made.path("venv/bin/python"), made.clear(GUEST_PACKAGES)?);
+    fs::create_dir_all(&packages).map_err(BuildError::at(&packages))?;
+    let mut command = pip(&python);
+    command.args(["--only-binary=:all:", "--no-compile", "--python-version", GUEST_PYTHON]);
+    let is_old = has_old_library(project);
+    let advice = if is_old {
+        // Such a project keeps the versions that it has had.
+        command.args(["--implementation=py", "--platform=any"]);
+        "This project can use only packages without any native code. After `telegraft module update`, it can use those \
+         whose native code is optional, and the build names the others."
+    } else {
+        // Without these platforms, pip would go back to a package's last version that had no native code.
+        command.args(["--implementation=cp", "--platform=manylinux2014_x86_64"]);
+        command.args(GLIBC_MINORS.map(|minor| format!("--platform=manylinux_2_{minor}_x86_64")));
+        "A module can use only packages that have a wheel, and that work without native code."
+    };
+    command.arg("--target").arg(&packages).arg("--requirement").arg(requirements);
+    match tool::run(&mut command, GET_PACKAGES, GET_PYTHON, say) {
+        Err(BuildError::ToolFailed { tool, status, output }) => {
+            say(advice);
+            return Err(BuildError::ToolFailed { tool, status, output: format!("{output}\n{advice}") });
+        }
+        ran => ran?,
+    }
+    let mut command = Command::new(&python);
+    // With `-I`, no file in the current folder can take the place of a part of Python's library.
+    command.args(["-I", "-c", PREPARE_PACKAGES]).arg(&packages).arg(requirements);
+    command.arg(if is_old { "warning" } else { "error" });
+    tool::run(&mut command, "the check of the packages", GET_PYTHON, say)
 }
 
 fn pip(python: &Path) -> Command {

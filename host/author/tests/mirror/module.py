@@ -1,5 +1,7 @@
 """Answers what it is asked: `tests/modules/mirror` in Python."""
 
+import sys
+
 from google.protobuf import (
     any_pb2,
     descriptor_pool,
@@ -12,6 +14,9 @@ from google.protobuf import (
 )
 
 from telegraft import Failure, Module
+
+# The build must find the downgrade even if only the component can import the sources.
+assert sys.platform == "wasi" or "unittest" in sys.modules
 
 
 def schema_1(store):

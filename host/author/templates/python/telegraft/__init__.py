@@ -7,7 +7,8 @@ through `Store`, so they also run natively: `telegraft.testing` replaces the hos
 import datetime
 import functools
 
-from . import codec
+# `entry` replaces the clocks, before a module's sources can keep one as a default value.
+from . import codec, entry, stacks  # noqa: F401
 
 __all__ = ["Caller", "Context", "Failure", "Module", "Store", "StoreError"]
 
@@ -328,7 +329,12 @@ class Module:
             request = codec.decode(method.request, request)
         except codec.Malformed as error:
             raise Failure("INVALID_ARGUMENT", f"the request is malformed: {error}") from None
-        return codec.encode(codec.Selection if method.is_stream else method.reply, handler(store, context, request) or {})
+        reply = handler(store, context, request)
+        try:
+            return codec.encode(codec.Selection if method.is_stream else method.reply, reply or {})
+        except Exception as error:
+            stacks.note_origin(error, handler)
+            raise
 
     def _guarded(self, run):
         try:
@@ -336,26 +342,14 @@ class Module:
         except Failure:
             raise
         except StoreError as error:
-            self.log("error", _described(error))
+            self.log("error", stacks.described(error))
             if error.kind == "too-large":
-                raise Failure("RESOURCE_EXHAUSTED", f"too large for the store: {error.message}") from None
+                raise Failure("RESOURCE_EXHAUSTED", f"too large for the store: {error.message}") from error
             # Entries are applied sequentially, so a violated constraint or an invalid statement is
             # a bug of the module, never a race.
-            raise Failure("INTERNAL", f"the store refused: {error}") from None
+            raise Failure("INTERNAL", f"the store refused: {error}") from error
         except BaseException as error:  # SystemExit too: leaving the interpreter would be a trap without a message.
-            self.log("error", _described(error))
-            # Only the type: the text of an exception may contain an object's address, which differs
-            # between replicas.
-            kind = type(error).__name__
-            raise Failure("INTERNAL", f"the module failed with {kind}; the hosts' logs say where") from None
-
-
-def _described(error):
-    """An exception with its stack. Not with `traceback`, which opens source files; there are none in a component."""
-    lines = [f"{type(error).__name__}: {error}"]
-    frame = error.__traceback__
-    while frame is not None:
-        code = frame.tb_frame.f_code
-        lines.append(f"  {code.co_filename}:{frame.tb_lineno} in {code.co_name}")
-        frame = frame.tb_next
-    return "\n".join(lines)
+            self.log("error", stacks.described(error))
+            # The text of any other exception may contain data that is not the caller's, or an object's address.
+            what = type(error).__name__ + (f": {error}" if isinstance(error, stacks.Explained) else "")
+            raise Failure("INTERNAL", f"the module failed with {what}; `telegraft logs` says where") from error

@@ -2,12 +2,15 @@
 service's descriptors when the component is built, so there is no generated code, and nothing to import at run time.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from functools import cache
 from operator import attrgetter
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import DecodeError, Message
+
+from .encoder import encoder_of
 
 _NO_SIDE_EFFECTS = descriptor_pb2.MethodOptions.NO_SIDE_EFFECTS
 
@@ -44,6 +47,8 @@ class Method:
         self.is_query = self.is_stream or descriptor.options.idempotency_level == _NO_SIDE_EFFECTS
         self.request = message_class(descriptor.input_type)
         self.reply = message_class(descriptor.output_type)
+        # Computed now, during the build, instead of in each call.
+        _has_renamed(self.reply.DESCRIPTOR)
 
     def emit(self, store, key, fields):
         """Emits a message of this method's stream for the subscribers that have selected `key`. Leave its `position` unset."""
@@ -139,6 +144,15 @@ def _rename_fields(scope: str, messages: Iterable[descriptor_pb2.DescriptorProto
         _rename_fields(full_name, message.nested_type)
 
 
+@cache
+def _has_renamed(message: Descriptor) -> bool:
+    """Whether a field of the message, at any depth, has another name in Python."""
+    found = [message]
+    for outer in found:
+        found += {field.message_type for field in outer.fields if field.message_type}.difference(found)
+    return any(inner.full_name in _renamed for inner in found)
+
+
 def _with_python_names(message: Descriptor, fields: object) -> object:
     """The fields of a message by their names in Python, at every depth. Anything but a dict stays as it is."""
     if not isinstance(fields, dict) or message.file.package == "google.protobuf":
@@ -172,7 +186,11 @@ def decode(message_class, data):
 def encode(message_class, fields):
     """Encodes a message, or one with these fields: a dict, whose values can be dicts and messages too. Raises ValueError or
     TypeError if they do not match the message."""
-    if _renamed:
+    if _renamed and _has_renamed(message_class.DESCRIPTOR):
         fields = _with_python_names(message_class.DESCRIPTOR, fields)
-    message = fields if isinstance(fields, message_class) else message_class(**fields)
-    return message.SerializeToString(deterministic=True)
+    if isinstance(fields, message_class):
+        return fields.SerializeToString(deterministic=True)
+    if not isinstance(fields, (dict, Mapping)):
+        name = message_class.DESCRIPTOR.full_name
+        raise TypeError(f"{name} must be a dict of its fields or a message of its class, not {type(fields).__name__}")
+    return encoder_of(message_class.DESCRIPTOR).encode(fields)

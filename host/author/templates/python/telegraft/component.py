@@ -3,19 +3,19 @@
 Imported only inside the component, where the bindings (`wit_world`) exist.
 """
 
-import importlib
+import gc
 import io
+import os
 import sys
 
+import componentize_py_runtime
 import componentize_py_types
 import telegraft_description
 from wit_world import exports
 from wit_world.exports.machine import Description
 from wit_world.imports import alarms, events, log, store, types
 
-from . import Caller, Context, Failure, Store, StoreError
-
-project = importlib.import_module(telegraft_description.MAIN)
+from . import Caller, Context, Failure, Module, Store, StoreError, codec, entry, loader, snapshot, stacks
 
 _ERROR_KINDS = {
     store.Error_Constraint: "constraint",
@@ -24,23 +24,40 @@ _ERROR_KINDS = {
     store.Error_TooLarge: "too-large",
 }
 
-_NULL = store.Value_Null()
+_LEVELS = {level.name.lower(): level for level in log.Level}
+
+
+def _case(name, plain):
+    """Replaces the class of a case of `store.value`. The bindings call it for each value of a result, and get the plain value:
+    an object for each would triple the fuel of a large result. Parameters are still objects of it."""
+    metaclass = type(name, (type,), {"__call__": staticmethod(plain)})
+    setattr(store, name, metaclass(name, (), {"__slots__": ("value",)}))
+    return getattr(store, name)
+
+
+_NULL = object.__new__(_case("Value_Null", type(None)))
+_INTEGER, _REAL = _case("Value_Integer", int), _case("Value_Real", float)
+_TEXT, _BLOB = _case("Value_Text", str), _case("Value_Blob", bytes)
 
 
 def _value(param):
     if isinstance(param, str):
-        return store.Value_Text(param)
-    if isinstance(param, int):
+        case, param = _TEXT, _checked(param, str)
+    elif isinstance(param, int):
         if not -(1 << 63) <= param < 1 << 63:
             raise StoreError("invalid", f"the parameter {param} is beyond SQLite's integers, which have 64 bits")
-        return store.Value_Integer(int(param))
-    if param is None:
+        case, param = _INTEGER, int(param)
+    elif param is None:
         return _NULL
-    if isinstance(param, float):
-        return store.Value_Real(param)
-    if isinstance(param, (bytes, bytearray, memoryview)):
-        return store.Value_Blob(bytes(param))
-    raise StoreError("invalid", f"a parameter is a {type(param).__name__}: want None, int, float, str or bytes")
+    elif isinstance(param, float):
+        case = _REAL
+    elif isinstance(param, (bytes, bytearray, memoryview)):
+        case, param = _BLOB, bytes(param)
+    else:
+        raise StoreError("invalid", f"a parameter is a {type(param).__name__}: want None, int, float, str or bytes")
+    value = object.__new__(case)
+    value.value = param
+    return value
 
 
 def _store_error(error):
@@ -48,9 +65,11 @@ def _store_error(error):
 
 
 def _checked(value, kind):
-    """The value. The bindings would trap without a message if it had another type."""
+    """The value. The bindings would trap without a message if it had another type, or were a text without UTF-8."""
     if not isinstance(value, kind):
         raise TypeError(f"a value is a {type(value).__name__}: want {kind.__name__}")
+    if kind is str and not value.isascii():
+        value.encode()
     return value
 
 
@@ -59,18 +78,17 @@ class HostStore(Store):
 
     def execute(self, sql, *params):
         try:
-            return store.execute(sql, [_value(param) for param in params])
+            return store.execute(_checked(sql, str), [_value(param) for param in params])
         except componentize_py_types.Err as error:
             raise _store_error(error) from None
 
     def rows(self, sql, *params):
         try:
-            found = store.query(sql, [_value(param) for param in params])
+            found = store.query(_checked(sql, str), [_value(param) for param in params])
         except componentize_py_types.Err as error:
             raise _store_error(error) from None
-        values = [None if value.__class__ is store.Value_Null else value.value for value in found.values]
-        width = len(found.columns)
-        return found.columns, [tuple(values[at : at + width]) for at in range(0, len(values), width or 1)]
+        # Each tuple takes one value for each column from the same iterator.
+        return found.columns, list(zip(*[iter(found.values)] * len(found.columns)))
 
     def emit(self, topic, payload=b""):
         events.emit(_checked(topic, str), _checked(payload, bytes))
@@ -90,11 +108,56 @@ class HostStore(Store):
         alarms.cancel(_checked(name, str))
 
 
+def _text(value):
+    """Any value as a text that the bindings accept."""
+    return str(value).encode(errors="backslashreplace").decode()
+
+
 def _log(level, message):
-    log.write(log.Level[level.upper()], message)
+    if entry.running.entry:
+        log.write(_LEVELS[level.lower()], _text(message))
+    else:
+        loader.notes.append(_text(message))
 
 
-def _answer_with(answer, context, *arguments):
+class _Lines(io.TextIOBase):
+    """Redirects printed lines to the host's log, or to the output of the build."""
+
+    def __init__(self, level):
+        self._level = level
+        self._rest = ""
+
+    def write(self, text):
+        *lines, self._rest = (self._rest + text).split("\n")
+        for line in lines:
+            _log(self._level, line)
+        return len(text)
+
+    def finish(self):
+        if self._rest:
+            self.write("\n")
+
+
+_OUTPUTS = _Lines("info"), _Lines("warn")
+
+
+class _Position:
+    """Tells the host where the module is. The host logs the newest position if the call ends by a limit or a trap."""
+
+    def __init__(self):
+        self._reported = None
+
+    def report(self):
+        stack = stacks.stack(sys._getframe(1), Module._answer.__code__)
+        if stack != self._reported:
+            self._reported = stack
+            log.write(_LEVELS["debug"], "telegraft:at\n" + stack)
+        return True
+
+
+def _answer_with(answer, context, *arguments, is_read=False):
+    # The entry does not end, because finalizers can run until the call has returned.
+    entry.begin(context.index, context.time_us, context.entropy, is_read)
     who = context.caller
     caller = who and Caller(who.principal, who.kind.name.lower(), who.roles, who.claims)
     context = Context(context.index, context.time_us, context.entropy, caller)
@@ -102,7 +165,10 @@ def _answer_with(answer, context, *arguments):
         return answer(HostStore(), context, *arguments)
     except Failure as failure:
         code = types.FailureCode[failure.code]
-        raise componentize_py_types.Err(types.Failure(code, failure.message)) from None
+        raise componentize_py_types.Err(types.Failure(code, _text(failure.message))) from None
+    finally:
+        for output in _OUTPUTS:
+            output.finish()
 
 
 class Machine(exports.Machine):
@@ -119,8 +185,63 @@ class Machine(exports.Machine):
         return _answer_with(project.module.apply, ctx, method, command)
 
     def query(self, ctx, method, request):
-        return _answer_with(project.module.read, ctx, method, request)
+        return _answer_with(project.module.read, ctx, method, request, is_read=True)
 
+
+def _rehearse(module):
+    """Runs the library's part of a call, with stand-ins for the host and the author's functions; see `snapshot`."""
+
+    def handler(store, context, request):
+        _Position().report()
+        store.execute("", next(context.ids()), context.time_us, 0.5, b"", None)
+        store.first("", "")
+        return {"keys": ["key"]}
+
+    def host(_function, _arguments):
+        return componentize_py_types.Ok(store.Rows(["a", "b"], ["", 1]))
+
+    # Like the author's files, it has a relative path.
+    handler.__code__ = handler.__code__.replace(co_filename="rehearsal.py")
+    messages = [message for method in module._methods for message in (method.request, method.reply)]
+    snapshot.use_messages(message.DESCRIPTOR for message in (codec.Alarm, codec.Selection, *messages))
+    context = types.Context(1, 1 << 50, (1 << 63, 1 << 63), types.Caller("", types.CallerKind.TOKEN, [], []))
+    real = module._handlers, componentize_py_runtime.call_import
+    componentize_py_runtime.call_import = host
+    for is_query, call in (False, Machine().apply), (True, Machine().query):
+        method = object.__new__(codec.Method)
+        vars(method).update(is_query=is_query, is_stream=False, request=codec.Selection, reply=codec.Selection)
+        module._handlers = {"": (method, handler)}
+        for _ in range(snapshot.ROUNDS):
+            call(context, "", b"")
+    module._handlers, componentize_py_runtime.call_import = real
+    entry.end()
+
+
+def _tell_build(name, text):
+    """Writes a file that `telegraft module build` reads."""
+    with open(f"{os.path.dirname(telegraft_description.__file__)}/{name}", "w", encoding="utf-8") as file:
+        file.write(_text(text))
+
+
+# The rest runs during the build.
+_standard_error = sys.stderr
+sys.stdout, sys.stderr = sys.__stdout__, sys.__stderr__ = _OUTPUTS
+try:
+    project = loader.load(telegraft_description.MAIN)
+    project.module.log = _log
+    # A missing function fails the build.
+    project.module.check()
+    for _output in _OUTPUTS:
+        _output.finish()
+    # A collection empties CPython's lists of free objects, and the rehearsal fills them again.
+    gc.collect()
+    _rehearse(project.module)
+except BaseException as _error:
+    sys.stderr = _standard_error
+    _tell_build("failure", loader.explained(_error))
+    raise ImportError("the module's sources cannot be imported") from None
+finally:
+    _tell_build("notes", "".join(f"{note}\n" for note in loader.notes))
 
 if project.module.is_reversible:
 
@@ -131,22 +252,5 @@ if project.module.is_reversible:
             _answer_with(project.module.downgrade, ctx, to_schema)
 
 
-class _Lines(io.TextIOBase):
-    """Redirects printed lines to the host's log: there is no standard output, and writing to it would be a trap."""
-
-    def __init__(self, level):
-        self._level = level
-        self._rest = ""
-
-    def write(self, text):
-        *lines, self._rest = (self._rest + text).split("\n")
-        for line in lines:
-            _log(self._level, line)
-        return len(text)
-
-
-project.module.log = _log
-# Runs at build time, so that a missing function fails the build.
-project.module.check()
-# No code runs between here and the first call; the log is available only during calls.
-sys.stdout, sys.stderr = _Lines("info"), _Lines("warn")
+loader.count_steps(_Position().report)
+snapshot.settle()

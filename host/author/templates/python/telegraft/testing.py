@@ -1,14 +1,17 @@
 """Runs a module in memory: its real dispatch and its real statements, on your Python's `sqlite3`, without a host.
 
 Events and alarms have the host's limits. SQL does not have its rules and limits: what the host rejects may work here.
+During a call, clocks and random sources give the entry's time and entropy, as on a host. Files and sockets work only here.
 """
 
 import collections
 import math
+import os
 import re
 import sqlite3
+import time
 
-from . import ON_ALARM, Context, Failure, Store, StoreError, codec
+from . import ON_ALARM, Context, Failure, Store, StoreError, codec, entry
 
 #: An event that a write has emitted. Its position is the index of the entry and its number within that: "12.0".
 Event = collections.namedtuple("Event", "position topic payload")
@@ -29,6 +32,10 @@ _EVENT_BYTES_MAX = 1 << 20
 _ALARM_BYTES_MAX = 64 << 10
 _COUNT_MAX = 10_000
 _BYTES_MAX = 4 << 20
+
+# A module's local time is UTC.
+os.environ["TZ"] = "UTC"
+time.tzset()
 
 
 class MemoryStore(Store):
@@ -158,12 +165,12 @@ class Machine:
     def upgrade(self, from_schema):
         """Activates the module on a store of this schema (None: an empty one)."""
         self.index += 1
-        self._rolling_back(lambda: self.module.init(self.store, self._context(), from_schema))
+        self._rolling_back(lambda: self._run(self.module.init, from_schema))
 
     def downgrade(self, to_schema):
         """Rolls back to a version of the module with this schema."""
         self.index += 1
-        self._rolling_back(lambda: self.module.downgrade(self.store, self._context(), to_schema))
+        self._rolling_back(lambda: self._run(self.module.downgrade, to_schema))
 
     def call_as(self, caller):
         """Sets the `Caller` of the following writes and reads, and returns the machine. At first it is anonymous."""
@@ -213,21 +220,25 @@ class Machine:
         del self.store.alarms[alarm.name]
         fields = {"name": alarm.name, "payload": alarm.payload, "at_us": alarm.at_us, "failures": alarm.failures}
         try:
-            self._rolling_back(lambda: self.module.apply(self.store, self._context(), ON_ALARM, codec.encode(codec.Alarm, fields)))
+            self._rolling_back(lambda: self._run(self.module.apply, ON_ALARM, codec.encode(codec.Alarm, fields)))
         except Failure as failure:
             failures = alarm.failures + 1
             due_us = self.time_us + (_FIRST_PAUSE_US << alarm.failures) if failures < _ATTEMPTS_MAX else None
             self.store.alarms[alarm.name] = alarm._replace(due_us=due_us, failures=failures, failure=failure)
 
-    def _context(self, caller=None):
+    def _run(self, answer, *arguments, caller=None, is_read=False):
         entropy = (self.index * 0x9E3779B97F4A7C15 & (1 << 64) - 1, self.index)
-        return Context(self.index, self.time_us, entropy, caller)
+        entry.begin(self.index, self.time_us, entropy, is_read)
+        try:
+            return answer(self.store, Context(self.index, self.time_us, entropy, caller), *arguments)
+        finally:
+            entry.end()
 
     def _call(self, answer, name, fields):
         method = self.module.method(name)
         request = codec.encode(method.request, fields)
         reply = codec.Selection if method.is_stream else method.reply
-        return codec.decode(reply, answer(self.store, self._context(self.caller), method.path, request))
+        return codec.decode(reply, self._run(answer, method.path, request, caller=self.caller, is_read=method.is_query))
 
     def _rolling_back(self, run):
         """Rolls back what an entry wrote if it fails, like the host."""

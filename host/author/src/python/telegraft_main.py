@@ -1,0 +1,20 @@
+"""What componentize-py imports: the exports of the project's library, of any release.
+
+The build must name the module's world before the sources run, and only they know whether the module has a downgrade.
+So this file records the answer, and the build runs again if it has named the other world.
+"""
+
+import importlib
+import os
+
+from wit_world import exports
+
+# In the wrong world, the import must still get as far as the answer.
+vars(exports).setdefault("Downgrade", object)
+component = importlib.import_module("telegraft.component")
+
+Machine = component.Machine
+Downgrade = getattr(component, "Downgrade", object)
+
+with open(f"{os.path.dirname(__file__)}/world", "w", encoding="utf-8") as file:
+    file.write("state-machine" if Downgrade is object else "reversible-state-machine")

@@ -1,0 +1,110 @@
+"""Describes exceptions and stacks for the log: the innermost frame first, so that it survives if a host cuts the text.
+
+This does not use `traceback`, which opens source files; there are none in a component.
+"""
+
+import functools
+import itertools
+import os
+import sys
+from types import CodeType, FrameType
+
+# Hosts take 4 KiB for one line of the log. These maxima keep an exception with one cause below that.
+_TEXT_MAX = 1_000
+_FRAMES_MAX = 20
+_CAUSES_MAX = 3
+
+_LIBRARY = os.path.dirname(__file__) + os.sep
+
+
+class Explained(Exception):
+    """An error whose text is the library's own, and has none of the module's data. So the caller may see it."""
+
+
+def _shown(file: str) -> str | None:
+    """A file's path within the project, the packages or Python's library. None for files that say nothing to authors."""
+    if not file.startswith(("/", "<")):
+        return file
+    if file.startswith((_LIBRARY, "<frozen importlib")) or file.endswith("importlib/__init__.py"):
+        return None
+    return _within_path(file)
+
+
+@functools.cache
+def _within_path(file: str) -> str:
+    folders = [folder + os.sep for folder in sys.path if folder and file.startswith(folder + os.sep)]
+    return file.removeprefix(max(folders, key=len, default=""))
+
+
+def _place(code: CodeType, line: int) -> str | None:
+    file = _shown(code.co_filename)
+    return file and f"  {file}:{line} in {code.co_name}"
+
+
+def _lines(places: list[str | None]) -> list[str]:
+    """The places of a stack, without repetitions and without the middle of a deep one."""
+    lines = []
+    for place, repeated in itertools.groupby(filter(None, places)):
+        count = len(list(repeated))
+        lines.append(place if count == 1 else f"{place} ({count} times)")
+    if len(lines) > _FRAMES_MAX:
+        half = _FRAMES_MAX // 2
+        lines[half:-half] = [f"  ... {len(lines) - _FRAMES_MAX} more"]
+    return lines
+
+
+def stack(frame: FrameType | None, outermost: CodeType) -> str:
+    """The innermost frames of a running stack, up to that of the function `outermost`."""
+    if frame and frame.f_back and frame.f_back.f_code is outermost:
+        # Every call reports such a stack, so it takes the shortest way.
+        return _place(frame.f_code, frame.f_lineno) or ""
+    places: list[str | None] = []
+    while frame and frame.f_code is not outermost and len(places) < _FRAMES_MAX:
+        places.append(_place(frame.f_code, frame.f_lineno))
+        frame = frame.f_back
+    is_cut = frame and frame.f_code is not outermost
+    return "\n".join(_lines(places)) + ("\n  ... more" if is_cut else "")
+
+
+def described(error: BaseException) -> str:
+    """An exception with its stack, its notes and its causes."""
+    lines: list[str] = []
+    for _ in range(1 + _CAUSES_MAX):
+        lines.append(f"{'caused by ' if lines else ''}{type(error).__name__}: {_text(error)[:_TEXT_MAX]}")
+        places, step = [], error.__traceback__
+        while step:
+            places.append(_place(step.tb_frame.f_code, step.tb_lineno))
+            step = step.tb_next
+        if isinstance(error, SyntaxError) and error.filename:
+            places.append(f"  {_shown(error.filename)}:{error.lineno}")
+        lines += _lines(places[::-1]) + [str(note) for note in getattr(error, "__notes__", ())] + _advice(error)
+        cause = error.__cause__ or (None if error.__suppress_context__ else error.__context__)
+        if cause is None:
+            break
+        error = cause
+    return "\n".join(lines)
+
+
+def note_origin(error: BaseException, function: object) -> None:
+    """Names the function that has returned a wrong value, because its frame is gone."""
+    while hasattr(function, "__wrapped__"):
+        function = function.__wrapped__
+    if code := getattr(function, "__code__", None):
+        note = f"{_place(code, code.co_firstlineno)}, which returned this reply"
+        vars(error).setdefault("__notes__", []).append(note)
+
+
+def _text(error: BaseException) -> str:
+    try:
+        return str(error)
+    except Exception:  # noqa: BLE001 (the author's code may raise anything)
+        return "(its __str__ fails)"
+
+
+def _advice(error: BaseException) -> list[str]:
+    """What to do about errors of Python's library whose cause is that there is no operating system."""
+    if type(error).__name__ == "ZoneInfoNotFoundError" and "tzdata" not in sys.modules:
+        return ["The system's time zones are not available in a module: add tzdata to requirements.txt."]
+    if type(error) is LookupError and _text(error).startswith("unknown encoding"):
+        return ['A module has only the encodings that its build has used: call "".encode(NAME) at the top of the file.']
+    return []
