@@ -11,6 +11,8 @@
 //!
 //! Numbers are decimal. Names come from the module, so any part of them may be wrong.
 
+use std::io;
+
 use telegraft_ports::cut;
 use wasmtime::WasmBacktrace;
 
@@ -56,6 +58,18 @@ impl Stack {
     }
 }
 
+/// An error of the engine for a fault of the host. The engine's text of a stack has the module's names as they are: megabytes,
+/// with line ends and control characters. A failure of the system keeps its type, which says that it is no defect.
+pub(crate) fn without_stack(error: wasmtime::Error) -> wasmtime::Error {
+    if !error.is::<WasmBacktrace>() {
+        return error;
+    }
+    match error.downcast::<io::Error>() {
+        Ok(of_system) => of_system.into(),
+        Err(error) => wasmtime::Error::msg(error.root_cause().to_string()),
+    }
+}
+
 /// The frames of an instruction, the innermost first; `None` if the table in `name` does not have them.
 fn look_up(name: &str, offset: usize) -> Option<Vec<&str>> {
     let (lines, key) = (name.lines().collect::<Vec<_>>(), format!("{offset}:"));
@@ -71,6 +85,8 @@ fn look_up(name: &str, offset: usize) -> Option<Vec<&str>> {
 
 #[cfg(test)]
 mod tests {
+    use wasmtime::{Engine, Func, Instance, Module, Store};
+
     use super::*;
 
     fn text(functions: &[(&str, usize)]) -> Option<String> {
@@ -83,6 +99,23 @@ mod tests {
         let expected = "    at plain\n    at b (y.rs:7)\n    at a (x.rs:2), 3 times\n    at a (x.rs:1)";
         assert_eq!(text(&[("plain", 5), (name, 5), (name, 15), (name, 15), (name, 6)]).unwrap(), expected);
         assert_eq!(text(&[("\n5:2\n0 a", 6)]), None);
+    }
+
+    #[test]
+    fn an_error_for_a_fault_has_its_cause_and_no_names_of_the_module() {
+        let bytes =
+            wat::parse_str(r#"(module (import "" "" (func $host)) (func $forged (call $host)) (start $forged))"#);
+        let mut store = Store::new(&Engine::default(), ());
+        let module = Module::new(store.engine(), bytes.unwrap()).unwrap();
+        for is_of_system in [false, true] {
+            let host = Func::wrap(&mut store, move || -> wasmtime::Result<()> {
+                Err(if is_of_system { io::Error::other("why").into() } else { wasmtime::Error::msg("why") })
+            });
+            let error = Instance::new(&mut store, &module, &[host.into()]).unwrap_err();
+            assert!(format!("{error:#}").contains("forged"), "{error:#}");
+            let error = without_stack(error);
+            assert_eq!((&*format!("{error:#}"), error.is::<io::Error>()), ("why", is_of_system));
+        }
     }
 
     #[test]

@@ -6,7 +6,7 @@ use telegraft_ports::{Cause, Ended, FaultKind, MachineFault, cause::Limit};
 use telegraft_sqlite::Database;
 use wasmtime::ResourceLimiter;
 
-use crate::{engine::TABLE_ELEMENTS_MAX, limits::InstanceLimits, lines::Lines};
+use crate::{engine::TABLE_ELEMENTS_MAX, limits::InstanceLimits, lines::Lines, stack::without_stack};
 
 /// The data of an instance in its Wasmtime store.
 pub(crate) struct GuestState {
@@ -109,7 +109,7 @@ impl ResourceLimiter for GuestState {
 
 /// The end of a call for which this host lacks memory. Another host may have enough.
 pub(crate) fn lacking(what: &str, error: wasmtime::Error) -> Ended {
-    MachineFault::new(what).caused_by(error).of_kind(FaultKind::Exhausted).into()
+    MachineFault::new(what).caused_by(without_stack(error)).of_kind(FaultKind::Exhausted).into()
 }
 
 #[cfg(test)]

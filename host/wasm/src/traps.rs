@@ -9,7 +9,7 @@ use telegraft_ports::{
 };
 use wasmtime::{OutOfMemory, PoolConcurrencyLimitError, Trap as EngineTrap};
 
-use crate::{bindings::telegraft::machine::types, limits::HOSTCALL_BYTES_MAX};
+use crate::{bindings::telegraft::machine::types, limits::HOSTCALL_BYTES_MAX, stack::without_stack};
 
 /// Wasmtime's message for one call of an import with more than [`HOSTCALL_BYTES_MAX`]. This is the only place in this
 /// crate that reads the text of an error, because the error's type (`HostcallFuelExhausted`) is private to Wasmtime,
@@ -24,7 +24,7 @@ const FAILURE_MESSAGE_BYTES_MAX: usize = 2 << 10;
 
 /// The fault for a failure of the engine itself.
 pub(crate) fn engine_fault(error: wasmtime::Error) -> MachineFault {
-    MachineFault::new("the Wasm engine failed").caused_by(error)
+    MachineFault::new("the Wasm engine failed").caused_by(without_stack(error))
 }
 
 /// Classifies the error with which the engine ended a call. `fuel` was the call's limit.
