@@ -116,9 +116,10 @@ impl Journal {
         true
     }
 
-    /// The command that explains a failed call; `None` for a read, which has no entry.
+    /// The command that explains a failed call; `None` for a read, which has no entry, and for a dropped machine,
+    /// which has no name.
     fn command(&self, machine: &str, call: &FailedCall) -> Option<String> {
-        (!call.is_read).then(|| explain_command(call.index, machine) + &self.host_flag)
+        (!call.is_read && !machine.is_empty()).then(|| explain_command(call.index, machine) + &self.host_flag)
     }
 
     fn failure_json(&self, machine: &str, call: &FailedCall) -> Value {
@@ -147,6 +148,7 @@ impl Journal {
         let level = format!("{level:<6}");
         let level = if is_bad { self.output.verdict(&level, false) } else { Shown::new(level) };
         let place = if is_read { "read at" } else { "index" };
+        let machine = if machine.is_empty() { "(dropped)" } else { machine };
         level.and(&Shown::new(format_args!(" {machine}  {place} {index}  {text}")))
     }
 }
