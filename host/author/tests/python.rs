@@ -24,7 +24,7 @@ const FILES: [(&str, &str); 6] = [
 ];
 
 /// `PyYAML` has optional native code, and pydantic needs its own.
-const PACKAGES: &str = "attrs==26.1.0\npython-dateutil==4.0.0\ntzdata==2026.6\nPyYAML==6.0.5\npydantic\n";
+const PACKAGES: &str = "attrs==26.1.0\npython-dateutil==4.0.0\ntzdata==2026.6\nPyYAML==6.0.5\npydantic==2.14.4\n";
 
 /// Prints what the native machine answers to a write with an index, a time and a case's name.
 const NATIVE_WRITE: &str = "
@@ -91,6 +91,8 @@ fn check_what_is_not_available(rig: &mut Rig) -> Result<()> {
     for (case, what, alternative) in [
         ("sleep", "time.sleep", "store.set_alarm"),
         ("file", "opening a file", "at the top of a source file"),
+        ("raw_file", "io.FileIO", "at the top of a source file"),
+        ("lock", "waiting for a lock", "call the function directly"),
         ("socket", "socket.socket", "emit an event"),
         ("urllib", "urllib.request", "webhook"),
         ("thread", "threading.Thread", "call the function directly"),
@@ -124,6 +126,7 @@ fn check_places(rig: &mut Rig) -> Result<()> {
         has_all(&rejection.message(), &[cause])?;
         comments.iter().try_for_each(|comment| has_all(&called.log, &[cause, &place(comment)?]))?;
     }
+    ensure!(text(rig, "Write", "timeouts")? == "[True, False, True]");
     let log = rig.call("Write", &request("logs"))?.log;
     ensure!(log == "WARNING:shop:sold 2\nno line feed", "{log}");
     Ok(())

@@ -5,6 +5,7 @@ import decimal
 import functools
 import hashlib
 import importlib
+import io
 import json
 import logging
 import re
@@ -88,17 +89,24 @@ def memory():
     return [bytes(1 << 18) for _ in range(1_000)]  # allocates
 
 
+def timeouts():
+    lock = threading.Lock()
+    return [lock.acquire(timeout=1), lock.acquire(timeout=1), threading.RLock().acquire(timeout=1)]
+
+
 def logs():
     logging.getLogger("shop").warning("sold %d", 2)
     print("no line feed", end="")
 
 
 CASES = {function.__name__: function for function in (clocks, draws, fixed, packages, native, exception, loop)}
-CASES |= {function.__name__: function for function in (recursion, native_recursion, memory, logs)}
+CASES |= {function.__name__: function for function in (recursion, native_recursion, memory, timeouts, logs)}
 CASES |= {
     "nothing": lambda: "",
     "sleep": lambda: time.sleep(1),  # sleeps
     "file": lambda: open("seats.csv"),  # noqa: SIM115
+    "raw_file": lambda: io.FileIO("seats.csv"),
+    "lock": lambda: [lock.acquire() for lock in [threading.Lock()] * 2],
     "socket": lambda: socket.socket(),
     "urllib": lambda: urllib.request.urlopen("https://example.invalid"),
     "thread": lambda: threading.Thread().start(),

@@ -81,6 +81,14 @@ def replace(replacements: list[tuple[object, object]]) -> None:
             names.update({name: by_id[id(value)] for name, value in names.items() if id(value) in by_id})
 
 
+def replace_method(cls: type, name: str, method: object) -> None:
+    """Replaces a method of a built-in class."""
+    # Such a class refuses `setattr`, but the collector knows the dict behind its read-only view.
+    (attributes,) = gc.get_referents(vars(cls))
+    attributes[name] = method
+    (getattr(sys, "_clear_internal_caches", None) or sys._clear_type_cache)()
+
+
 def _used_outside(source: str) -> None:
     for observer in observers:
         observer(source)
@@ -141,10 +149,7 @@ def _replace_now() -> None:
         (datetime.date, "today", lambda entry, cls: cls.fromtimestamp(entry.time_us / 1e6)),
     ]
     for cls, name, in_call in table:
-        # A built-in class refuses `setattr`, but the collector knows the dict behind its read-only view.
-        (attributes,) = gc.get_referents(vars(cls))
-        attributes[name] = classmethod(_switching(attributes[name], "the clock", in_call))
-    (getattr(sys, "_clear_internal_caches", None) or sys._clear_type_cache)()
+        replace_method(cls, name, classmethod(_switching(vars(cls)[name], "the clock", in_call)))
 
 
 # The generator behind the functions of `random`.

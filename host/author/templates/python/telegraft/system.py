@@ -3,6 +3,7 @@
 The component's calls to the system are traps, which say nothing, so none may be reached. Imported only in the component.
 """
 
+import _thread
 import errno
 import functools
 import gc
@@ -13,7 +14,7 @@ import re
 import sys
 from typing import Any, NoReturn
 
-from .entry import Function, replace, running
+from .entry import Function, replace, replace_method, running
 from .stacks import Explained
 
 _FILES = "read the project's files at the top of a source file, which runs during the build, and keep data in the store"
@@ -66,6 +67,29 @@ class _NoInput(io.TextIOBase):
 
     def readline(self, size: int | None = -1) -> NoReturn:
         self.read()
+
+
+# The built-in class, whose constructor cannot be replaced.
+_RawFile = io.FileIO
+
+
+class _GuardedFile(io.FileIO):
+    def __init__(self, *args: Any, **named: Any) -> None:
+        if running.entry:
+            raise Unavailable("io.FileIO", _FILES)
+        super().__init__(*args, **named)
+
+
+def _without_waiting(acquire: Function) -> Function:
+    """A lock's `acquire` for calls, in which no other thread can release the lock. The original reads the system's clock."""
+
+    def at_once(lock: object, blocking: bool = True, timeout: float = -1) -> bool:
+        is_acquired: bool = acquire(lock, False)
+        if not is_acquired and blocking and timeout < 0:
+            raise Unavailable("waiting for a lock", _THREADS)
+        return is_acquired
+
+    return _outside_of_calls(acquire, at_once)
 
 
 def _outside_of_calls(original: Function, in_call: Function) -> Function:
@@ -123,6 +147,9 @@ def guard() -> None:
     replace([(original, staticmethod(_outside_of_calls(original, in_call))) for original, in_call in table.items()])
     for name in "system", "popen":
         setattr(os, name, _refusal(f"os.{name}", _PROCESSES))
+    vars(io)["FileIO"] = _GuardedFile
+    for lock in _thread.LockType, _thread.RLock:
+        replace_method(lock, "acquire", _without_waiting(lock.acquire))
     vars(sys).update(stdin=_NoInput(), __stdin__=_NoInput())
 
 
@@ -153,5 +180,5 @@ def seal() -> None:
             else:
                 replace([(original, guarded)])
     for found in gc.get_objects():
-        if type(found) is io.FileIO and not found.closed and found.fileno() > 2:
+        if issubclass(type(found), _RawFile) and not found.closed and found.fileno() > 2:
             found.close()
