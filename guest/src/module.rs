@@ -97,17 +97,17 @@ impl<M: Module> crate::bindings::exports::telegraft::machine::machine::Guest for
     }
 
     fn init(context: Context, from_schema: Option<u32>) -> Result<(), Failure> {
-        enter(&context);
+        enter(&context, false);
         M::init(&HostStore, &context, from_schema)
     }
 
     fn apply(context: Context, method: String, command: Vec<u8>) -> Result<Vec<u8>, Failure> {
-        enter(&context);
+        enter(&context, false);
         M::apply(&HostStore, &context, &method, &command)
     }
 
     fn query(context: Context, method: String, request: Vec<u8>) -> Result<Vec<u8>, Failure> {
-        enter(&context);
+        enter(&context, true);
         M::query(&HostStore, &context, &method, &request)
     }
 }
@@ -115,7 +115,7 @@ impl<M: Module> crate::bindings::exports::telegraft::machine::machine::Guest for
 #[cfg(target_family = "wasm")]
 impl<M: Downgrade> crate::bindings::reversible::exports::telegraft::machine::downgrade::Guest for Component<M> {
     fn downgrade(context: Context, to_schema: u32) -> Result<(), Failure> {
-        enter(&context);
+        enter(&context, false);
         M::downgrade(&HostStore, &context, to_schema)
     }
 }
@@ -123,9 +123,9 @@ impl<M: Downgrade> crate::bindings::reversible::exports::telegraft::machine::dow
 /// Begins a call. Has the messages of panics written to the host's log: a panic becomes a trap, which has no message.
 #[cfg(target_family = "wasm")]
 #[cfg_attr(not(telegraft_build), allow(unused_variables))]
-fn enter(context: &Context) {
+fn enter(context: &Context, is_read: bool) {
     #[cfg(telegraft_build)]
-    crate::system::enter(context);
+    crate::system::enter(context, is_read);
     // A closure without captures is boxed without an allocation, so this takes only two writes to memory.
     std::panic::set_hook(Box::new(|panic| {
         #[cfg(telegraft_build)]

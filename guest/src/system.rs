@@ -15,8 +15,11 @@ use std::{
 
 use crate::{Context, Level, Random, log};
 
-/// The number of the entry's random sequence for `getrandom`. Those of `Command::random` count from 0.
-const STREAM: u64 = u64::MAX;
+/// The number of the entry's random sequence for `getrandom` in a write. Those of `Command::random` count from 0.
+const STREAM_OF_WRITES: u64 = u64::MAX;
+
+/// The same in a read, which has the entropy of the newest write, and must not draw that write's ids again.
+const STREAM_OF_READS: u64 = u64::MAX - 1;
 
 /// Parts of the messages with which the standard library and common crates panic on this target, and what to do.
 const ADVICE: [(&str, &str); 5] = [
@@ -35,15 +38,15 @@ const ADVICE: [(&str, &str); 5] = [
 ];
 
 thread_local! {
-    /// The time and the entropy of the running call.
-    static ENTRY: Cell<(u64, (u64, u64))> = const { Cell::new((0, (0, 0))) };
+    /// The time and the entropy of the running call, and the number of its sequence.
+    static ENTRY: Cell<(u64, (u64, u64), u64)> = const { Cell::new((0, (0, 0), 0)) };
     /// The call's sequence, from its first use on.
     static RANDOM: RefCell<Option<Random>> = const { RefCell::new(None) };
 }
 
 /// Begins a call.
-pub(crate) fn enter(context: &Context) {
-    ENTRY.set((context.time_us, context.entropy));
+pub(crate) fn enter(context: &Context, is_read: bool) {
+    ENTRY.set((context.time_us, context.entropy, if is_read { STREAM_OF_READS } else { STREAM_OF_WRITES }));
     RANDOM.set(None);
 }
 
@@ -68,8 +71,8 @@ unsafe fn __getrandom_v03_custom(start: *mut u8, length: usize) -> Result<(), No
         start.write_bytes(0, length);
         std::slice::from_raw_parts_mut(start, length)
     };
-    let (time_us, entropy) = ENTRY.get();
-    let first = || Random::new(&Context { index: 0, time_us, entropy, caller: None }, STREAM);
+    let (time_us, entropy, stream) = ENTRY.get();
+    let first = || Random::new(&Context { index: 0, time_us, entropy, caller: None }, stream);
     RANDOM.with_borrow_mut(|random| random.get_or_insert_with(first).fill(bytes));
     Ok(())
 }

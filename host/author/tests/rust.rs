@@ -18,13 +18,13 @@ use crate::rig::{Called, EPOCH_US, Rig, component, edit};
 
 const SOURCE: &str = include_str!("rust-module/lib.rs");
 
-/// With their default features, as `cargo add` writes them.
+/// With the features that `cargo add` writes. `chrono` gets the time through `js-sys`, whose version fixes that of `wasm-bindgen`.
 const CRATES: &str = r#"[dependencies]
-chrono = "0.4"
-getrandom = "0.2"
-rand = "0.10"
-serde_json = "1"
-uuid = { version = "1", features = ["v4", "v7"] }
+chrono = "=0.4.46"
+getrandom = "=0.2.17"
+js-sys = { version = "=0.3.108", default-features = false }
+rand = "=0.10.5"
+uuid = { workspace = true, features = ["v4", "v7"] }
 "#;
 
 /// Each mistake: its name, a part of the reply, a part of the log, and the names of further lines of its stack.
@@ -112,7 +112,9 @@ fn check_time_and_entropy(rig: &mut Rig, module: &[u8]) -> Result<()> {
         ensure!(attempt(&mut other, "Attempt", "panic")?.answer.is_err());
     }
     ensure!(Some(&reply(&mut other, "Attempt", "random")?) == values.last());
-    ensure!(reply(rig, "Read", "")? == reply(&mut other, "Read", "")?);
+    let read = reply(rig, "Read", "")?;
+    ensure!(read == reply(&mut other, "Read", "")?);
+    ensure!(read.split(' ').all(|value| !different.contains(value)), "a read draws a write's values: {read}");
 
     rig.skipped_us = 86_400_123_000;
     let times = reply(rig, "Attempt", "times")?;
@@ -132,8 +134,7 @@ fn common_crates_work_and_each_mistake_names_its_cause_and_its_line() -> Result<
     let mut rig = Rig::new(&module)?;
     check_time_and_entropy(&mut rig, &module)?;
     check_mistakes(&mut rig)?;
-    let nested = format!("{}{}", "[".repeat(120), "]".repeat(120));
-    ensure!(reply(&mut rig, "Attempt", &nested)? == nested);
+    ensure!(reply(&mut rig, "Attempt", "large frame")? == "65536");
     ensure!(attempt(&mut rig, "Attempt", "7")?.log == "got 7");
 
     edit(&project, "src/lib.rs", "Text { text: random() }", "Text { txet: random() }")?;

@@ -61,19 +61,14 @@ pub fn build(project: &Path, _: &Manifest, out: &Path, say: &mut dyn FnMut(&str)
 
 /// What to do about a dependency that cargo's output blames. Cargo has no other form of this than its text.
 fn advice(output: &str) -> Option<String> {
-    if output.contains("failed to select a version for the requirement `uuid-rng-internal") {
-        let advice = "In a module, the crate uuid needs uuid-rng-internal of its own version, which the registry lacks: allow an \
-                      earlier uuid in Cargo.toml (version = \"1\")";
-        return Some(advice.to_owned());
-    }
     let name = failed_dependency(output)?;
-    let remedy = if ["getrandom", "uuid"].contains(&name) {
-        "`telegraft module update` brings a library that gives it random numbers".to_owned()
-    } else {
-        format!(
+    let remedy = match name {
+        "getrandom" => "`telegraft module update` brings a library that gives it random numbers".to_owned(),
+        "uuid" => "random ids need one of its features: cargo add uuid --features rng-getrandom".to_owned(),
+        _ => format!(
             "a module has no operating system and no C library. `cargo tree --invert {name}` shows what needs it: turn off that \
              feature (default-features = false), or use another crate"
-        )
+        ),
     };
     Some(format!("The crate {name} does not compile for modules ({TARGET}): {remedy}"))
 }

@@ -45,9 +45,10 @@ fn attempt(cx: &Command<'_>, what: &str) -> Result<String, Failure> {
         "zone" => chrono::Local::now().to_string(),              // zone
         "times" => times(),
         "random" => random(),
+        "large frame" => large_frame().to_string(),
         _ => {
             println!("got {what}");
-            serde_json::from_str::<serde_json::Value>(what).unwrap().to_string()
+            String::new()
         }
     })
 }
@@ -72,6 +73,13 @@ fn descend(depth: u64) -> u64 {
         return 0;
     }
     black_box(descend(depth + 1)) // recursion
+}
+
+/// Needs more stack than a module without other crates has.
+#[inline(never)]
+fn large_frame() -> usize {
+    let mut bytes = [0_u8; 1 << 16];
+    black_box(&mut bytes).len()
 }
 
 /// The time in microseconds, and twice in milliseconds.
