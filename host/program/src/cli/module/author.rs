@@ -158,7 +158,7 @@ pub fn build_with_progress(project: &Path, output: Output) -> Result<Built, Fail
     with_progress("building", output, |say| telegraft_author::build(project, say))
 }
 
-/// Shows the progress of `work`: a spinner on a terminal, lines on any other stderr, nothing with `--json`.
+/// Shows the progress of `work`: a spinner and the warnings on a terminal, lines on any other stderr, nothing with `--json`.
 fn with_progress<T>(
     doing: &'static str,
     output: Output,
@@ -166,9 +166,13 @@ fn with_progress<T>(
 ) -> Result<T, Failure> {
     let lines = !output.json && !std::io::stderr().is_terminal();
     let bar = spinner(doing, output);
+    let mut follows_warning = false;
     let mut say = |line: &str| {
-        if lines {
-            stderr_line(line);
+        // The Rust compiler names the place of a warning in the next line.
+        let stays = line.starts_with("warning:") || (follows_warning && line.trim_start().starts_with("--> "));
+        follows_warning = line.starts_with("warning:");
+        if lines || (stays && !output.json) {
+            bar.suspend(|| stderr_line(line));
         } else {
             bar.set_message(one_line(line.trim()).into_owned());
         }
