@@ -84,10 +84,19 @@ pub async fn telegraft_with<A: AsRef<OsStr> + fmt::Debug>(
 /// # Errors
 ///
 /// As for [`telegraft`].
-pub async fn until_end(mut command: Command, what: &str) -> Result<Ran> {
+pub async fn until_end(command: Command, what: &str) -> Result<Ran> {
+    until_end_within(command, what, Duration::from_secs(60)).await
+}
+
+/// Like [`until_end`], with a time limit of its own.
+///
+/// # Errors
+///
+/// Fails if the command cannot be started, does not end within `limit`, or prints invalid UTF-8.
+pub async fn until_end_within(mut command: Command, what: &str, limit: Duration) -> Result<Ran> {
     command.stdin(Stdio::null()).kill_on_drop(true);
     process::prepare(command.as_std_mut());
-    let output = tokio::time::timeout(Duration::from_secs(60), command.spawn()?.wait_with_output()).await;
+    let output = tokio::time::timeout(limit, command.spawn()?.wait_with_output()).await;
     let output = output.with_context(|| format!("{what} did not end"))??;
     Ok(Ran {
         code: output.status.code().unwrap_or(-1),

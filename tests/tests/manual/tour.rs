@@ -6,11 +6,12 @@
 use std::{
     env, fs,
     process::{Child, Command, Stdio},
+    time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
 use telegraft_tests::{
-    command::{Ran, until_end},
+    command::{Ran, until_end_within},
     dev::DevPorts,
     host,
     polling::{PATIENCE, until},
@@ -20,6 +21,9 @@ use telegraft_tests::{
 
 /// The last line that `telegraft dev` prints when the cluster runs.
 const READY: &str = "stop with Ctrl-C";
+
+/// The time after which a command counts as hanging. A module's first build downloads packages, which can take minutes.
+const COMMAND_TIME_MAX: Duration = Duration::from_secs(900);
 
 /// A reader's terminals.
 struct Reader {
@@ -52,7 +56,7 @@ impl Reader {
     async fn run(&self, line: &str) -> Result<Ran> {
         let mut shell = self.shell(line)?;
         shell.stdout(Stdio::piped()).stderr(Stdio::piped());
-        until_end(shell.into(), line).await
+        until_end_within(shell.into(), line, COMMAND_TIME_MAX).await
     }
 
     async fn start_dev(&mut self, line: &str) -> Result<String> {
