@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::{BuildError, tool};
 
 pub(super) const GET_NODE: &str =
-    "install Node.js 20.6 or later with npm: https://nodejs.org, or the distribution's packages nodejs and npm";
+    "install Node.js 20.19 or later with npm: https://nodejs.org, or the distribution's packages nodejs and npm";
 
 pub(super) const GET_PACKAGES: &str =
     "npm (it needs a package registry; `npm config set registry` sets another than the default)";
