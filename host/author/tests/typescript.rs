@@ -131,7 +131,7 @@ fn check_lists(rig: &mut Rig) -> Result<()> {
         let reply = rig.call(method, &request(case))?.answer.map_err(|rejection| anyhow!("{rejection:?}"))?;
         reply["seats"].as_array().cloned().context("no seats")
     };
-    let last = json!({ "id": "A20000", "state": "available", "cents": "24500" });
+    let last = json!({ "id": format!("{:036}", 20_000), "state": "\u{141}ukasz M\u{fc}ller 20000", "cents": "24500" });
     ensure!(seats("ListSeats", "")?.get(19_999..) == Some(&[last][..]));
     let odd = [
         json!({}),
@@ -140,6 +140,7 @@ fn check_lists(rig: &mut Rig) -> Result<()> {
         json!({ "cents": (1_u64 << 60).to_string() }),
         json!({ "cents": "70000" }),
     ];
+    ensure!(seats("Try", "withNul")? == vec![json!({ "id": "a\0b", "state": "c" }); 70]);
     let got = seats("Try", "seats")?;
     ensure!(got == [vec![json!({ "id": "A1", "cents": "300" }); 600], odd.to_vec(), odd.to_vec()].concat(), "{got:?}");
     Ok(())

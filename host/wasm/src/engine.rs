@@ -72,7 +72,7 @@ pub(crate) const KEPT_INSTANCES_MAX: u32 = 64;
 /// Maximum number of reads that run in one engine at a time, each in one instance.
 pub(crate) const QUERY_INSTANCES_MAX: u32 = 40;
 
-/// Maximum number of core instances in one component. Modules in Rust have 3, in TypeScript 7, and in Python 38, most
+/// Maximum number of core instances in one component. Modules in Rust have 3, in TypeScript 8, and in Python 38, most
 /// of them CPython's libraries.
 const CORE_INSTANCES_PER_COMPONENT_MAX: u32 = 64;
 

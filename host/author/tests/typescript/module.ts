@@ -45,6 +45,7 @@ const cases: Record<string, (store: Store) => unknown> = {
   type: () => ({ text: 1 }),
   fraction: () => ({ seats: [{ cents: 1.5 }] }),
   seats: () => ({ seats: [...Array(600).fill({ id: "A1", cents: 300 }), ...ODD_SEATS, ...ODD_SEATS] }),
+  withNul: () => ({ seats: Array(70).fill({ id: "a\0b", state: "c" }) }),
   time: () => text(Date.now(), new Date().toISOString(), Math.floor(performance.now()), new Date(0) instanceof Date),
   random: () => text(Math.random(), crypto.randomUUID(), crypto.getRandomValues(new Uint32Array(2)), v4(), v7()),
   print: () => console.log("order", { id: 1n, seats: ["A1"], at: new Date(0), by: new Map([["a", null]]) }),
@@ -62,7 +63,7 @@ function run(store: Store, _context: Context, { name }: Case) {
 function schema1(store: Store) {
   store.execute("CREATE TABLE seats (id TEXT PRIMARY KEY, state TEXT, cents INTEGER) STRICT");
   const numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 20000)";
-  store.execute(`${numbers} INSERT INTO seats SELECT 'A' || i, 'available', 4500 + i FROM n`);
+  store.execute(`${numbers} INSERT INTO seats SELECT printf('%036d', i), 'Łukasz Müller ' || i, 4500 + i FROM n`);
 }
 
 function emitChange(store: Store) {

@@ -8,7 +8,7 @@ import type { DescField, DescMessage, DescOneof } from "@bufbuild/protobuf";
 import { Edition, FeatureSet_FieldPresence, isWrapperDesc } from "@bufbuild/protobuf/wkt";
 
 import { UsageError } from "./failure.js";
-import { listWriter, type Column } from "./lists.js";
+import { BATCH_MAX, listWriter, type Column } from "./lists.js";
 import { fromBytes, toBytes, utf8 } from "./utf8.js";
 import { longVarint, sized, varint, type Writer } from "./wire.js";
 
@@ -18,7 +18,60 @@ type Scalar = string | number | bigint | boolean | Uint8Array;
 
 /** The bytes of a message, or of one with these fields. */
 export function encode(type: DescMessage, fields: unknown): Uint8Array {
+  const lists = listsOf(type);
+  for (let at = 0; at < lists.length; at++) {
+    const { field, write } = lists[at];
+    const items = (fields as Fields | undefined)?.[field.localName];
+    if (Array.isArray(items) && items.length >= ROWS_MIN && Object.getPrototypeOf(fields) === Object.prototype) {
+      // Fields may come in any order.
+      const parts = [encode(type, { ...(fields as Fields), [field.localName]: [] })];
+      for (let first = 0; first < items.length; first += BATCH_MAX) {
+        const batch = items.slice(first, first + BATCH_MAX);
+        parts.push(write(batch) ?? toBytes(memberWriter(field)(batch)));
+      }
+      return joinBytes(parts);
+    }
+  }
   return toBytes(writerOf(type)(fields));
+}
+
+/** Writes some items of a list, with their tags. Returns undefined if it cannot. */
+export type RowsWriter = (items: unknown[]) => Uint8Array | undefined;
+
+/** The least number of items for which a `RowsWriter` is used. */
+const ROWS_MIN = 64;
+
+let rowsWriter: (number: number, items: DescMessage) => RowsWriter | undefined = () => undefined;
+let listsByType = new WeakMap<DescMessage, { field: DescField; write: RowsWriter }[]>();
+
+/** Sets the source of writers that cost less for long lists. They are used for the outermost message. */
+export function writeRowsWith(cheaper: typeof rowsWriter): void {
+  rowsWriter = cheaper;
+  listsByType = new WeakMap();
+}
+
+/** The lists of a message that have a `RowsWriter`. */
+function listsOf(type: DescMessage): { field: DescField; write: RowsWriter }[] {
+  let lists = listsByType.get(type);
+  if (!lists) {
+    lists = (isWrittenHere(type) ? type.fields : []).flatMap((field) => {
+      const items = field.fieldKind === "list" && !isConverted(field) ? field.message : undefined;
+      const write = items && isWrittenHere(items) && rowsWriter(field.number, items);
+      return write ? [{ field, write }] : [];
+    });
+    listsByType.set(type, lists);
+  }
+  return lists;
+}
+
+function joinBytes(parts: Uint8Array[]): Uint8Array {
+  const bytes = new Uint8Array(parts.reduce((sum, part) => sum + part.length, 0));
+  let at = 0;
+  for (const part of parts) {
+    bytes.set(part, at);
+    at += part.length;
+  }
+  return bytes;
 }
 
 const writers = new WeakMap<DescMessage, Writer>();

@@ -15,7 +15,7 @@ export interface Column {
 }
 
 /** The number of items that are checked together, and the least for which that pays. */
-const BATCH_MAX = 512;
+export const BATCH_MAX = 512;
 const BATCH_MIN = 8;
 
 /** Writes items. With `texts`, it assumes that their texts are ASCII, and adds them to this array. */
@@ -65,6 +65,11 @@ function loopFor(tag: string, columns: Column[], writeItem: Writer): Loop {
   return new Function(...Object.keys(given), ...tables.map((_, at) => `heads${at}`), source)(...Object.values(given), ...tables);
 }
 
+/** The keys that any item of a batch has. */
+export function keysOf(batch: unknown[]): string[] {
+  return Object.keys(Reflect.apply(Object.assign, undefined, [Object.create(null)].concat(batch)));
+}
+
 /** The writer of a list with this tag. `writeItem` writes any item, with its length. */
 export function listWriter(tag: string, columns: Column[], writeItem: Writer): (items: unknown[]) => string {
   const loop = loopFor(tag, columns, writeItem);
@@ -74,7 +79,7 @@ export function listWriter(tag: string, columns: Column[], writeItem: Writer): (
     let wasAscii = true;
     for (let at = 0; at < items.length; at += BATCH_MAX) {
       const batch = items.slice(at, at + BATCH_MAX);
-      const keys = batch.length < BATCH_MIN ? undefined : Object.keys(Reflect.apply(Object.assign, undefined, [Object.create(null)].concat(batch)));
+      const keys = batch.length < BATCH_MIN ? undefined : keysOf(batch);
       if (!keys?.every((key) => names.has(key))) {
         written.push(tag + Array.from(batch, writeItem).join(tag));
         continue;

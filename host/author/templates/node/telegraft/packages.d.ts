@@ -38,6 +38,7 @@ declare module "telegraft:machine/store@0.2.0" {
 /** Not the host's: see `build/flatten.ts`. */
 declare module "telegraft:machine/text@0.2.0" {
   export function byteLength(text: string): number;
+  export function writeRows(count: number, tags: Uint32Array, texts: string, numbers: BigInt64Array): Uint8Array;
 }
 
 declare module "telegraft:machine/log@0.2.0" {

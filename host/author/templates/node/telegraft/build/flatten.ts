@@ -4,11 +4,13 @@
 // takes the inner component, and replaces each foreign import, and each item made from one, with a stand-in at the same index. The
 // engine then gets core functions that trap; `engine/globals.ts` has replaced all that would call them.
 //
-// One import is the library's own, and its stand-in works: `byte-length` returns the length of the UTF-8 that the bindings have made
-// of its text. The engine has no way to it that costs as little fuel.
+// One import is the library's own, and its stand-ins work: `byte-length` returns the length of the UTF-8 that the bindings have made
+// of its text, and `write-rows` is in `rows.ts`. The engine has no way to either that costs as little fuel.
 //
 // The formats are in the WebAssembly specification, and in design/mvp/Binary.md of the component model. Only what the pinned version
 // of componentize-qjs writes is understood.
+
+import { ROWS_CODE, ROWS_TYPES } from "./rows.js";
 
 type Bytes = Uint8Array | number[];
 type Section = { id: number; content: Uint8Array };
@@ -16,12 +18,15 @@ type Section = { id: number; content: Uint8Array };
 const CORE = { type: 1, import: 2, function: 3, export: 7, code: 10 };
 const COMPONENT = { coreModule: 1, coreInstance: 2, component: 4, instance: 5, alias: 6, type: 7, canon: 8, import: 10 };
 const SORT = { core: 0, func: 1, type: 3, instance: 5 };
-const CORE_FUNC = 0;
+const [CORE_FUNC, CORE_MEMORY, CORE_INSTANCE] = [0, 2, 0x12];
 const BOOL = 0x7f;
 
 /** The library's own interface, and the worlds with it, to be appended to `machine.wit`. */
 export const ENGINE_WIT = `
-interface text { byte-length: func(text: string) -> u32; }
+interface text {
+  byte-length: func(text: string) -> u32;
+  write-rows: func(count: u32, tags: list<u32>, texts: string, numbers: list<s64>) -> list<u8>;
+}
 world engine { include state-machine; import text; }
 world reversible-engine { include reversible-state-machine; import text; }
 `;
@@ -121,7 +126,23 @@ function moduleWith(functions: StandIn[]): Uint8Array {
   );
 }
 
-/** Rewrites the sections of the engine's component. The stand-ins are its first core module and instance, so others move up by one. */
+/** The core module with `write-rows`, which uses the engine's memory. */
+function rowsModule(): Uint8Array {
+  const imported = (field: string, what: number[]) => join(name("engine"), name(field), what);
+  return join(
+    Buffer.from("\0asm\x01\0\0\0"),
+    section(CORE.type, ROWS_TYPES),
+    section(CORE.import, [imported("realloc", [CORE_FUNC, 0]), imported("memory", [CORE_MEMORY, 0, 0])]),
+    section(CORE.function, [[1], [2]]),
+    section(CORE.export, [join(name("write-rows"), [CORE_FUNC, 2])]),
+    section(CORE.code, ROWS_CODE.map(sized)),
+  );
+}
+
+/**
+ * Rewrites the sections of the engine's component. The stand-ins are its first two core modules and its first core instance, and
+ * `write-rows` adds two core instances where it is lowered. The others move up.
+ */
 class Rewriter {
   /** By the index of the core function. One that nothing imports has no parameters. */
   standIns = new Map<number, StandIn>();
@@ -133,6 +154,22 @@ class Rewriter {
   /** For each function, its name if it is foreign. */
   #foreignFuncs: (string | undefined)[] = [];
   #log = 0;
+  /** The old index of the first core instance after those of `write-rows`. */
+  #afterRows = Infinity;
+
+  #movedInstance(index: number): number {
+    return index + (index < this.#afterRows ? 1 : 3);
+  }
+
+  /** The sections that make `write-rows` the next core function. */
+  #rows(memory: number, realloc: number): Bytes {
+    const first = this.#movedInstance(this.#coreInstances.length);
+    this.#afterRows = this.#coreInstances.length;
+    const engine = [join(name("memory"), [CORE_MEMORY], number(memory)), join(name("realloc"), [CORE_FUNC], number(realloc))];
+    const instances = [join([1], list(engine)), join([0, 1], list([join(name("engine"), [CORE_INSTANCE], number(first))]))];
+    const alias = join([SORT.core, CORE_FUNC, 1], number(first + 1), name("write-rows"));
+    return join(section(COMPONENT.coreInstance, instances), section(COMPONENT.alias, [alias]));
+  }
 
   /** The sections that replace one. `isForeign` says that it comes before the host's own imports and their types. */
   rewrite({ id, content }: Section, isForeign: boolean): Bytes[] {
@@ -182,7 +219,7 @@ class Rewriter {
     }
     if (sort === SORT.core) {
       this.#coreFuncs += coreSort[0] === CORE_FUNC ? 1 : 0;
-      return alias(instance + 1, exported);
+      return alias(this.#movedInstance(instance), exported);
     }
     const isForeign = this.#isForeignInstance[instance];
     if (sort === SORT.func) {
@@ -197,7 +234,12 @@ class Rewriter {
   #canon(reader: Reader): Bytes {
     const [LIFT, LOWER, RESOURCE_DROP] = [0, 1, 3];
     // The options memory, realloc and post-return have an index.
-    const options = () => reader.list(() => reader.byte() >= 3 && reader.number());
+    const [MEMORY, REALLOC] = [3, 4];
+    const indexes: number[] = [];
+    const options = () => reader.list(() => {
+      const option = reader.byte();
+      indexes[option] = option >= MEMORY ? reader.number() : 0;
+    });
     const [start, kind] = [reader.at, reader.byte()];
     let foreign: string | undefined;
     if (kind === LIFT) {
@@ -216,6 +258,9 @@ class Rewriter {
     const index = kind === LIFT ? -1 : this.#coreFuncs++;
     if (!foreign) {
       return section(COMPONENT.canon, [reader.bytes.subarray(start, reader.at)]);
+    }
+    if (foreign === "write-rows") {
+      return this.#rows(indexes[MEMORY], indexes[REALLOC]);
     }
     this.standIns.set(index, { type: join([0x60, 0, 0]), code: foreign === "byte-length" ? SECOND_PARAMETER : TRAP });
     return section(COMPONENT.alias, [join([SORT.core, CORE_FUNC, 1, 0], name(`${this.standIns.size - 1}`))]);
@@ -237,7 +282,7 @@ class Rewriter {
         standIn.type = type;
       }
     }
-    return join([0], number(module + 1), list(items.map(({ key, sort, index }) => join(name(key), [sort], number(index + 1)))));
+    return join([0], number(module + 2), list(items.map(({ key, sort, index }) => join(name(key), [sort], number(this.#movedInstance(index))))));
   }
 }
 
@@ -248,6 +293,6 @@ export function flatten(wrapped: Uint8Array): Uint8Array {
   const firstOwn = sections.findIndex(({ id, content }) => id === COMPONENT.import && Buffer.from(content).includes("telegraft:")) - 1;
   const rewriter = new Rewriter();
   const rewritten = sections.flatMap((it, at) => rewriter.rewrite(it, at < firstOwn));
-  const standIns = join([COMPONENT.coreModule], sized(moduleWith([...rewriter.standIns.values()])));
-  return join(inner.subarray(0, 8), standIns, section(COMPONENT.coreInstance, [[0, 0, 0]]), ...rewritten);
+  const standIns = [moduleWith([...rewriter.standIns.values()]), rowsModule()].map((it) => join([COMPONENT.coreModule], sized(it)));
+  return join(inner.subarray(0, 8), ...standIns, section(COMPONENT.coreInstance, [[0, 0, 0]]), ...rewritten);
 }

@@ -9,12 +9,14 @@ import { byteLength } from "telegraft:machine/text@0.2.0";
 
 import main from "telegraft-module";
 import { Caller, Context, type CallerFields } from "../context.js";
+import { writeRowsWith } from "../encode.js";
 import { Failure, StoreError, UsageError, type StoreErrorKind } from "../failure.js";
 import { Module } from "../module.js";
 import { Store, type Param, type Row, type Value } from "../store.js";
 import { measureWith } from "../utf8.js";
 import { show } from "./console.js";
 import { INSTEAD } from "./globals.js";
+import { rowsWriter } from "./rows.js";
 import { prepareSnapshot } from "./snapshot.js";
 import { beginCall, gotValues, log } from "./watch.js";
 
@@ -176,6 +178,7 @@ if (project.isReversible !== $telegraft.isReversible) {
 }
 project.log = log;
 project.explain = explain;
+writeRowsWith(rowsWriter);
 prepareSnapshot(project);
 measureWith(byteLength);
 
