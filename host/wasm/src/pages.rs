@@ -7,7 +7,7 @@
 
 use std::{fs::File, hint::black_box, os::unix::fs::FileExt as _};
 
-/// Memories of up to this many bytes count as written throughout: comparing them takes about as long as asking the kernel.
+/// If the kernel cannot be asked, memories of up to this many bytes count as written throughout.
 const SMALL_BYTES_MAX: usize = 256 << 10;
 
 /// The bits of a page's entry: it is in memory; it is swapped out or being moved; it belongs to a file.
@@ -47,11 +47,35 @@ impl Pages {
     /// For each page of a guest's memory, whether it may differ from what the mapping began with; `None` if that is unknown.
     pub(crate) fn written(&self, memory: &[u8]) -> Option<Vec<bool>> {
         let count = memory.len().div_ceil(self.bytes);
-        if memory.len() <= SMALL_BYTES_MAX {
-            return Some(vec![true; count]);
+        if self.tells_of(memory) {
+            self.ask(memory.as_ptr().addr(), count)
+        } else {
+            (memory.len() <= SMALL_BYTES_MAX).then(|| vec![true; count])
         }
-        let start = memory.as_ptr().addr();
-        if start.is_multiple_of(self.bytes) { self.ask(start, count) } else { None }
+    }
+
+    /// Gives a page of a guest's memory back to the kernel, if the mapping began with `content`. Returns whether it has. Either
+    /// way the page has `content` afterward, as it must before.
+    pub(crate) fn give_back(&self, page: &mut [u8], content: &[u8]) -> bool {
+        // Comparing maps the page again.
+        let given = self.discard(page) && page == content && self.discard(page);
+        if !given {
+            page.copy_from_slice(content);
+        }
+        given
+    }
+
+    /// Makes a page what the mapping began with. Returns whether that has worked.
+    #[allow(unsafe_code, reason = "the libraries in use have no safe form of it")]
+    fn discard(&self, page: &mut [u8]) -> bool {
+        // SAFETY: the slice is one whole page of a private mapping, which stays. Only its bytes change, and it is borrowed mutably.
+        self.tells_of(page)
+            && page.len() == self.bytes
+            && unsafe { libc::madvise(page.as_mut_ptr().cast(), page.len(), libc::MADV_DONTNEED) } == 0
+    }
+
+    fn tells_of(&self, memory: &[u8]) -> bool {
+        self.map.is_some() && memory.as_ptr().addr().is_multiple_of(self.bytes)
     }
 
     /// For `count` pages, beginning with that of an address, whether each is this process's own.

@@ -41,6 +41,10 @@ const PART_FUEL: u64 = 1 << 32;
 /// written page stays the process's own, so one large call would otherwise slow all later ones.
 const IN_VAIN_MAX: usize = 32;
 
+/// At this restore an instance gives back the pages that it need not own. Wasmtime clears the first pages of a memory by writing
+/// them, and comparing these is most of the work of restoring a small module. Giving back pays only if the instance lives long.
+const TRIM_AT: u64 = 4;
+
 /// What the names of a module's parts begin with. No module can have such an export itself, because it would have to contain
 /// its own digest.
 pub(crate) fn part_prefix(digest: &Digest) -> String {
@@ -82,10 +86,11 @@ pub(crate) struct Origin {
     /// The module's digest.
     pub digest: Digest,
     image: Arc<Image>,
-    /// Each part, with the pages of its memory that were written before the first call. These are always compared: the kernel
-    /// may take back a page that a call has filled with zeros.
+    /// Each part, with the pages of its memory whose image may differ from what the mapping began with. These are always
+    /// compared: the kernel may take back a page that a call has filled with zeros.
     parts: Vec<(Func, Vec<bool>)>,
     in_vain_bytes: usize,
+    restores: u64,
 }
 
 impl Origin {
@@ -101,29 +106,40 @@ impl Origin {
             let func = instance.get_func(&mut *store, part)?;
             Some((func, visit(store, func, true, |memory| pages.written(memory))?))
         };
-        Some(Origin { digest, image, parts: parts.iter().map(save).collect::<Option<_>>()?, in_vain_bytes: 0 })
+        Some(Origin {
+            digest,
+            image,
+            parts: parts.iter().map(save).collect::<Option<_>>()?,
+            in_vain_bytes: 0,
+            restores: 0,
+        })
     }
 
     /// Restores an instance whose calls have all returned, and returns how many bytes of memory are its own. With `None` it must be
     /// dropped.
     pub(crate) fn restore(&mut self, store: &mut Store, pages: &Pages) -> Option<usize> {
         let (mut own_bytes, in_vain_bytes) = (0, &mut self.in_vain_bytes);
-        for ((func, at_first), image) in self.parts.iter().zip(&self.image.memories) {
+        self.restores += 1;
+        let trims = self.restores == TRIM_AT;
+        for ((func, at_first), image) in self.parts.iter_mut().zip(&self.image.memories) {
             visit(store, *func, false, |memory| {
                 if memory.len() != image.len() {
                     return None;
                 }
                 let written = pages.written(memory)?;
                 let both = memory.chunks_mut(pages.bytes).zip(image.chunks(pages.bytes));
-                for ((page, original), (&now, &at_first)) in both.zip(written.iter().zip(at_first)) {
-                    if !(now || at_first) {
+                for ((page, original), (&now, at_first)) in both.zip(written.iter().zip(at_first.iter_mut())) {
+                    if !(now || *at_first) {
                         continue;
                     }
                     own_bytes += page.len();
                     if page != original {
                         page.copy_from_slice(original);
-                    } else if !at_first {
+                    } else if !*at_first {
                         *in_vain_bytes += page.len();
+                    }
+                    if trims {
+                        *at_first = !pages.give_back(page, original);
                     }
                 }
                 Some(())
