@@ -42,6 +42,9 @@ use crate::{
 /// Bytes of row changes that are buffered before they are hashed.
 const BUFFER_BYTES: usize = 32 << 10;
 
+/// Capacity of the buffer that is kept for the next entry, which would otherwise grow it in many small steps.
+const BUFFER_BYTES_KEPT: usize = 4 << 10;
+
 /// The numbers of rows that statements changed in one table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TableChanges {
@@ -153,7 +156,10 @@ impl Effects {
     fn replace_entry(&self, new: impl FnOnce(&mut EntryEffects) -> EntryEffects) {
         self.outgrown.store(false, Relaxed);
         let entry = &mut self.recorder().entry;
-        *entry = new(entry);
+        let mut buffer = std::mem::take(&mut entry.buffer);
+        buffer.clear();
+        buffer.shrink_to(BUFFER_BYTES_KEPT);
+        *entry = EntryEffects { buffer, ..new(entry) };
     }
 
     /// Lists the changes of these tables in the entry that has begun.
