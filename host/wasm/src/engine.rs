@@ -86,7 +86,8 @@ const TABLES_PER_COMPONENT_MAX: u32 = 4;
 pub(crate) const TABLE_ELEMENTS_MAX: usize = 65_536;
 
 /// Size of a guest's stack, in bytes. It is fixed, because with a larger stack on one host a recursion would succeed on
-/// that host only.
+/// that host only. An optimized Wasmtime counts it from the very frame that calls the guest, so it is equal in all builds, which
+/// `make optimized-check` verifies. See also [`crate::allocator`].
 const WASM_STACK_BYTES: usize = 512 << 10;
 
 /// Fuel for instantiation (start functions, initialization). The amount used differs between platforms, so a guest's

@@ -12,6 +12,7 @@ use wasmtime::{
 };
 
 use crate::{
+    allocator::OnOwnStack,
     bindings::{
         Contract,
         telegraft::machine::{alarms, events, log, store},
@@ -62,23 +63,23 @@ fn run<T, U>(
     (sql, params): Statement,
     way: impl FnOnce(&mut Database, &str, &[Value]) -> Result<T, SqlEnd>,
     convert: impl FnOnce(T) -> U,
-) -> wasmtime::Result<(Result<U, store::Error>,)> {
+) -> wasmtime::Result<(OnOwnStack<Result<U, store::Error>>,)> {
     let state = store.data_mut();
     state.take_over(sql.len() + params.iter().map(bytes).sum::<usize>())?;
     if let Some(grace) = &mut state.call.grace {
         grace.statements += 1;
         wasmtime::ensure!(grace.statements <= GRACE_STATEMENTS_MAX, "the call has ended");
-        return Ok((Err(store::Error::Denied(grace.why.clone())),));
+        return Ok((OnOwnStack(Err(store::Error::Denied(grace.why.clone()))),));
     }
     let answer = match state.call.database.as_deref_mut() {
         Some(database) => way(database, &sql, &values(params)),
         None => Err(no_store()),
     };
-    Ok((match answer {
+    Ok((OnOwnStack(match answer {
         Ok(value) => Ok(convert(value)),
         Err(SqlEnd::Guest(error)) => Err(told(error)),
         Err(SqlEnd::Ended(ended)) => Err(end_with_grace(store, ended)?),
-    },))
+    }),))
 }
 
 /// Ends the call. Returns the error for a guest that gets a [`Grace`], and unwinds any other.

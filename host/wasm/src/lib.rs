@@ -27,6 +27,7 @@
 //! | `engine` | every setting of Wasmtime, each with its reason |
 //! | `inspect`, `traps` | the checks before a module runs; the ends of calls |
 //! | `watch`, `lines` | the lines and the slow calls of guests, for the host's monitoring; what one call logs |
+//! | `allocator` | the stack limit of a guest's allocator, within an import |
 //! | `state`, `imports`, `outputs` | the data of an instance; the functions that it may call |
 //! | `pages`, `restore` | the written pages of a memory; making a used instance fresh again |
 //! | `prepared`, `instance` | a module ready to be instantiated; an instance, and the calls into it |
@@ -37,6 +38,7 @@
 #![warn(missing_docs)]
 #![allow(rustdoc::private_intra_doc_links)]
 
+mod allocator;
 mod bindings;
 mod compiler;
 mod engine;

@@ -124,15 +124,20 @@ impl Core {
     }
 
     fn component(&self) -> Vec<u8> {
-        let mut core = wat::parse_str(self.text()).expect("WebAssembly text");
-        let mut resolve = Resolve::default();
-        let wit = Path::new(env!("CARGO_MANIFEST_DIR")).join("modules/contract-0.1");
-        let (package, _) = resolve.push_path(wit).expect("the contract");
-        let world = resolve.select_world(&[package], Some("state-machine")).expect("the world");
-        embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8).expect("metadata");
-        // The component is not validated here, because the host must get invalid modules unchanged.
-        ComponentEncoder::default().validate(false).module(&core).and_then(|mut it| it.encode()).expect("a component")
+        component_of(&self.text())
     }
+}
+
+/// The component of a core module for the contract 0.1.
+pub fn component_of(text: &str) -> Vec<u8> {
+    let mut core = wat::parse_str(text).expect("WebAssembly text");
+    let mut resolve = Resolve::default();
+    let wit = Path::new(env!("CARGO_MANIFEST_DIR")).join("modules/contract-0.1");
+    let (package, _) = resolve.push_path(wit).expect("the contract");
+    let world = resolve.select_world(&[package], Some("state-machine")).expect("the world");
+    embed_component_metadata(&mut core, &resolve, world, StringEncoding::UTF8).expect("metadata");
+    // The component is not validated here, because the host must get invalid modules unchanged.
+    ComponentEncoder::default().validate(false).module(&core).and_then(|mut it| it.encode()).expect("a component")
 }
 
 /// A component that only contains a core module, which may be invalid.

@@ -3,6 +3,7 @@
 //! state.
 
 mod components;
+mod depth;
 mod honest;
 mod outcomes;
 

@@ -1,0 +1,79 @@
+//! Keeps the host's own stack frames out of a guest's stack limit.
+//!
+//! To return rows or an error from an import, Wasmtime calls the guest's allocator. That call would get what is left of the
+//! guest's stack, less the host's frames in between, whose size depends on how the host was compiled. Near the limit, one build
+//! would trap and another would not. So the allocator gets a stack limit of its own. It cannot call imports, so a guest needs at
+//! most twice its stack.
+
+use std::{mem::MaybeUninit, ptr::NonNull, sync::LazyLock};
+
+use wasmtime::component::{
+    __internal::{
+        CanonicalAbiInfo, InstanceType, InterfaceType, LowerContext,
+        wasmtime_environ::{
+            HostPtr, PtrSize as _,
+            component::{Component, VMComponentOffsets},
+        },
+    },
+    ComponentType, Lower,
+};
+
+/// The limit while no guest runs. Wasmtime sets a new one at the next call of a guest.
+const NO_LIMIT: usize = usize::MAX;
+
+/// Where the context of a component instance points to that of its store. It comes before the fields that depend on the component.
+static STORE_OFFSET: LazyLock<u32> =
+    LazyLock::new(|| VMComponentOffsets::new(HostPtr, &Component::default()).vm_store_context());
+
+/// The result of an import. To the guest it is a `T`.
+pub(crate) struct OnOwnStack<T>(pub T);
+
+/// Runs `lower`, in which each call of the guest has a whole stack.
+#[allow(unsafe_code, reason = "Wasmtime has no other way to its stack limit")]
+fn without_limit<T, R>(cx: &mut LowerContext<'_, T>, lower: impl FnOnce(&mut LowerContext<'_, T>) -> R) -> R {
+    // SAFETY: these are the offsets by which compiled code finds the limit. The store outlives `cx`, and only this thread uses it.
+    let limit = unsafe {
+        let context = cx.instance().vmctx().byte_add(*STORE_OFFSET as usize);
+        context.cast::<NonNull<usize>>().read().byte_add(HostPtr.vm_store_context().stack_limit().into())
+    };
+    // SAFETY: see above. The guest's waiting frames go on only after the limit is back; after a panic they never do.
+    let outer = unsafe { limit.replace(NO_LIMIT) };
+    let result = lower(cx);
+    // SAFETY: see above.
+    unsafe { limit.write(outer) };
+    result
+}
+
+// SAFETY: the traits require that layout, check and lowering describe one type. All three are those of `V`.
+#[allow(unsafe_code, reason = "Wasmtime has no safe form of it")]
+unsafe impl<V: ComponentType> ComponentType for OnOwnStack<V> {
+    type Lower = V::Lower;
+
+    const ABI: CanonicalAbiInfo = V::ABI;
+
+    fn typecheck(ty: &InterfaceType, types: &InstanceType<'_>) -> wasmtime::Result<()> {
+        V::typecheck(ty, types)
+    }
+}
+
+// SAFETY: see above.
+#[allow(unsafe_code, reason = "Wasmtime has no safe form of it")]
+unsafe impl<V: Lower> Lower for OnOwnStack<V> {
+    fn linear_lower_to_flat<T>(
+        &self,
+        cx: &mut LowerContext<'_, T>,
+        ty: InterfaceType,
+        dst: &mut MaybeUninit<Self::Lower>,
+    ) -> wasmtime::Result<()> {
+        without_limit(cx, |cx| self.0.linear_lower_to_flat(cx, ty, dst))
+    }
+
+    fn linear_lower_to_memory<T>(
+        &self,
+        cx: &mut LowerContext<'_, T>,
+        ty: InterfaceType,
+        offset: usize,
+    ) -> wasmtime::Result<()> {
+        without_limit(cx, |cx| self.0.linear_lower_to_memory(cx, ty, offset))
+    }
+}

@@ -1,0 +1,25 @@
+;; A call recurses as deep as the first four bytes of its request say. If the fifth is 1, it then selects a row.
+(module
+  (import "telegraft:machine/store@0.1.0" "select" (func $select (param i32 i32 i32 i32 i32)))
+  (memory (export "memory") 1)
+  (global $heap (mut i32) (i32.const 0x1000))
+  (global $selects (mut i32) (i32.const 0))
+  (data (i32.const 0x400) "depth1SELECT 'a'")
+  ;; The description: the name and the version are at 0x400.
+  (data (i32.const 0x300) "\00\04\00\00\05\00\00\00\05\04\00\00\01\00\00\00\01")
+  (func (export "cabi_realloc") (param i32 i32 i32 i32) (result i32)
+    (global.get $heap)
+    (global.set $heap (i32.and (i32.add (i32.add (global.get $heap) (local.get 3)) (i32.const 15)) (i32.const -16))))
+  (func $down (param $left i32)
+    (if (local.get $left) (then (call $down (i32.sub (local.get $left) (i32.const 1))) (return)))
+    (if (global.get $selects)
+      (then (call $select (i32.const 0x406) (i32.const 10) (i32.const 0) (i32.const 0) (i32.const 0x100)))))
+  (func (export "telegraft:machine/machine@0.1.0#describe") (result i32) (i32.const 0x300))
+  ;; The zeros at 0x200 are an empty reply.
+  (func (export "telegraft:machine/machine@0.1.0#init") (param i64 i64 i64 i64 i32 i32) (result i32) (i32.const 0x200))
+  (func $call (param i64 i64 i64 i64 i32 i32) (param $request i32) (param i32) (result i32)
+    (global.set $selects (i32.load8_u offset=4 (local.get $request)))
+    (call $down (i32.load (local.get $request)))
+    (i32.const 0x200))
+  (export "telegraft:machine/machine@0.1.0#apply" (func $call))
+  (export "telegraft:machine/machine@0.1.0#query" (func $call)))
