@@ -1,7 +1,7 @@
 # All tasks of this repository; `make` without arguments lists them.
 #
-# All tasks use one profile (see [profile.release] in Cargo.toml) and one set of features
-# (--workspace): another would compile the dependencies a second time. RocksDB is compiled once per
+# The benchmarks and the package use the optimized program (the profile `release` in Cargo.toml). All other tasks use the quick
+# build (`dev`) and one set of features (--workspace): another would compile the dependencies a second time. RocksDB is compiled once per
 # version and computer, by tools/build-rocksdb.
 
 SHELL := bash
@@ -10,7 +10,8 @@ SHELL := bash
 
 CARGO ?= cargo
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
-BIN := $(TARGET_DIR)/release
+BIN := $(TARGET_DIR)/debug
+OPTIMIZED := $(TARGET_DIR)/release/telegraft
 MODULES := $(TARGET_DIR)/modules
 WASM_TARGET := wasm32-unknown-unknown
 
@@ -34,7 +35,7 @@ demo-check: programs ## The same, stops by itself; fails unless everything worke
 
 .PHONY: test
 test: setup setup-nginx setup-curl fmt-check lint lint-scripts build ## Formatting, lints, all tests (unit, scripts, whole clusters, documentation)
-	$(CARGO) test --release --workspace --no-fail-fast
+	$(CARGO) test --workspace --no-fail-fast
 
 CHROMIUM ?= chromium
 
@@ -56,17 +57,27 @@ test-console: setup-web modules ## Use the console in Chromium: all pages, a kil
 
 .PHONY: programs
 programs: setup announce ## The programs that `make demo` needs: telegraft, the modules, the demo
-	$(CARGO) build --release --workspace --bin telegraft --bin telegraft-modules --bin demo
+	$(CARGO) build --workspace --bin telegraft --bin telegraft-modules --bin demo
 
 .PHONY: build
 build: setup announce ## Everything: programs, tests, benches
-	$(CARGO) build --release --workspace --all-targets
+	$(CARGO) build --workspace --all-targets
+
+.PHONY: optimized
+optimized: setup ## The program as it is shipped, in target/release, and the modules
+	@test -x $(OPTIMIZED) || echo "This is the first optimized build in $(TARGET_DIR): it takes about 20 minutes on two cores."
+	$(CARGO) build --release --package telegraft-program --package telegraft-modules
+	@$(OPTIMIZED)-modules $(MODULES)
+
+.PHONY: optimized-check
+optimized-check: optimized ## Check that modules get the same results from the optimized program as from the quick build
+	TELEGRAFT_BIN=$(abspath $(OPTIMIZED)) $(CARGO) test --workspace --test hostile --test sql
 
 BENCH_FILES = --module $(MODULES)/chat.wasm --data $(TARGET_DIR)/bench
-BENCH = $(BIN)/telegraft bench --own-cluster $(BENCH_FILES) --payload 200 --seconds $(SECONDS_MEASURED)
+BENCH = $(OPTIMIZED) bench --own-cluster $(BENCH_FILES) --payload 200 --seconds $(SECONDS_MEASURED)
 
 .PHONY: bench
-bench: modules ## Load on a cluster of its own: one JSON line each for 1, 64 and 256 clients, a killed leader, idling
+bench: optimized ## Load on a cluster of its own: one JSON line each for 1, 64 and 256 clients, a killed leader, idling
 	$(BENCH) --clients 1,64,256 --report $(TARGET_DIR)/bench.html
 	$(BENCH) --kill-leader
 	$(BENCH) --idle $(SECONDS_MEASURED)
@@ -74,8 +85,8 @@ bench: modules ## Load on a cluster of its own: one JSON line each for 1, 64 and
 ETCD ?= etcd
 
 .PHONY: bench-etcd
-bench-etcd: setup-etcd modules ## The same load on etcd and Telegraft, in turns: make bench-etcd [ARGS="--rows 64,256 --rounds 5 --seconds 8"]
-	$(BIN)/telegraft bench etcd $(BENCH_FILES) --etcd $(ETCD) $(ARGS)
+bench-etcd: setup-etcd optimized ## The same load on etcd and Telegraft, in turns: make bench-etcd [ARGS="--rows 64,256 --rounds 5 --seconds 8"]
+	$(OPTIMIZED) bench etcd $(BENCH_FILES) --etcd $(ETCD) $(ARGS)
 
 # POSTGRES names a folder with PostgreSQL's programs. Without it, Debian's are unpacked into POSTGRES_DIR, which also gets
 # the data. PostgreSQL does not run as root, and another user may be unable to enter root's build folder.
@@ -83,8 +94,8 @@ POSTGRES_DIR ?= $(if $(filter 0,$(shell id -u)),/var/cache/telegraft-postgres,$(
 UNPACKED_POSTGRES = $(POSTGRES_DIR)/unpacked
 
 .PHONY: bench-postgres
-bench-postgres: setup-postgres modules ## The bank on PostgreSQL and Telegraft, in turns: make bench-postgres [POSTGRES=DIR] [ARGS="--rows one,best"]
-	$(if $(POSTGRES),,LD_LIBRARY_PATH=$$(echo "$(UNPACKED_POSTGRES)"/usr/lib/*-linux-*)) $(BIN)/telegraft bench postgres \
+bench-postgres: setup-postgres optimized ## The bank on PostgreSQL and Telegraft, in turns: make bench-postgres [POSTGRES=DIR] [ARGS="--rows one,best"]
+	$(if $(POSTGRES),,LD_LIBRARY_PATH=$$(echo "$(UNPACKED_POSTGRES)"/usr/lib/*-linux-*)) $(OPTIMIZED) bench postgres \
 	  --module $(MODULES)/bank.wasm --data "$(POSTGRES_DIR)/data" \
 	  --postgres $(or $(POSTGRES),"$(UNPACKED_POSTGRES)"/usr/lib/postgresql/*/bin) $(ARGS)
 
@@ -100,8 +111,8 @@ IMAGE ?= localhost/telegraft:latest
 BASE ?= docker.io/library/$(shell . /etc/os-release && echo "$$ID:$$VERSION_CODENAME$$(test $$ID != debian || echo -slim)")
 
 .PHONY: package
-package: setup-package modules ## The Debian package, as target/package/telegraft.deb
-	@CARGO=$(CARGO) deploy/debian/build $(BIN)/telegraft $(MODULES) $(PACKAGES)
+package: setup-package optimized ## The Debian package, as target/package/telegraft.deb
+	@CARGO=$(CARGO) deploy/debian/build $(OPTIMIZED) $(MODULES) $(PACKAGES)
 
 .PHONY: image
 image: package ## The container image, from the package: make image [ENGINE=podman] [IMAGE=NAME:TAG] [BASE=IMAGE]
@@ -110,7 +121,7 @@ image: package ## The container image, from the package: make image [ENGINE=podm
 .PHONY: install-check
 install-check: setup ## Install the newest commit with `cargo install --git`, and run the README's commands with it (half an hour)
 	tests/install/check $(TARGET_DIR)/installed
-	TELEGRAFT_BIN=$(abspath $(TARGET_DIR))/installed/bin/telegraft $(CARGO) test --release --workspace --test manual
+	TELEGRAFT_BIN=$(abspath $(TARGET_DIR))/installed/bin/telegraft $(CARGO) test --workspace --test manual
 
 .PHONY: package-check
 package-check: setup-package-check package ## As root: install, join, upgrade and remove the package on three systems with systemd
@@ -127,7 +138,7 @@ chart-check: setup-chart-check package ## As root: install the Helm chart into a
 .PHONY: raft-scripts
 raft-scripts: setup ## Run interaction scripts against the consensus core: make raft-scripts SCRIPTS=DIR
 	@test -n "$(SCRIPTS)" || { echo "Name the folder of the scripts: make raft-scripts SCRIPTS=DIR" >&2; exit 2; }
-	$(CARGO) run --release -p telegraft-raft --example raft_scripts -- $(SCRIPTS)
+	$(CARGO) run -p telegraft-raft --example raft_scripts -- $(SCRIPTS)
 
 # Without FIRST, a new seed is drawn and printed. MACHINE: wasm, plain. KEEP: numbers of the faults to keep.
 SEEDS ?= 200
@@ -136,11 +147,11 @@ SIM = $(BIN)/telegraft-sim
 
 .PHONY: test-steps
 test-steps: setup announce ## Kill a host before and after each durable step of each command that changes a cluster (up to half an hour)
-	TELEGRAFT_TEST_ALL_STEPS=1 $(CARGO) test --release --workspace --test steps -- --nocapture
+	TELEGRAFT_TEST_ALL_STEPS=1 $(CARGO) test --workspace --test steps -- --nocapture
 
 .PHONY: sim
 sim: setup announce ## Run whole nodes through simulated faults: make sim SEEDS=200 [FIRST=SEED] [MACHINE=plain]
-	@$(CARGO) build --release --workspace --bin telegraft-sim
+	@$(CARGO) build --workspace --bin telegraft-sim
 	@$(SIM) run --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) --machine $(MACHINE)
 
 SIM_HOSTS = --bin telegraft --bin sim-hosts --example lockstep_preload --example disk_preload
@@ -148,30 +159,30 @@ SIM_HOSTS = --bin telegraft --bin sim-hosts --example lockstep_preload --example
 .PHONY: sim-hosts
 sim-hosts: SEEDS = 20
 sim-hosts: setup announce ## Run clusters of the real program in simulated time: make sim-hosts SEEDS=20 [FIRST=SEED] [ARGS=--help]
-	@$(CARGO) build --release --workspace $(SIM_HOSTS)
+	@$(CARGO) build --workspace $(SIM_HOSTS)
 	@$(BIN)/sim-hosts --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) $(ARGS)
 
 .PHONY: sim-hosts-defects
 sim-hosts-defects: setup announce ## Show that sim-hosts finds the known bugs of the release 021b4586, which is built from git once
-	@$(CARGO) build --release --workspace $(SIM_HOSTS)
+	@$(CARGO) build --workspace $(SIM_HOSTS)
 	CARGO=$(CARGO) tests/releases/build 021b4586 $(BUILT_RELEASES)/021b4586 $(TARGET_DIR)
 	tests/worlds/defects $(BIN)/sim-hosts $(BUILT_RELEASES)/021b4586/telegraft
 
 .PHONY: sim-replay
 sim-replay: setup announce ## Replay one simulated world and show every event: make sim-replay SEED=7 [KEEP=1,4] [MACHINE=plain]
 	@test -n "$(SEED)" || { echo "Name the seed: make sim-replay SEED=7" >&2; exit 2; }
-	@$(CARGO) build --release --workspace --bin telegraft-sim
+	@$(CARGO) build --workspace --bin telegraft-sim
 	@$(SIM) replay --seed $(SEED) $(if $(KEEP),--keep $(KEEP)) $(if $(VOTERS),--voters $(VOTERS)) --machine $(MACHINE)
 
 .PHONY: sim-speed
 sim-speed: setup announce ## Simulated seconds per second on one core, with and without the Wasm guest
-	@$(CARGO) build --release --workspace --bin telegraft-sim
+	@$(CARGO) build --workspace --bin telegraft-sim
 	@$(SIM) speed
 
 # Only this program, which is never shipped, is built with the switches that reintroduce known bugs.
 .PHONY: sim-defects
 sim-defects: setup announce ## Reintroduce known bugs, one at a time; show which checker finds each, after how many seeds
-	@$(CARGO) build --release --workspace --bin telegraft-sim --features telegraft-sim/defects
+	@$(CARGO) build --workspace --bin telegraft-sim --features telegraft-sim/defects
 	@$(SIM) defects $(if $(ONLY),--only $(ONLY))
 
 # Without SEED, a seed is drawn and printed. JSON=1 prints one line for programs. ONLY: a part of the names of the faults
@@ -180,7 +191,7 @@ ROUNDS ?= 5
 
 .PHONY: faults
 faults: setup announce ## Break the hosts, networks and disks of real clusters under load: make faults ROUNDS=5 [SEED=7] [ONLY=power]
-	@$(CARGO) build --release --workspace --bin telegraft --bin faults --example disk_preload --example system_preload
+	@$(CARGO) build --workspace --bin telegraft --bin faults --example disk_preload --example system_preload
 	@$(BIN)/faults --rounds $(ROUNDS) $(if $(SEED),--seed $(SEED)) $(if $(JSON),--json) \
 	  $(if $(ONLY),--only "$(ONLY)") $(if $(IGNORE_LOG_SYNCS),--ignore-log-syncs) $(if $(PROXIES),--proxies)
 
@@ -211,8 +222,8 @@ PROMETHEUS_DIR ?= $(abspath $(TARGET_DIR))/prometheus
 
 .PHONY: alerts-check
 alerts-check: setup setup-prometheus announce ## Test the alert rules with promtool, and fire each one by a fault of a real cluster
-	$(CARGO) build --release --workspace --bin telegraft --example system_preload
-	PATH="$(PROMETHEUS_DIR)/usr/bin:$$PATH" $(CARGO) test --release --workspace --test monitoring -- --ignored
+	$(CARGO) build --workspace --bin telegraft --example system_preload
+	PATH="$(PROMETHEUS_DIR)/usr/bin:$$PATH" $(CARGO) test --workspace --test monitoring -- --ignored
 
 .PHONY: audit
 audit: setup-audit ## Check Cargo.lock against RustSec's advisories, and the licenses: make audit [DB=DIR, a copy of the database]
@@ -221,7 +232,7 @@ audit: setup-audit ## Check Cargo.lock against RustSec's advisories, and the lic
 
 .PHONY: lint
 lint: setup announce ## Clippy; every warning is an error
-	$(CARGO) clippy --release --workspace --all-targets -- -D warnings
+	$(CARGO) clippy --workspace --all-targets -- -D warnings
 
 LINTERS := $(TARGET_DIR)/linters
 
@@ -238,7 +249,7 @@ docs: setup-mdbook ## The manual as a site with search, in target/site [SOURCE_U
 
 .PHONY: reference
 reference: programs ## Write docs/reference from the program's commands, settings and metrics
-	UPDATE_GOLDENFILES=1 $(CARGO) test --release --workspace --test manual --test monitoring -- reference::
+	UPDATE_GOLDENFILES=1 $(CARGO) test --workspace --test manual --test monitoring -- reference::
 
 .PHONY: fmt-check
 fmt-check: setup
@@ -314,7 +325,7 @@ setup-cxx:
 # .cargo/config.toml tells cargo where it is.
 .PHONY: rocksdb
 rocksdb: setup-rust setup-cxx ## Compile RocksDB once, into the user's cache folder; does nothing if it is there
-	@$(CARGO) run --quiet --release --package telegraft-build-rocksdb
+	@$(CARGO) run --quiet --package telegraft-build-rocksdb
 
 # Where rocksdb's bindings look for it: LIBCLANG_PATH, the loader's cache, the folders of LLVM.
 .PHONY: setup-libclang

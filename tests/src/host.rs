@@ -40,7 +40,7 @@ pub fn binary() -> Result<PathBuf> {
         }
         bail!("{BINARY_VARIABLE} is set to {}, which is not a file", named.display());
     }
-    // Tests run from target/release/deps, the demo from target/release.
+    // Tests run from target/debug/deps, the demo from target/debug.
     let here = std::env::current_exe().context("getting the path of the running executable")?;
     let mut looked = String::new();
     for folder in here.ancestors().skip(1).take(2) {
@@ -51,7 +51,7 @@ pub fn binary() -> Result<PathBuf> {
         let _ = write!(looked, " {}", candidate.display());
     }
     bail!(
-        "the telegraft binary is missing (looked for{looked}). Build it with `cargo build --release --workspace`, or name \
+        "the telegraft binary is missing (looked for{looked}). Build it with `cargo build --workspace`, or name \
          another one in {BINARY_VARIABLE}"
     )
 }

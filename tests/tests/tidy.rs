@@ -146,7 +146,7 @@ fn links_in_the_documentation_of_the_code_resolve() -> Result<()> {
         }
     }
     let output = cargo
-        .args(["doc", "--release", "--workspace", "--no-deps", "--document-private-items", "--keep-going"])
+        .args(["doc", "--workspace", "--no-deps", "--document-private-items", "--keep-going"])
         .env("RUSTDOCFLAGS", "-D warnings")
         .current_dir(root())
         .output()?;

@@ -64,7 +64,7 @@ const UPDATE_VARIABLE: &str = "UPDATE_GOLDENFILES";
 /// The head of the file.
 const HEAD: &str = "\
 # What the machine makes of the log of recorded.rs, which tells what the columns are.
-# Written by: UPDATE_GOLDENFILES=1 cargo test --release --workspace --test machine -- recorded
+# Written by: UPDATE_GOLDENFILES=1 cargo test --workspace --test machine -- recorded
 # A difference is a change of results. Where it is deliberate, raise SETTINGS beside the engine's name, and record again.
 ";
 
