@@ -83,7 +83,7 @@ async fn a_write_shows_what_it_did_to_the_state_before_it(cluster: &Cluster) -> 
         let outputs = &told["outputs"];
         ensure!(outputs[0]["kind"] == "follow" && outputs[1]["payload"]["message"]["text"] == "hi", "{told}");
         ensure!(outputs[2]["payload"]["change"]["new"] == json!({ "key": "a", "other": "b" }), "{told}");
-        ensure!(told["outcome"]["reply"]["message"]["index"] == index.to_string(), "{told}");
+        ensure!(told["outcome"]["reply"]["message"]["index"].as_str() == Some(&index.to_string()), "{told}");
         ensure!(told["outcome"]["fuel"] == outcome.fuel && told["oldest_index"] == 1, "{told}");
     }
     let again = write(cluster.client(1)?, steps, &["--client-id", "me", "--request-id", "1"]).await?;

@@ -150,7 +150,7 @@ fn no_project(path: &Path) -> String {
 /// Builds a project and shows progress.
 pub fn build_with_progress(project: &Path, output: Output) -> Result<Built, Failure> {
     if !output.json && telegraft_author::is_outdated(project) {
-        stderr_line(&format!(
+        stderr_line(format!(
             "note: the project's library is of another version of Telegraft; update it with: telegraft module update {}",
             quoted(project)
         ));
