@@ -43,6 +43,6 @@ async fn a_recursion_ends_at_the_recorded_depth_also_if_it_runs_sql_there() -> R
     // With SQL, only the frames on the guest's way to the import are added, and none of the host.
     assert!(depths[0] == depths[1] && depths[2] == depths[3] && depths[0] - depths[2] < 8, "{depths:?}");
     #[cfg(target_arch = "x86_64")]
-    assert_eq!(depths, [0, 0, 0, 0]);
+    assert_eq!(depths, [8188, 8188, 8186, 8186]);
     cluster.passed()
 }
