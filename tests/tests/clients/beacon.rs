@@ -17,7 +17,7 @@ pub struct Step {
     /// appended to the name of an alarm.
     #[prost(uint32, tag = "15")]
     pub repeats: u32,
-    #[prost(oneof = "step::Action", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10")]
+    #[prost(oneof = "step::Action", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11")]
     pub action: ::core::option::Option<step::Action>,
 }
 /// Nested message and enum types in `Step`.
@@ -51,6 +51,9 @@ pub mod step {
         /// Traps if this SQL query returns a row.
         #[prost(string, tag = "10")]
         TrapIf(::telegraft_client::prost::alloc::string::String),
+        /// Logs this text at the level `info`.
+        #[prost(string, tag = "11")]
+        Log(::telegraft_client::prost::alloc::string::String),
     }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::telegraft_client::prost::Message)]
