@@ -12,6 +12,7 @@ CARGO ?= cargo
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
 BIN := $(TARGET_DIR)/debug
 OPTIMIZED := $(TARGET_DIR)/release/telegraft
+PROFILED := $(TARGET_DIR)/pgo/telegraft
 MODULES := $(TARGET_DIR)/modules
 WASM_TARGET := wasm32-unknown-unknown
 
@@ -64,20 +65,37 @@ build: setup announce ## Everything: programs, tests, benches
 	$(CARGO) build --workspace --all-targets
 
 .PHONY: optimized
-optimized: setup ## The program as it is shipped, in target/release, and the modules
+optimized: setup ## The program as `cargo install` builds it, in target/release
 	@test -x $(OPTIMIZED) || echo "This is the first optimized build in $(TARGET_DIR): it takes about 20 minutes on two cores."
-	$(CARGO) build --release --package telegraft-program --package telegraft-modules
-	@$(OPTIMIZED)-modules $(MODULES)
+	$(CARGO) build --release --package telegraft-program
+
+.PHONY: profiled
+profiled: setup setup-curl setup-llvm-tools ## The program of the package, with profile-guided optimization, as target/pgo/telegraft
+	@if ! test -x $(PROFILED) || test -n "$$(find . \( -samefile $(TARGET_DIR) -o -name .git -o -name .cargo \) -prune -o -type f -newer $(PROFILED) -print -quit)"; then \
+	  echo "This compiles the program twice, which takes about half an hour on two cores."; \
+	  CARGO=$(CARGO) tools/pgo/build $(dir $(PROFILED)); \
+	fi
 
 .PHONY: optimized-check
-optimized-check: optimized ## Check that modules get the same results from the optimized program as from the quick build
+optimized-check: optimized profiled ## Check that modules get the same results from these two programs as from the quick build
 	TELEGRAFT_BIN=$(abspath $(OPTIMIZED)) $(CARGO) test --workspace --test hostile --test sql
+	TELEGRAFT_BIN=$(abspath $(PROFILED)) $(CARGO) test --workspace --test hostile --test sql
+
+# With PGO=1 the benchmarks measure the program of the package.
+MEASURED = $(if $(PGO),$(PROFILED),$(OPTIMIZED))
+
+.PHONY: measured
+measured: $(if $(PGO),profiled,optimized)
+	@mkdir -p $(MODULES)
+	@for name in bank chat echo kv; do \
+	  rm -f $(MODULES)/$$name.wasm; $(MEASURED) module example $$name --out $(MODULES)/$$name.wasm >/dev/null; \
+	done
 
 BENCH_FILES = --module $(MODULES)/chat.wasm --data $(TARGET_DIR)/bench
-BENCH = $(OPTIMIZED) bench --own-cluster $(BENCH_FILES) --payload 200 --seconds $(SECONDS_MEASURED)
+BENCH = $(MEASURED) bench --own-cluster $(BENCH_FILES) --payload 200 --seconds $(SECONDS_MEASURED)
 
 .PHONY: bench
-bench: optimized ## Load on a cluster of its own: one JSON line each for 1, 64 and 256 clients, a killed leader, idling
+bench: measured ## Load on a cluster of its own: one JSON line each for 1, 64 and 256 clients, a killed leader, idling
 	$(BENCH) --clients 1,64,256 --report $(TARGET_DIR)/bench.html
 	$(BENCH) --kill-leader
 	$(BENCH) --idle $(SECONDS_MEASURED)
@@ -85,8 +103,8 @@ bench: optimized ## Load on a cluster of its own: one JSON line each for 1, 64 a
 ETCD ?= etcd
 
 .PHONY: bench-etcd
-bench-etcd: setup-etcd optimized ## The same load on etcd and Telegraft, in turns: make bench-etcd [ARGS="--rows 64,256 --rounds 5 --seconds 8"]
-	$(OPTIMIZED) bench etcd $(BENCH_FILES) --etcd $(ETCD) $(ARGS)
+bench-etcd: setup-etcd measured ## The same load on etcd and Telegraft, in turns: make bench-etcd [ARGS="--rows 64,256 --rounds 5 --seconds 8"]
+	$(MEASURED) bench etcd $(BENCH_FILES) --etcd $(ETCD) $(ARGS)
 
 # POSTGRES names a folder with PostgreSQL's programs. Without it, Debian's are unpacked into POSTGRES_DIR, which also gets
 # the data. PostgreSQL does not run as root, and another user may be unable to enter root's build folder.
@@ -94,8 +112,8 @@ POSTGRES_DIR ?= $(if $(filter 0,$(shell id -u)),/var/cache/telegraft-postgres,$(
 UNPACKED_POSTGRES = $(POSTGRES_DIR)/unpacked
 
 .PHONY: bench-postgres
-bench-postgres: setup-postgres optimized ## The bank on PostgreSQL and Telegraft, in turns: make bench-postgres [POSTGRES=DIR] [ARGS="--rows one,best"]
-	$(if $(POSTGRES),,LD_LIBRARY_PATH=$$(echo "$(UNPACKED_POSTGRES)"/usr/lib/*-linux-*)) $(OPTIMIZED) bench postgres \
+bench-postgres: setup-postgres measured ## The bank on PostgreSQL and Telegraft, in turns: make bench-postgres [POSTGRES=DIR] [ARGS="--rows one,best"]
+	$(if $(POSTGRES),,LD_LIBRARY_PATH=$$(echo "$(UNPACKED_POSTGRES)"/usr/lib/*-linux-*)) $(MEASURED) bench postgres \
 	  --module $(MODULES)/bank.wasm --data "$(POSTGRES_DIR)/data" \
 	  --postgres $(or $(POSTGRES),"$(UNPACKED_POSTGRES)"/usr/lib/postgresql/*/bin) $(ARGS)
 
@@ -111,15 +129,15 @@ IMAGE ?= localhost/telegraft:latest
 BASE ?= docker.io/library/$(shell . /etc/os-release && echo "$$ID:$$VERSION_CODENAME$$(test $$ID != debian || echo -slim)")
 
 .PHONY: package
-package: setup-package optimized ## The Debian package, as target/package/telegraft.deb
-	@CARGO=$(CARGO) deploy/debian/build $(OPTIMIZED) $(MODULES) $(PACKAGES)
+package: setup-package profiled ## The Debian package, as target/package/telegraft.deb
+	@CARGO=$(CARGO) deploy/debian/build $(PROFILED) $(PACKAGES)
 
 .PHONY: image
 image: package ## The container image, from the package: make image [ENGINE=podman] [IMAGE=NAME:TAG] [BASE=IMAGE]
 	$(ENGINE) build --file deploy/container/Containerfile --build-arg BASE=$(BASE) --tag $(IMAGE) $(PACKAGES)
 
 .PHONY: install-check
-install-check: setup ## Install the newest commit with `cargo install --git`, and run the README's commands with it (half an hour)
+install-check: setup ## Install the newest commit with `cargo install --git`, and run the README's commands with it (40 minutes)
 	tests/install/check $(TARGET_DIR)/installed
 	TELEGRAFT_BIN=$(abspath $(TARGET_DIR))/installed/bin/telegraft $(CARGO) test --workspace --test manual
 
@@ -385,6 +403,13 @@ setup-postgres:
 	  download || { apt-get update; download; }; \
 	  for package in *.deb; do dpkg-deb --extract "$$package" .; rm "$$package"; done; \
 	  mv "$$PWD" "$$(dirname "$$PWD")/unpacked"; \
+	fi
+
+.PHONY: setup-llvm-tools
+setup-llvm-tools: setup-rust
+	@if ! test -x "$$(rustc --print target-libdir)/../bin/llvm-profdata"; then \
+	  command -v rustup >/dev/null || { echo "Rust's component llvm-tools is missing. Install rustup: https://rustup.rs" >&2; exit 1; }; \
+	  rustup component add llvm-tools; \
 	fi
 
 .PHONY: setup-package
