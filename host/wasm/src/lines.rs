@@ -1,5 +1,5 @@
 //! The log lines of a call: those that the guest writes, and the one in which the host says where a failed call was. All go to
-//! the host's log and to the [watcher](crate::watch). Nothing here affects a result.
+//! the host's log and to the [watcher](mod@crate::watch). Nothing here affects a result.
 //!
 //! An interpreter cannot log once its fuel, memory or stack is gone, so it says beforehand where it is: in a line of level
 //! `debug` that begins with [`POSITION`]. The newest one is logged only if the call ends by a limit or a trap.

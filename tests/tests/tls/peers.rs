@@ -126,7 +126,9 @@ async fn calls_to_host_3(
     let key = PrivateKeyDer::from_pem_file(site.of_host(of).join("peer.key"))?;
     let config = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
     let acceptor = TlsAcceptor::from(Arc::new(config.with_no_client_auth().with_single_cert(vec![cert], key)?));
-    let listener = TcpListener::bind(site.cluster.host(3)?.addresses().peer).await?;
+    let address = site.cluster.host(3)?.addresses().peer;
+    // A process that another test is starting may hold the previous listener for a moment.
+    let listener = until("the free address", PATIENCE, async || Ok(TcpListener::bind(address).await?)).await?;
     let mut calls = Vec::new();
     until("the callers", PATIENCE, async || {
         let stream = acceptor.accept(timeout(PATIENCE, listener.accept()).await??.0).await?;
