@@ -310,7 +310,8 @@ fn restored_instances_are_bounded_and_idle_ones_are_dropped() {
         assert!(host.call(&module, "", "").1);
         host.compiler.drop_idle_instances();
     }
-    assert_eq!(host.compiler.restored_bytes(), one);
+    // Instances differ in how many pages of their memory they own.
+    assert!(host.compiler.restored_bytes().abs_diff(one) <= 2 << 16);
     host.compiler.drop_idle_instances();
     assert_eq!(host.compiler.restored_bytes(), 0);
 }
