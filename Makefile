@@ -82,10 +82,10 @@ optimized-check: optimized profiled ## Check that modules get the same results f
 	TELEGRAFT_BIN=$(abspath $(PROFILED)) $(CARGO) test --workspace --test hostile --test sql
 
 # With PGO=1 the benchmarks measure the program of the package.
-MEASURED = $(if $(PGO),$(PROFILED),$(OPTIMIZED))
+MEASURED = $(if $(filter 1,$(PGO)),$(PROFILED),$(OPTIMIZED))
 
 .PHONY: measured
-measured: $(if $(PGO),profiled,optimized)
+measured: $(if $(filter 1,$(PGO)),profiled,optimized)
 	@mkdir -p $(MODULES)
 	@for name in bank chat echo kv; do \
 	  rm -f $(MODULES)/$$name.wasm; $(MEASURED) module example $$name --out $(MODULES)/$$name.wasm >/dev/null; \
@@ -440,7 +440,7 @@ setup-chart-check: setup-image-check
 
 .PHONY: setup-node
 setup-node:
-	@command -v npm >/dev/null || { echo "Node.js 20 or later with npm is missing. Install it: https://nodejs.org" >&2; exit 1; }
+	@command -v npm >/dev/null || { echo "Node.js 20.19 or later with npm is missing. Install it: https://nodejs.org" >&2; exit 1; }
 
 .PHONY: setup-curl
 setup-curl:
