@@ -169,6 +169,12 @@ impl Connection {
         Err(Failure::new(Kind::Unreachable, message))
     }
 
+    /// The same connection, for calls about this machine.
+    pub fn to_machine(&self, machine: &str) -> Self {
+        let Self { address, channel, timeout, .. } = self;
+        Self { address: address.clone(), channel: channel.clone(), timeout: *timeout, machine: machine.to_owned() }
+    }
+
     /// Creates a request with the deadline of most calls.
     pub fn request<T>(&self, message: T) -> Request<T> {
         self.request_within(message, TIMEOUT)

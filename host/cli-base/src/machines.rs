@@ -18,6 +18,14 @@ pub async fn confirmed_list(connection: &Connection) -> Result<Vec<MachineInfo>,
     pages(connection, "", "linearizable").await
 }
 
+/// The machines of a prefix that the caller may see. A majority confirms the list, unless the host refuses that to this caller.
+pub async fn selected(connection: &Connection, prefix: &str) -> Result<Vec<MachineInfo>, Failure> {
+    match pages(connection, prefix, "linearizable").await {
+        Err(failure) if failure.details["reason"] == "DENIED" => all(connection, prefix).await,
+        listed => listed,
+    }
+}
+
 async fn pages(connection: &Connection, prefix: &str, consistency: &'static str) -> Result<Vec<MachineInfo>, Failure> {
     let (mut machines, mut page_token) = (Vec::new(), String::new());
     loop {

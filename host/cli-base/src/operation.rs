@@ -23,6 +23,16 @@ const FRAME: Duration = Duration::from_millis(100);
 /// Interval between two lines of progress without a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
+tokio::task_local! {
+    /// Set within [`without_progress`].
+    static IS_QUIET: ();
+}
+
+/// Waits for `work`, whose operations show no progress: the caller shows that of the whole.
+pub async fn without_progress<T>(work: impl Future<Output = T>) -> T {
+    IS_QUIET.scope((), work).await
+}
+
 /// A change of the cluster.
 pub struct Operation {
     /// What is being done, such as "activating the module". It must not state an outcome.
@@ -31,6 +41,8 @@ pub struct Operation {
     advice: String,
     /// Shows the progress on a terminal, instead of a spinner.
     bar: Option<ProgressBar>,
+    /// What the bar counts, if the lines of progress tell its position.
+    unit: Option<&'static str>,
 }
 
 impl Operation {
@@ -50,7 +62,7 @@ impl Operation {
 
     /// A change with its own advice for an unknown outcome.
     pub fn advised(doing: &str, advice: &str) -> Self {
-        Self { doing: doing.to_owned(), advice: advice.to_owned(), bar: None }
+        Self { doing: doing.to_owned(), advice: advice.to_owned(), bar: None, unit: None }
     }
 
     /// A change that may be made twice without harm.
@@ -66,6 +78,11 @@ impl Operation {
     /// Shows this bar on a terminal. The caller advances it.
     pub fn with_bar(self, bar: ProgressBar) -> Self {
         Self { bar: Some(bar), ..self }
+    }
+
+    /// Tells the bar's position also without a terminal. `unit` is a plural.
+    pub fn counting(self, unit: &'static str) -> Self {
+        Self { unit: Some(unit), ..self }
     }
 
     /// Waits for the call that makes the change, and returns its reply.
@@ -95,7 +112,7 @@ impl Operation {
     async fn show_progress(&self) -> Infallible {
         let begun = Instant::now();
         sleep(SPINNER_DELAY).await;
-        let is_wanted = !is_stderr_json();
+        let is_wanted = !is_stderr_json() && IS_QUIET.try_with(|()| ()).is_err();
         let is_terminal = io::stderr().is_terminal();
         // A spinner is erased when it is dropped.
         let bar = (is_wanted && is_terminal).then(|| self.bar.clone().unwrap_or_else(|| self.spinner()));
@@ -103,7 +120,11 @@ impl Operation {
         loop {
             sleep(LINE_INTERVAL).await;
             if is_wanted && !is_terminal {
-                stderr_line(format_args!("{}: still waiting after {} s", self.doing, begun.elapsed().as_secs()));
+                let state = match self.bar.as_ref().zip(self.unit) {
+                    Some((bar, unit)) => format!("{} of {} {unit}", bar.position(), bar.length().unwrap_or_default()),
+                    None => "still waiting".to_owned(),
+                };
+                stderr_line(format_args!("{}: {state} after {} s", self.doing, begun.elapsed().as_secs()));
             }
         }
     }

@@ -8,6 +8,7 @@ mod dev;
 mod events;
 mod machine;
 mod manual;
+mod many;
 mod module;
 mod monitor;
 mod rules;
@@ -17,7 +18,7 @@ mod webhook;
 
 use std::{ffi::OsString, future::Future, path::PathBuf, process::ExitCode, time::Duration};
 
-use clap::{Args, CommandFactory, Parser, Subcommand};
+use clap::{ArgMatches, Args, CommandFactory, FromArgMatches as _, Parser, Subcommand};
 use telegraft_cli_base::{
     connect::{self, Target, Timeout},
     failure::{Failure, Kind},
@@ -75,7 +76,7 @@ struct Global {
     /// tried [default: 127.0.0.1:7400] [env: TELEGRAFT_HOST]
     #[arg(long = "host", global = true, value_name = "ADDR")]
     hosts_to_try: Vec<String>,
-    /// Name of the machine that the command is about [default: main]
+    /// Name of the machine that the command is about; many commands also take 'PREFIX*' or '*' [default: main]
     #[arg(long, global = true, value_name = "NAME", default_value = "", hide_default_value = true)]
     machine: String,
     /// Print JSON, for scripts
@@ -89,6 +90,15 @@ struct Global {
     /// File with the token or JWT to send [default: the content of the variable TELEGRAFT_TOKEN]
     #[arg(long, global = true, value_name = "FILE", env = "TELEGRAFT_TOKEN_FILE")]
     token_file: Option<PathBuf>,
+}
+
+impl Global {
+    /// Checks the options of a command that calls hosts, and loads the files that they name.
+    fn prepare(&self, matches: &ArgMatches) -> Result<(), Failure> {
+        many::commands::check_prefix(matches)?;
+        self.tls.apply()?;
+        token::load(self.token_file.as_deref())
+    }
 }
 
 #[derive(Subcommand, Debug)]
@@ -233,7 +243,8 @@ impl Command {
 
 /// Parses the command line and runs the command.
 pub fn run() -> ExitCode {
-    let Cli { global, command } = match Cli::try_parse() {
+    let parsed = Cli::command().try_get_matches().and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)));
+    let (Cli { global, command }, matches) = match parsed {
         Ok(parsed) => parsed,
         Err(error) => return without_command(&error, asks_for_json(std::env::args_os())),
     };
@@ -243,7 +254,7 @@ pub fn run() -> ExitCode {
         telegraft_backup::wait_quietly();
     }
     if command.has_target()
-        && let Err(failure) = global.tls.apply().and_then(|()| token::load(global.token_file.as_deref()))
+        && let Err(failure) = global.prepare(&matches)
     {
         return failure.report(output.json);
     }

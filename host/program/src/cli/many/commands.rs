@@ -1,0 +1,58 @@
+//! Which commands take a prefix of machines, and what the others say to one.
+
+use clap::ArgMatches;
+use telegraft_cli_base::failure::Failure;
+use telegraft_directory::check_machines;
+
+/// The commands that take a prefix, each with all of its subcommands.
+const WITH_PREFIX: &[&str] = &[
+    "backup",
+    "destination",
+    "grant",
+    "machine backfills",
+    "machine calls",
+    "machine events",
+    "machine limits",
+    "machine list",
+    "machine shrink",
+    "machine snapshot",
+    "module activate",
+    "module prune",
+    "module remove",
+    "module rollback",
+    "module upload",
+    "restore",
+    "rollout",
+    "secret",
+    "setting",
+    "sql",
+    "template",
+    "token",
+    "webhook",
+];
+
+/// Checks the prefix of a parsed command line, if it has one.
+///
+/// # Errors
+///
+/// Fails if the prefix is malformed, or if the command takes none.
+pub fn check_prefix(matches: &ArgMatches) -> Result<(), Failure> {
+    let (mut words, mut innermost) = (Vec::new(), matches);
+    while let Some((word, inner)) = innermost.subcommand() {
+        words.push(word);
+        innermost = inner;
+    }
+    let starred = |id: &str| innermost.try_get_one::<String>(id).ok().flatten().filter(|value| value.contains('*'));
+    // The commands for a machine as a whole also take its name as an argument.
+    let argument = matches!(words[..], ["machine", _]).then(|| starred("name")).flatten();
+    let Some(selector) = starred("machine").or(argument) else { return Ok(()) };
+    if WITH_PREFIX.iter().any(|command| words.starts_with(&command.split(' ').collect::<Vec<_>>())) {
+        return check_machines(selector).map_err(Failure::usage);
+    }
+    Err(Failure::usage(format!(
+        "`telegraft {}` takes no prefix of machines, such as {selector:?}\n  what to do: name one machine. These commands take a \
+         prefix: {}",
+        words.join(" "),
+        WITH_PREFIX.join(", ")
+    )))
+}
