@@ -121,12 +121,12 @@ groups:
           description: "`telegraft status` names the machine, and `telegraft machine calls` says why. Fix the server or the receiver, or cancel the call."
 
       - alert: TelegraftCallsHeld
-        expr: max by (job) (telegraft_machines_with_held_calls) > 0
+        expr: max by (job) (telegraft_machines_with_held_calls) > 0 or max by (job) (telegraft_machines_with_held_alarms) > 0
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: "A restored or recovered machine has calls that wait for a release."
+          summary: "A restored or recovered machine has calls or alarms that wait for a release."
           description: "`telegraft status` names the machine. Run `telegraft machine calls release`, or cancel the calls of a clone."
 
       - alert: TelegraftResultsParked

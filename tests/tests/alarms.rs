@@ -187,6 +187,47 @@ async fn alarms_fire_in_closed_machines_and_in_restored_ones() -> Result<()> {
     cluster.passed()
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_holds_alarms_across_restarts_until_the_machine_is_released() -> Result<()> {
+    let mut cluster = start(1, "").await?;
+    run(cluster.clients(), "", vec![many("a", 3, PERIOD_US)]).await?;
+    let file = cluster.folder()?.join("machine.tar").display().to_string();
+    json(&cluster, &format!("backup {file} --machine main")).await?;
+    // The second backup is of a machine that has had a release.
+    json(&cluster, &format!("restore {file} --into held/1 --hold-alarms")).await?;
+    json(&cluster, &format!("restore {file} --into released --hold-alarms")).await?;
+    json(&cluster, "machine calls release --machine released").await?;
+    json(&cluster, &format!("backup {file} --machine released")).await?;
+    set_clocks_ahead(&cluster, PERIOD_S)?;
+    json(&cluster, "machine create held/2 --replicas 1").await?;
+    let restored = json(&cluster, &format!("restore {file} --into held/2 --replace --yes --hold-alarms")).await?;
+    ensure!(restored["alarms_held"] == true, "{restored}");
+    cluster.kill(1)?;
+    cluster.start_all().await?;
+    cluster.wait_for_leader().await?;
+    for machine in ["held/1", "held/2"] {
+        run(cluster.clients(), machine, vec![set("new", 0, Vec::new())]).await?;
+    }
+    run(cluster.clients(), "released", vec![set("new", 0, Vec::new())]).await?;
+    until_fired(&mut cluster, "released", 4).await?;
+    until_metric(&cluster, 1, "machines_with_held_alarms", |held| held == 2).await?;
+    for machine in ["held/1", "held/2"] {
+        let listed = json(&cluster, &format!("machine alarms --machine {machine}")).await?;
+        ensure!(listed["held"] == true && listed["count"] == 4, "{listed}");
+    }
+    let (status, table) =
+        (command(&cluster, "status").await?, command(&cluster, "machine alarms --machine held/1").await?);
+    ensure!(status.code == 0 && status.stdout.contains("alarms (4 set) are held"), "{status:?}");
+    ensure!(table.stdout.contains("calls release --machine held/1"), "{table:?}");
+
+    json(&cluster, "machine alarms cancel new --machine held/1").await?;
+    json(&cluster, "machine calls release --machine held/* --yes").await?;
+    until_fired(&mut cluster, "held/1", 3).await?;
+    until_fired(&mut cluster, "held/2", 4).await?;
+    ensure!(!list(cluster.client(1)?, "held/1").await?.held);
+    cluster.passed()
+}
+
 async fn check_refusals(cluster: &Cluster) -> Result<()> {
     let host = cluster.client(1)?;
     let call = WriteCall { method: ON_ALARM.to_owned(), ..WriteCall::default() };

@@ -263,7 +263,7 @@ fn end_vacancy(state: &mut State, id: NodeId) {
 }
 
 fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
-    let CreateMachine { name, replicas, founder, restored, down } = create;
+    let CreateMachine { name, replicas, founder, restored, down, alarm_hold } = create;
     check_name(&name)?;
     if founder != 0 && state.host(founder).is_none() {
         return refuse(Code::NotFound, format!("there is no host {founder}, which has the backup's files"));
@@ -292,7 +292,15 @@ fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
     let replicas = if replicas == 0 { REPLICAS_DEFAULT } else { replicas };
     // The host with the backup's files keeps the replica that it begins with.
     let voters = if founder == 0 { Vec::new() } else { vec![founder] };
-    state.put_machine(MachineRecord { group, name, replicas, restored, voters, ..MachineRecord::default() });
+    state.put_machine(MachineRecord {
+        group,
+        name,
+        replicas,
+        restored,
+        voters,
+        alarm_hold,
+        ..MachineRecord::default()
+    });
     place_new(state, group, &down);
     let Some(placed) = state.machines.get(&group) else { return Ok(Bytes::new()) };
     let first_voters = if founder == 0 { placed.voters.clone() } else { vec![founder] };

@@ -125,7 +125,7 @@ pub use self::{
     options::{IDLE_READERS_MAX, MachineOptions, engine_name, is_first_engine, keep_temporary_files_in, rename_engine},
     read::{
         live::OutsideWindow,
-        reader::{MachineReader, check_folder},
+        reader::{MachineReader, calls_in_folder, check_folder},
         select::{SelectAnswer, SelectError, Selected},
         short::{Read, ReadAnswer},
         subscription::{BadPosition, Position, Subscription},

@@ -25,6 +25,7 @@ use crate::{
     options::MachineOptions,
     state::{
         active::{ActiveModule, other_engine},
+        calls::{CallTotals, Calls},
         connections::{Connections, Taken, View},
         history::{self, HistoryRecord},
         limits::{self, Limits},
@@ -295,6 +296,17 @@ pub fn check_folder(compiler: &Compiler, modules: &dyn ModuleStore, folder: &Pat
     let is_newer =
         schema::sql("the tables", || Ok(telegraft_sqlite::has_settings(conn)? || schema::has_call_tables(conn)?))?;
     database.close().map(|()| is_newer)
+}
+
+/// The calls of the state in the folder of a backup.
+///
+/// # Errors
+///
+/// If the state cannot be read.
+pub fn calls_in_folder(folder: &Path) -> Result<CallTotals, MachineFault> {
+    let database = Database::open_reader(&folder.join(DATABASE_FILE))?;
+    let calls = Calls::read(database.host())?;
+    database.close().map(|()| calls.totals)
 }
 
 /// Begins a read transaction, and returns the index and the other values as of which it reads.

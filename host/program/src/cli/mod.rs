@@ -151,7 +151,8 @@ Examples:
   ssh backups cat orders.tar.gz | telegraft restore - --into orders-copy
   telegraft restore /mnt/backups/telegraft/main --at 2026-01-31T14:05:00Z --into main-copy
 
-A restored machine sends none of its module's calls until `telegraft machine calls release`.")]
+A restored machine sends none of its module's calls until `telegraft machine calls release`. With --hold-alarms, its \
+alarms wait for that too.")]
     Restore(backup::RestoreArgs),
     /// Send a write through the log
     #[command(

@@ -11,7 +11,7 @@ use std::{
 use anyhow::Context as _;
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt as _};
-use telegraft_machine::{SnapshotFolder, found, read_backup};
+use telegraft_machine::{SnapshotFolder, calls_in_folder, found, read_backup};
 use telegraft_ports::Digest;
 use telegraft_proto::{internal::MachineRecord, v1::RestoreMachine};
 use tokio::{io::AsyncWriteExt as _, task::spawn_blocking, time::Instant};
@@ -137,6 +137,18 @@ impl Restored {
     /// The folder with the machine's state.
     pub fn folder(&self) -> &Path {
         &self.folder
+    }
+
+    /// The origin of the newest release that the state has had, or 0.
+    ///
+    /// # Errors
+    ///
+    /// Refuses a state that cannot be read.
+    pub async fn released_origin(&self) -> Result<u64, Refusal> {
+        let folder = self.folder.clone();
+        let calls = spawn_blocking(move || calls_in_folder(&folder)).await;
+        let calls = calls.map_err(|e| Refusal::defect("the check of the backup panicked").caused_by(e))?;
+        Ok(calls.map_err(|e| Refusal::bad_call("the backup is refused").caused_by(e))?.released_origin)
     }
 
     /// The name of the folder, under which the machine finds it.

@@ -285,7 +285,7 @@ impl Machines {
         let (machine, reader) = self.open_or_rebuild(record.group, &folder, &log, &options)?;
         drop(blame);
         let begins = (&*record.first_voters, given_up, record.resumption.clone());
-        let next_alarm = NextAlarm::of(reader.clone());
+        let next_alarm = NextAlarm::of(reader.clone(), record.alarm_hold);
         let (next_us, next_alarm) = (next_alarm.subscribe(), Some(next_alarm));
         let replica = Replica::start(&self.shared, record.group, begins, log.clone(), Box::new(machine), next_alarm)?;
         let replica = Arc::new(replica);
@@ -316,8 +316,9 @@ impl Machines {
             writes: writes.clone(),
             reader: reader.clone(),
         };
+        let (hold, machine_reader) = (record.alarm_hold, reader.clone());
         let firing =
-            Firing { host: host.clone(), group: group.clone(), machine: reader.clone(), writes: writes.clone() };
+            Firing { host: host.clone(), group: group.clone(), machine: machine_reader, writes: writes.clone(), hold };
         replica.add_task(spawn_task("alarms", faults.clone(), firing.run(next_us)));
         replica.add_task(spawn_task("clock", faults.clone(), clock::watch(reader, group.watch_applied())));
         let checkpoints = checkpoints::propose_checkpoints(host.clone(), group, writes, self.checkpoint_turn.clone());

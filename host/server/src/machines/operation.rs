@@ -99,15 +99,27 @@ impl Operation {
         first: RestoreMachine,
         rest: impl Stream<Item = Result<RestoreMachine, E>> + Unpin,
     ) -> Result<MachineRecord, E> {
-        let (host, RestoreMachine { name, replicas, data, replaced_index }) = (&self.machines.shared.host, first);
+        let (host, RestoreMachine { name, replicas, data, replaced_index, hold_alarms }) =
+            (&self.machines.shared.host, first);
         check_restore(host, &name)?;
+        if hold_alarms {
+            // A leader of an earlier release would fire them.
+            check_level(self.machines.current_directory(self.deadline()).await?.level, "a restore that holds alarms")?;
+        }
         let restored = Restored::receive(host, (data, replaced_index), rest).await?;
+        let alarm_hold = if hold_alarms { Some(restored.released_origin().await?) } else { None };
         // If the client leaves now, this ends all the same: a machine may have been created, and need the files.
-        let created = tokio::spawn(async move { self.create_restored(restored, name, replicas).await });
+        let created = tokio::spawn(async move { self.create_restored(restored, name, replicas, alarm_hold).await });
         Ok(created.await.map_err(|e| Refusal::defect("the restoration panicked").caused_by(e))??)
     }
 
-    async fn create_restored(&self, restored: Restored, name: String, replicas: u32) -> Result<MachineRecord, Refusal> {
+    async fn create_restored(
+        &self,
+        restored: Restored,
+        name: String,
+        replicas: u32,
+        alarm_hold: Option<u64>,
+    ) -> Result<MachineRecord, Refusal> {
         let (host, timeout) = (&self.machines.shared.host, self.timeout);
         let unreadable = |e: std::io::Error| Refusal::defect("a module of the backup cannot be read").caused_by(e);
         for (digest, file) in &restored.modules {
@@ -127,8 +139,8 @@ impl Operation {
             let level = self.machines.current_directory(self.deadline()).await?.level;
             check_level(level, "a backup of a machine with settings or calls")?;
         }
-        let create =
-            CreateMachine { name, replicas, founder: host.id(), restored: restored.name(), down: self.hosts_down() };
+        let (founder, down) = (host.id(), self.hosts_down());
+        let create = CreateMachine { name, replicas, founder, restored: restored.name(), down, alarm_hold };
         // Even if this host stops now, the machine may be created, and need the files.
         let folder = restored.keep();
         let created = self.change(Change::CreateMachine(create)).await;

@@ -52,6 +52,8 @@ pub struct Overview {
     pub not_ready: u64,
     /// Number of those that have parked alarms.
     pub with_parked_alarms: u64,
+    /// Number of those that have alarms which wait for a release.
+    pub with_held_alarms: u64,
     /// Their calls.
     pub calls: Backlogs,
     /// Number of groups, with the directory, in which other hosts have contradicted this one.
@@ -94,10 +96,27 @@ impl Machine {
         self.led_calls()?.trouble(|| self.host.machine_name(self.group.id))
     }
 
-    /// Describes the webhooks and the calls that wait.
+    /// The number of the machine's alarms that wait for a release.
+    pub fn held_alarms(&self) -> u64 {
+        if self.outgoing.summary().alarms_held { self.reader.alarm_summary().count } else { 0 }
+    }
+
+    /// Describes them, if this host leads the machine.
+    fn alarm_hold(&self) -> Option<String> {
+        let held = self.held_alarms();
+        (held > 0 && self.group.leads()).then(|| {
+            format!(
+                "the module's alarms ({held} set) are held since the restore: `telegraft machine calls release --machine {}` \
+                 lets them fire",
+                self.host.machine_name(self.group.id)
+            )
+        })
+    }
+
+    /// Describes the webhooks, the calls and the alarms that wait.
     fn delays(&self) -> impl Iterator<Item = String> + use<> {
         let calls = self.led_calls().and_then(|calls| calls.warning(|| self.host.machine_name(self.group.id)));
-        failing_webhooks(&self.host, &self.group).into_iter().chain(calls)
+        failing_webhooks(&self.host, &self.group).into_iter().chain(calls).chain(self.alarm_hold())
     }
 
     /// The logical size of the machine's data and its limit, in bytes. The limit is 0 while no module is active.
@@ -134,7 +153,9 @@ impl Machines {
             all.database_usage_max = all.database_usage_max.max(usage);
             let has_parked = machine.reader.alarm_summary().parked > 0;
             all.with_parked_alarms += u64::from(has_parked);
-            let has_warning = group.doubts.count() > 0 || !machine.reader.alarms().is_empty();
+            let has_held = machine.held_alarms() > 0;
+            all.with_held_alarms += u64::from(has_held);
+            let has_warning = has_held || group.doubts.count() > 0 || !machine.reader.alarms().is_empty();
             let is_delayed = all.calls.add(&machine.outgoing.backlog(now_us)) || failing.contains(&group.id);
             let has_problem = not_ready || has_parked || is_delayed || usage > USAGE_NOTABLE || has_warning;
             if let Some(rank) = [Some(group.id) == main, has_problem, is_open || lag > 0].iter().position(|is| *is) {

@@ -7,7 +7,7 @@ use telegraft_machine::CallFilter;
 use telegraft_proto::{
     internal::{AmendCalls, AttemptsRequest, CallAttempts, Release, command::Body},
     v1::{
-        CallList, CallState, ChangeCalls, ChangedCalls, ListCalls, ListedCall, call_result::Outcome,
+        CallList, CallState, CallSummary, ChangeCalls, ChangedCalls, ListCalls, ListedCall, call_result::Outcome,
         outgoing_call::Target,
     },
 };
@@ -38,8 +38,8 @@ pub async fn list(of: &Named, by: &Requester<'_>, asked: ListCalls, limit: usize
     };
     of.check_not_halted()?;
     let turn = by.host.ports.bounds.begin_inspection().await?;
-    let mut list =
-        CallList { held: of.outgoing.summary().held, ..read_blocking(|| of.reader.list_calls(&filter, after, limit))? };
+    let CallSummary { held, alarms_held, .. } = of.outgoing.summary();
+    let mut list = CallList { held, alarms_held, ..read_blocking(|| of.reader.list_calls(&filter, after, limit))? };
     drop(turn);
     list.lacks_attempts = add_attempts(of, &mut list.calls).await.is_none();
     if !by.who.may(by.host, Permission::Sql, &asked.machine) {
@@ -107,7 +107,7 @@ pub async fn amend(
     change(machines, of, by, (if cancel { "call.cancel" } else { "call.retry" }, &asked.machine, &detail), body).await
 }
 
-/// Lets a machine send its calls.
+/// Lets a machine send its calls, and fire its alarms.
 pub async fn release(
     machines: &Machines,
     of: &Named,

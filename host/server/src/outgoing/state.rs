@@ -25,6 +25,7 @@ pub struct Outgoing {
     /// See [`HostState::origin_number`](crate::host::state::HostState::origin_number).
     origin: u64,
     is_restored: bool,
+    alarm_hold: Option<u64>,
     pub(super) rounds: Rounds,
     pub(super) has_task: AtomicBool,
     /// `None` unless this host leads, and has had calls to send in its term.
@@ -35,14 +36,23 @@ impl Outgoing {
     /// Creates the state of a machine with this record and this origin.
     pub fn new(reader: MachineReader, record: &MachineRecord, origin: u64) -> Self {
         let (rounds, has_task, sender) = Default::default();
-        Self { reader, origin, is_restored: !record.restored.is_empty(), rounds, has_task, sender }
+        Self {
+            reader,
+            origin,
+            is_restored: !record.restored.is_empty(),
+            alarm_hold: record.alarm_hold,
+            rounds,
+            has_task,
+            sender,
+        }
     }
 
     /// The machine's calls as of its newest applied entry. Cheap.
     pub fn summary(&self) -> CallSummary {
         let totals @ CallTotals { pending, oldest_us, results, parked, .. } = self.reader.call_totals();
         let (handling, held) = (results.saturating_sub(parked), totals.is_held(self.origin, self.is_restored));
-        CallSummary { pending, oldest_us: oldest_us.unwrap_or(0), handling, parked, held }
+        let alarms_held = totals.holds_alarms(self.alarm_hold);
+        CallSummary { pending, oldest_us: oldest_us.unwrap_or(0), handling, parked, held, alarms_held }
     }
 
     /// The same, with how long they have waited at this time. Cheap.

@@ -48,7 +48,7 @@ pub struct CallTotals {
     /// The origin of the machine's first call, or 0.
     first_origin: u64,
     /// The origin of the newest release, or 0.
-    released_origin: u64,
+    pub released_origin: u64,
 }
 
 impl CallTotals {
@@ -56,6 +56,13 @@ impl CallTotals {
     #[must_use]
     pub fn is_held(&self, origin: u64, is_restored: bool) -> bool {
         self.released_origin != origin && (is_restored || ![0, origin].contains(&self.first_origin))
+    }
+
+    /// Whether no alarm may fire. `hold` is the `released_origin` with which the machine was restored, if it was told to hold
+    /// its alarms. So the first release ends the hold for good, whichever origins the machine has later.
+    #[must_use]
+    pub fn holds_alarms(&self, hold: Option<u64>) -> bool {
+        hold == Some(self.released_origin)
     }
 }
 

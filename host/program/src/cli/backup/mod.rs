@@ -51,7 +51,7 @@ use self::{
 };
 use crate::cli::{
     machine::{
-        held::Held,
+        held::{AlarmHold, Held},
         lifecycle::{self, replicas},
     },
     module::compiler::temporary_compiler,
@@ -71,6 +71,14 @@ enum Continues {
     AfterBackup,
     /// After the other machine's index, if that is higher.
     AfterReplaced,
+}
+
+/// The machine that a backup is to become.
+#[derive(Clone, Copy)]
+struct Wanted<'a> {
+    name: &'a str,
+    replicas: u32,
+    hold: AlarmHold,
 }
 
 /// `telegraft backup`
@@ -137,6 +145,8 @@ pub struct RestoreArgs {
     /// it, which are lost
     #[arg(long, requires = "replace")]
     force: bool,
+    #[command(flatten)]
+    hold: AlarmHold,
 }
 
 /// Makes a backup, or shows or checks one.
@@ -199,18 +209,21 @@ async fn restore_file(target: &Target, args: &RestoreArgs, output: Output) -> Re
     if args.replace && !args.yes {
         lifecycle::confirm_replacement(into)?;
     }
-    print(create(&connection, &backup, saved, (into, args)).await?, json!({}), output)
+    print(create(&connection, &backup, saved, (into, args)).await?, json!({}), args.hold, output)
 }
 
 /// Prints a restored machine. `result` has the other keys of its JSON.
-fn print(restored: MachineInfo, mut result: Value, output: Output) -> Result<(), Failure> {
+fn print(restored: MachineInfo, mut result: Value, hold: AlarmHold, output: Output) -> Result<(), Failure> {
     let machines = [restored];
     let held = Held::One(&machines[0].name);
     if output.json {
         result["machines"] = machines.iter().map(lifecycle::json_of).collect();
-        return output.json(&held.added_to(result));
+        return output.json(&hold.added_to(held.added_to(result)));
     }
-    lifecycle::print(&machines, output).map(|()| held.print(output))
+    lifecycle::print(&machines, output)?;
+    held.print(output);
+    hold.print(output);
+    Ok(())
 }
 
 /// `telegraft restore --all`
@@ -235,14 +248,18 @@ async fn restore_all(target: &Target, backup: &Backup, args: &RestoreArgs, outpu
     }
     let wanted = info.machines.iter().filter(|machine| args.replace || !exists(machine));
     let again = if args.replace { "--all --replace" } else { "--all" };
-    let restored =
-        restore_each(&connection, backup, wanted.map(|machine| (machine, exists(machine))).collect(), args.force).await;
-    let restored = restored.map_err(|(failure, _)| failure.after(&to_continue(backup, again)))?;
+    let wanted = wanted.map(|machine| (machine, exists(machine))).collect();
+    let restored = restore_each(&connection, backup, wanted, args.force, args.hold).await;
+    let restored = restored.map_err(|(failure, _)| failure.after(&to_continue(backup, again, args.hold)))?;
     let (replaced, kept) = if args.replace { (both, Vec::new()) } else { (Vec::new(), both) };
     if output.json {
         let machines: Vec<_> = restored.iter().map(lifecycle::json_of).collect();
         let result = json!({ "machines": machines, "replaced": replaced, "kept": kept, "held": false });
-        return output.json(&if restored.is_empty() { result } else { Held::Restored.added_to(result) });
+        return output.json(&if restored.is_empty() {
+            result
+        } else {
+            args.hold.added_to(Held::Restored.added_to(result))
+        });
     }
     let mut table = output.table(&["machine", "replicas", "result"]);
     for machine in &info.machines {
@@ -261,6 +278,7 @@ async fn restore_all(target: &Target, backup: &Backup, args: &RestoreArgs, outpu
     output.line(NOT_SAVED);
     if !restored.is_empty() {
         Held::Restored.print(output);
+        args.hold.print(output);
     }
     Ok(())
 }
@@ -270,16 +288,16 @@ async fn restore_all(target: &Target, backup: &Backup, args: &RestoreArgs, outpu
 /// # Errors
 ///
 /// Returns the cluster's refusal, with the command that continues.
-pub async fn fill(connection: Result<Connection, Failure>, backup: &Backup) -> Result<usize, Failure> {
+pub async fn fill(connection: Result<Connection, Failure>, backup: &Backup, hold: AlarmHold) -> Result<usize, Failure> {
     let failed = |failure: Failure, how: &str| {
-        failure.after(&format!("the cluster was created, but lacks data. {}", to_continue(backup, how)))
+        failure.after(&format!("the cluster was created, but lacks data. {}", to_continue(backup, how, hold)))
     };
     let Contents::Cluster(info) = &backup.contents else {
         let restored = async {
             put(
                 &connection?,
                 backup.content_of(None).await?,
-                (MAIN_NAME, REPLICAS),
+                Wanted { name: MAIN_NAME, replicas: REPLICAS, hold },
                 Some(Continues::AfterReplaced),
                 false,
             )
@@ -289,15 +307,15 @@ pub async fn fill(connection: Result<Connection, Failure>, backup: &Backup) -> R
     };
     let connection = connection.map_err(|failure| failed(failure, "--all --replace"))?;
     let wanted = info.machines.iter().map(|machine| (machine, machine.name == MAIN_NAME)).collect();
-    match restore_each(&connection, backup, wanted, false).await {
+    match restore_each(&connection, backup, wanted, false, hold).await {
         Ok(restored) => Ok(restored.len()),
         Err((failure, MAIN_NAME)) => Err(failed(failure, "--all --replace")),
         Err((failure, _)) => Err(failed(failure, "--all")),
     }
 }
 
-fn to_continue(backup: &Backup, flags: &str) -> String {
-    format!("To continue, run `telegraft restore {} {flags}`", quoted(&backup.file))
+fn to_continue(backup: &Backup, flags: &str, hold: AlarmHold) -> String {
+    format!("To continue, run `telegraft restore {} {flags}{}`", quoted(&backup.file), hold.flag())
 }
 
 /// Restores machines under their names, `main` first. Each comes with whether it replaces one. Stops at the first failure,
@@ -307,11 +325,13 @@ async fn restore_each<'a>(
     backup: &Backup,
     mut machines: Vec<(&'a SavedMachine, bool)>,
     force: bool,
+    hold: AlarmHold,
 ) -> Result<Vec<MachineInfo>, (Failure, &'a str)> {
     machines.sort_by_key(|(machine, _)| machine.name != MAIN_NAME);
     let (mut restored, all) = (Vec::new(), counted(machines.len() as u64, "machine"));
     for (machine, replace) in machines {
-        let (wanted, replace) = ((&*machine.name, replicas_in(machine)), replace.then_some(Continues::AfterReplaced));
+        let wanted = Wanted { name: &machine.name, replicas: replicas_in(machine), hold };
+        let replace = replace.then_some(Continues::AfterReplaced);
         match async { put(connection, backup.content_of(Some(machine)).await?, wanted, replace, force).await }.await {
             Ok(machine) => restored.push(machine),
             Err(failure) => {
@@ -371,13 +391,14 @@ async fn restore_point(
     let to = BufWriter::with_capacity(PART_BYTES, File::create(&file).map_err(|e| failed(&e))?);
     let written = spawn_blocking(move || state.finish(newest, to)).await.map_err(|e| failed(&e))?;
     let index = written.map_err(|e| failed(&e))?.index;
-    let (backup, wanted) = (Backup::open(&file, false).await?, (into, args.replicas.unwrap_or(REPLICAS)));
+    let backup = Backup::open(&file, false).await?;
+    let wanted = Wanted { name: into, replicas: args.replicas.unwrap_or(REPLICAS), hold: args.hold };
     let replace = args.replace.then_some(Continues::AfterBackup);
     let restored = put(connection, backup.content_of(None).await?, wanted, replace, args.force).await?;
     if !output.json {
         output.line(&format!("restored the state at {at}; the log continues after index {index}"));
     }
-    print(restored, json!({ "at": at.json(), "index": index }), output)
+    print(restored, json!({ "at": at.json(), "index": index }), args.hold, output)
 }
 
 /// Creates or replaces the machine `into` as `args` say, from a machine's backup or from `saved` in a cluster's.
@@ -389,21 +410,28 @@ async fn create(
 ) -> Result<MachineInfo, Failure> {
     let replicas = args.replicas.or(saved.map(replicas_in)).unwrap_or(REPLICAS);
     let replace = args.replace.then_some(Continues::AfterReplaced);
-    put(connection, backup.content_of(saved).await?, (into, replicas), replace, args.force).await
+    put(
+        connection,
+        backup.content_of(saved).await?,
+        Wanted { name: into, replicas, hold: args.hold },
+        replace,
+        args.force,
+    )
+    .await
 }
 
 /// Creates a machine from its backup. One that replaces another has a name of its own until it is complete.
 async fn put(
     connection: &Connection,
     content: Content,
-    (name, replicas): (&str, u32),
+    wanted @ Wanted { name, .. }: Wanted<'_>,
     replace: Option<Continues>,
     force: bool,
 ) -> Result<MachineInfo, Failure> {
-    let Some(continues) = replace else { return send(connection, content, (name, replicas), None).await };
+    let Some(continues) = replace else { return send(connection, content, wanted, None).await };
     let new = free_name(connection, name).await?;
     let replaced = (continues == Continues::AfterReplaced).then(|| live_index(connection, name).boxed());
-    let restored = send(connection, content, (&new, replicas), replaced).await?;
+    let restored = send(connection, content, Wanted { name: &new, ..wanted }, replaced).await?;
     lifecycle::replace(connection, &restored.name, name, force).await.map_err(|failure| {
         failure.after(&format!(
             "the backup was restored as {new}. If that machine still exists, continue with `telegraft machine rename {new} \
@@ -428,9 +456,10 @@ async fn free_name(connection: &Connection, name: &str) -> Result<String, Failur
 async fn send(
     connection: &Connection,
     content: Content,
-    (name, replicas): (&str, u32),
+    Wanted { name, replicas, hold }: Wanted<'_>,
     replaced: Option<BoxFuture<'static, Result<u64, tonic::Status>>>,
 ) -> Result<MachineInfo, Failure> {
+    hold.check(connection).await?;
     let bar = ProgressBar::new(content.bytes).with_message(plain(name));
     if let Ok(style) = ProgressStyle::with_template("restoring {msg} {wide_bar} {bytes}/{total_bytes}, {elapsed}") {
         bar.set_style(style);
@@ -445,7 +474,7 @@ async fn send(
     });
     let parts = parts.map(move |data| {
         seen.inc(data.len() as u64);
-        RestoreMachine { name: name.clone(), replicas, data, replaced_index: 0 }
+        RestoreMachine { name: name.clone(), replicas, data, replaced_index: 0, hold_alarms: hold.hold_alarms }
     });
     // Asked after the upload, during which clients may write. The wait counts against the upload's deadline.
     let patience = LOOKUP_TIME_MAX.min(connection.timeout.or(TIMEOUT) / 4);

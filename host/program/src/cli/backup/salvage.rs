@@ -24,9 +24,9 @@ use telegraft_proto::v1::{GetSurvivor, HostInfo, MachineInfo, SalvageMachine, Su
 use tempfile::NamedTempFile;
 use tonic::Code;
 
-use super::{cluster::TIMEOUT, file::Backup, free_name, send};
+use super::{Wanted, cluster::TIMEOUT, file::Backup, free_name, send};
 use crate::cli::machine::{
-    held::Held,
+    held::{AlarmHold, Held},
     lifecycle::{self, confirmed},
 };
 
@@ -59,6 +59,8 @@ pub struct RecoverArgs {
     /// Do not ask for confirmation
     #[arg(long, conflicts_with = "dry_run")]
     yes: bool,
+    #[command(flatten)]
+    hold: AlarmHold,
 }
 
 /// A replica that is left, and its host.
@@ -91,12 +93,14 @@ pub async fn recover(target: &Target, args: &RecoverArgs, output: Output) -> Res
         }
         // Clients may hold indexes that only the lost replicas had, so the old log is taken to go beyond every survivor's.
         let replaced_index = survivors.iter().map(|(_, replica)| replica.last_index + 1).max().unwrap_or(0);
-        let new = continue_from(&connection, (&old, replaced_index), best, index).await?;
+        let hold = AlarmHold { hold_alarms: args.hold.hold_alarms || best.1.alarms_held };
+        let new = continue_from(&connection, (&old, replaced_index), best, index, hold).await?;
         result["machines"] = json!([lifecycle::json_of(&new)]);
-        result = Held::One(name).added_to(result);
+        result = hold.added_to(Held::One(name).added_to(result));
         if !output.json {
             output.line("Done. Now replace each lost host with `telegraft cluster replace ID`.");
             Held::One(name).print(output);
+            hold.print(output);
         }
     }
     if output.json { output.json(&result) } else { Ok(()) }
@@ -170,11 +174,12 @@ async fn continue_from(
     (old, replaced_index): (&MachineInfo, u64),
     best: &Survivor,
     index: u64,
+    hold: AlarmHold,
 ) -> Result<MachineInfo, Failure> {
     let (name, new) = (&old.name, free_name(connection, &old.name).await?);
     let backup = salvage(connection, &best.0, SalvageMachine { name: name.clone(), through_index: index }).await?;
-    send(connection, backup.content_of(None).await?, (&new, old.replicas), Some(ready(Ok(replaced_index)).boxed()))
-        .await?;
+    let wanted = Wanted { name: &new, replicas: old.replicas, hold };
+    send(connection, backup.content_of(None).await?, wanted, Some(ready(Ok(replaced_index)).boxed())).await?;
     let replace = async {
         // The copy may have taken long, and a lost host may have come back meanwhile.
         let survivors = survey(connection, old).await?;

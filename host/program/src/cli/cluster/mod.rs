@@ -36,7 +36,7 @@ use crate::cli::{
         self,
         file::{Backup, NOT_SAVED},
     },
-    machine::held::Held,
+    machine::held::{AlarmHold, Held},
 };
 
 /// Interval at which a change of a host is checked for progress.
@@ -125,6 +125,9 @@ pub struct InitArgs {
     /// all answer (5 minutes, or --timeout), and creates the cluster with the first
     #[arg(long, conflicts_with = "from")]
     once: bool,
+    /// Fire none of the restored machines' alarms until `telegraft machine calls release`
+    #[arg(long, requires = "from")]
+    hold_alarms: bool,
 }
 
 /// The argument of commands about one host.
@@ -160,11 +163,11 @@ pub async fn run(target: &Target, command: &ClusterCommand, output: Output) -> R
             let _ = until_it_serves(target).await;
             print_init(&created, output)
         }
-        ClusterCommand::Init(InitArgs { name, from: Some(backup), .. }) => {
-            let backup = Backup::open(backup, true).await?;
+        ClusterCommand::Init(InitArgs { name, from: Some(backup), hold_alarms, .. }) => {
+            let (backup, hold) = (Backup::open(backup, true).await?, AlarmHold { hold_alarms: *hold_alarms });
             let created = init(&connection, name.clone()).await?;
-            let restored = backup::fill(until_it_serves(target).await, &backup).await?;
-            print_restored(&created, restored, output)
+            let restored = backup::fill(until_it_serves(target).await, &backup, hold).await?;
+            print_restored(&created, restored, hold, output)
         }
         ClusterCommand::Hosts => print_hosts(&hosts(&connection).await?, output),
         ClusterCommand::Drain(HostArgs { id }) => change(&connection, *id, Change::Drain, output).await,
@@ -351,14 +354,15 @@ fn init_json(InitializedCluster { cluster_id, name, host_id }: &InitializedClust
     json!({ "cluster_id": cluster_id, "name": name, "host_id": host_id, "created": true })
 }
 
-fn print_restored(done: &InitializedCluster, machines: usize, output: Output) -> Result<(), Failure> {
+fn print_restored(done: &InitializedCluster, machines: usize, hold: AlarmHold, output: Output) -> Result<(), Failure> {
     if output.json {
-        return output.json(&Held::Restored.added_to(init_json(done)));
+        return output.json(&hold.added_to(Held::Restored.added_to(init_json(done))));
     }
     print_init(done, output)?;
     let machines = counted(machines as u64, "machine");
     output.line(&format!("restored {machines}; hosts that join get the missing replicas\n{NOT_SAVED}"));
     Held::Restored.print(output);
+    hold.print(output);
     Ok(())
 }
 

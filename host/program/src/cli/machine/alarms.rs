@@ -10,6 +10,7 @@ use telegraft_cli_base::{
     operation::Operation,
     output::{Output, counted, grouped, number, time},
 };
+use telegraft_directory::MAIN_NAME;
 use telegraft_ports::cut;
 use telegraft_proto::v1::{Alarm, AlarmList, ChangeAlarm, ListAlarms, alarms_client::AlarmsClient};
 
@@ -61,7 +62,7 @@ struct Which {
 /// Runs `machine alarms`.
 pub async fn run(target: &Target, args: &AlarmsArgs, output: Output) -> Result<(), Failure> {
     match &args.change {
-        None => print(&list(&target.connect().await?, args).await?, args, output),
+        None => print(&list(&target.connect().await?, args).await?, &target.machine, args, output),
         Some(Change::Retry(which)) => change(target, which, false, output).await,
         Some(Change::Cancel { which, yes }) => {
             let question = "This permanently removes all parked alarms of the machine.\nType `cancel`";
@@ -128,13 +129,20 @@ async fn change(target: &Target, which: &Which, cancel: bool, output: Output) ->
     Ok(())
 }
 
-fn print(list: &AlarmList, args: &AlarmsArgs, output: Output) -> Result<(), Failure> {
+fn print(list: &AlarmList, machine: &str, args: &AlarmsArgs, output: Output) -> Result<(), Failure> {
     let has_more = !list.next_page_token.is_empty();
     if output.json {
         let alarms: Vec<Value> = list.alarms.iter().map(alarm_json).collect();
         return output.json(&json!({
             "index": list.index, "count": list.count, "parked": list.parked, "alarms": alarms, "truncated": has_more,
+            "held": list.held,
         }));
+    }
+    if list.held {
+        let machine = if machine.is_empty() { MAIN_NAME } else { machine };
+        output.line(&format!(
+            "note: the alarms of {machine} are held: none fires until you run\n  telegraft machine calls release --machine {machine}\n"
+        ));
     }
     if list.alarms.is_empty() {
         output.line(if args.parked { "no alarm is parked" } else { "the machine has no alarms" });
@@ -142,7 +150,11 @@ fn print(list: &AlarmList, args: &AlarmsArgs, output: Output) -> Result<(), Fail
     }
     let mut table = output.table(&["name", "set for", "next attempt", "failures", "last failure"]);
     for alarm in &list.alarms {
-        let next = if alarm.due_us == 0 { output.bad("parked") } else { Cell::new(time(alarm.due_us)) };
+        let next = match alarm.due_us {
+            0 => output.bad("parked"),
+            _ if list.held => output.bad("held"),
+            due_us => Cell::new(time(due_us)),
+        };
         let shown = cut(&alarm.failure, FAILURE_BYTES_MAX);
         let failure = if shown.len() < alarm.failure.len() { format!("{shown}…") } else { shown.to_owned() };
         table.add_row([

@@ -559,9 +559,12 @@ fn machine_json(machine: &MachineStatus, commit: u64) -> Value {
             })
         })
         .collect();
-    let calls = machine.calls.map(|CallSummary { pending, oldest_us, handling, parked, held }| {
+    let calls = machine.calls.map(|CallSummary { pending, oldest_us, handling, parked, held, alarms_held }| {
         let oldest_us = (pending > 0).then_some(oldest_us);
-        json!({ "pending": pending, "oldest_us": oldest_us, "handling": handling, "parked": parked, "held": held })
+        json!({
+            "pending": pending, "oldest_us": oldest_us, "handling": handling, "parked": parked, "held": held,
+            "alarms_held": alarms_held,
+        })
     });
     json!({
         "machine": machine.machine, "role": role_name(machine.role()), "leader_id": machine.leader_id,

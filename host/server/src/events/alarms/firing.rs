@@ -41,6 +41,8 @@ pub struct Firing {
     pub machine: MachineReader,
     /// Proposes the entries.
     pub writes: Writes,
+    /// See [`Due::of`].
+    pub hold: Option<u64>,
 }
 
 impl Firing {
@@ -88,7 +90,8 @@ impl Firing {
     async fn fire_due(&self) {
         let (mut entries, mut pause) = (1, PAUSE_MIN);
         loop {
-            let Some(due) = Due::of(&self.machine).filter(|due| self.can_propose() && due.at_us <= self.now_us())
+            let Some(due) =
+                Due::of(&self.machine, self.hold).filter(|due| self.can_propose() && due.at_us <= self.now_us())
             else {
                 return;
             };

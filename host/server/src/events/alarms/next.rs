@@ -16,10 +16,10 @@ pub struct Due {
 }
 
 impl Due {
-    /// The earliest one; `None` if there is none.
-    pub fn of(machine: &MachineReader) -> Option<Self> {
+    /// The earliest one; `None` if there is none. Held alarms are not due: `hold` is the `alarm_hold` of the machine's record.
+    pub fn of(machine: &MachineReader, hold: Option<u64>) -> Option<Self> {
         let (alarms, calls) = (machine.alarm_summary(), machine.call_totals());
-        let alarm = alarms.next_us.map(|at_us| Self {
+        let alarm = alarms.next_us.filter(|_| !calls.holds_alarms(hold)).map(|at_us| Self {
             at_us,
             is_result: false,
             count: alarms.count.saturating_sub(alarms.parked),
@@ -36,13 +36,14 @@ impl Due {
 /// Publishes when a machine's earliest alarm is due.
 pub struct NextAlarm {
     machine: MachineReader,
+    hold: Option<u64>,
     due_us: watch::Sender<Option<u64>>,
 }
 
 impl NextAlarm {
-    /// Begins with the alarms that the machine has now.
-    pub fn of(machine: MachineReader) -> Self {
-        Self { due_us: watch::Sender::new(Due::of(&machine).map(|due| due.at_us)), machine }
+    /// Begins with the alarms that the machine has now. For `hold`, see [`Due::of`].
+    pub fn of(machine: MachineReader, hold: Option<u64>) -> Self {
+        Self { due_us: watch::Sender::new(Due::of(&machine, hold).map(|due| due.at_us)), machine, hold }
     }
 
     /// The time in microseconds since the Unix epoch, or `None` while no alarm waits to fire.
@@ -52,7 +53,7 @@ impl NextAlarm {
 
     /// Looks at the machine after its state has changed. Wakes no task unless the time has changed too.
     pub fn observe(&self) {
-        let next_us = Due::of(&self.machine).map(|due| due.at_us);
+        let next_us = Due::of(&self.machine, self.hold).map(|due| due.at_us);
         self.due_us.send_if_modified(|known| std::mem::replace(known, next_us) != next_us);
     }
 }

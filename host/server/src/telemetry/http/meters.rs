@@ -38,6 +38,7 @@ fn of_machines(all: &Overview, page: &mut Page) {
         ("machines_not_started", "Machines that this host has failed to start. It keeps trying.", all.failed),
         ("machines_not_shown", "Machines whose metrics are left out (telemetry.metrics_machines_max).", all.not_shown),
         ("machines_with_parked_alarms", "Machines with alarms that have failed too often.", all.with_parked_alarms),
+        ("machines_with_held_alarms", "Machines whose alarms wait for a release.", all.with_held_alarms),
         (
             "machines_with_stuck_calls",
             "Machines that are not held, and have had a call pending for a minute.",

@@ -196,13 +196,14 @@ fn sizes(all: &Machines, machine: &Machine) -> [Row; 6] {
 /// Metrics of the alarms that the machine's module has set.
 fn alarms(machine: &Machine) -> [Row; 3] {
     let alarms = machine.reader.alarm_summary();
-    let late_us = alarms.next_us.map_or(0, |due_us| machine.host.clock.now_us().saturating_sub(due_us));
+    let next_us = alarms.next_us.filter(|_| machine.held_alarms() == 0);
+    let late_us = next_us.map_or(0, |due_us| machine.host.clock.now_us().saturating_sub(due_us));
     [
         ("module_alarms", "Alarms that have not fired, including the parked ones.", alarms.count),
         ("module_alarms_parked", "Alarms that have failed too often, and wait for an operator.", alarms.parked),
         (
             "module_alarms_late_seconds",
-            "Time since the earliest alarm became due; 0 if none is due.",
+            "Time since the earliest alarm became due; 0 if none is due, or if they are held.",
             late_us / 1_000_000,
         ),
     ]

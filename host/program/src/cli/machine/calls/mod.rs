@@ -61,7 +61,7 @@ enum Action {
         #[arg(long)]
         yes: bool,
     },
-    /// Let a restored, cloned or recovered machine send its calls; many with --machine 'PREFIX*' or '*'
+    /// Let a restored, cloned or recovered machine send its calls and fire its held alarms; many with --machine 'PREFIX*' or '*'
     Release {
         /// Do not ask for confirmation of a prefix
         #[arg(long)]
