@@ -127,6 +127,32 @@ impl internal::Limits {
             module_bytes
         )
     }
+
+    /// Combines each field with that of `other`.
+    #[must_use]
+    pub fn zip(self, other: Self, pick: impl Fn(u64, u64) -> u64) -> Self {
+        self.map(|name, value| {
+            pick(value, other.named().into_iter().find(|(known, _)| *known == name).map_or(0, |(_, value)| value))
+        })
+    }
+
+    /// Replaces each field by a function of its name and its value.
+    #[must_use]
+    pub fn map(self, new: impl Fn(&str, u64) -> u64) -> Self {
+        let [fuel, memory_bytes, sql_steps, rows, result_bytes, reply_bytes, value_bytes, database_bytes, module_bytes] =
+            self.named().map(|(name, value)| new(name, value));
+        Self {
+            fuel,
+            memory_bytes,
+            sql_steps,
+            rows,
+            result_bytes,
+            reply_bytes,
+            value_bytes,
+            database_bytes,
+            module_bytes,
+        }
+    }
 }
 
 /// The service of the chat module.

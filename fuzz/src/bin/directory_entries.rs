@@ -50,8 +50,8 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
         5..=6 => {
             let (name, replicas, founder) = (name(u)?, u.int_in_range(0..=6)?, id(u)?);
             let restored = if founder == 0 { String::new() } else { u.arbitrary()? };
-            let (down, alarm_hold) = u.arbitrary()?;
-            Body::CreateMachine(CreateMachine { name, replicas, founder, restored, down, alarm_hold })
+            let (down, by_write, own_module, alarm_hold) = u.arbitrary()?;
+            Body::CreateMachine(CreateMachine { name, replicas, founder, restored, down, by_write, own_module, alarm_hold })
         }
         7 => Body::DropMachine(DropMachine { name: name(u)?, sealed: None }),
         8 => Body::RenameMachine(RenameMachine { name: name(u)?, to: name(u)?, replace: u.arbitrary()?, sealed: None }),

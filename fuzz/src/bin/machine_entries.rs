@@ -65,7 +65,7 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
         }
         1 | 2 => {
             let limits = if u.arbitrary()? { Some(limits(u)?) } else { None };
-            Body::Activate(Activate { digest: digest(u)?, reuse: u.arbitrary()?, limits, engine: engine(u)? })
+            Body::Activate(Activate { digest: digest(u)?, reuse: u.arbitrary()?, limits, engine: engine(u)?, only_first: u.ratio(1, 8)? })
         }
         3 => Body::SetLimits(SetLimits { limits: if u.ratio(7, 8)? { Some(limits(u)?) } else { None } }),
         4 | 5 => {

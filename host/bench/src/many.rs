@@ -276,7 +276,12 @@ pub async fn create(addresses: &[String], count: u32, replicas: u32, timeout: Ti
             if number >= count {
                 return Ok::<_, Failure>(());
             }
-            let message = CreateMachine { name: machine_name(number as usize), replicas, from: "main".to_owned() };
+            let message = CreateMachine {
+                name: machine_name(number as usize),
+                replicas,
+                from: "main".to_owned(),
+                own_module: false,
+            };
             let created = connection.machines().create(connection.request_within(message, CREATION_LIMIT)).await;
             created.map_err(|status| Failure::of_status("creating a machine", &status))?;
             bar.inc(1);

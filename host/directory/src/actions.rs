@@ -13,6 +13,7 @@ use crate::{
     audit::{DONE, actor_name},
     resumption, rotation, rules,
     state::State,
+    templates,
 };
 
 /// Records a command that has changed the state from `before` to `state`, and was answered with `reply`. The reply to
@@ -74,6 +75,9 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
             (!reply.is_empty()).then(|| ("cluster.balance", after.name.clone(), String::new()))?
         }
         Body::SetDefaultLimits(set) => ("cluster.limits", after.name.clone(), limits_detail(&set)),
+        Body::CreateMachine(create) if create.by_write => {
+            before.machine(&create.name).is_none().then(|| ("machine.create", create.name, "by a write".to_owned()))?
+        }
         Body::CreateMachine(create) if create.founder == 0 => ("machine.create", create.name, String::new()),
         Body::CreateMachine(create) => ("machine.restore", create.name, String::new()),
         Body::DropMachine(dropped) => ("machine.drop", dropped.name, String::new()),
@@ -97,8 +101,13 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
             return Some((format!("{}.{verb}", kind_name(remove.kind())), remove.name, String::new()));
         }
         Body::ChangeRules(change) => return Some(rules::describe(&before.rules, &change)),
+        Body::ChangeTemplate(change) => {
+            let detail = templates::detail(&change, limits_detail(&change.limits.unwrap_or_default()));
+            ("template.set", change.machines, detail)
+        }
+        Body::DropTemplate(dropped) => ("template.drop", dropped.machines, String::new()),
         Body::CreateWebhook(webhook) => {
-            let machine = &after.machines.get(&webhook.group)?.name;
+            let machine = after.webhook_source(&webhook).to_owned();
             ("webhook.create", webhook.name, format!("from {machine} to {}", webhook.shown_url))
         }
         Body::ChangeWebhook(change) => ("webhook.update", change.name.clone(), webhook_detail(&change)),
@@ -127,6 +136,7 @@ fn webhook_detail(change: &ChangeWebhook) -> String {
         (!change.secret.is_empty()).then(|| "secret".to_owned()),
         (change.request_bytes > 0).then(|| format!("request_bytes={}", change.request_bytes)),
         change.omit_oversized.map(|omits| format!("omit_oversized={omits}")),
+        change.skip_missed.then(|| "skip_missed".to_owned()),
     ];
     changes.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }

@@ -6,7 +6,8 @@
 //!
 //! A new file has the checksum NULL, and the next start computes it. The trigger's definition counts in the sum of every file.
 //!
-//! The rows of the table `rules` have a sum of their own in `rules_checksum`, which has no row before the first rule.
+//! The rows of the tables that feature level 10 adds have a sum of their own in `rules_checksum`, which has no row before
+//! the first of them.
 
 use rusqlite::{Connection, OptionalExtension as _, Params, ToSql, types::ValueRef};
 use telegraft_ports::Digest;
@@ -21,8 +22,8 @@ const SCHEMA: &str = "
 /// for a damaged one.
 const TABLES: [&str; 9] = ["head", "writer", "hosts", "machines", "modules", "retired", "access", "audit", "webhooks"];
 
-/// The table that has a checksum of its own.
-const RULES: &str = "rules";
+/// The tables that count in `rules_checksum`.
+const LATER_TABLES: &[&str] = &["rules", "templates"];
 
 /// The checksum of a file's content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +46,11 @@ impl Checksum {
             sum = sum.wrapping_add(sum_of(file, "", definitions, [table])?);
             sum = sum.wrapping_add(sum_of(file, table, &format!("SELECT * FROM {table}"), [])?);
         }
-        let checksum = Self { sum, of_rules: sum_of(file, RULES, "SELECT * FROM rules", [])? };
+        let mut of_rules = 0_u128;
+        for table in LATER_TABLES {
+            of_rules = of_rules.wrapping_add(sum_of(file, table, &format!("SELECT * FROM {table}"), [])?);
+        }
+        let checksum = Self { sum, of_rules };
         if stored_of_rules(file)? != checksum.of_rules {
             return Ok(None);
         }
@@ -66,7 +71,7 @@ impl Checksum {
         let select = format!("SELECT * FROM {table} WHERE {column} = ?1");
         let before = sum_of(file, table, &select, [key])?;
         write()?;
-        let sum = if table == RULES { &mut self.of_rules } else { &mut self.sum };
+        let sum = if LATER_TABLES.contains(&table) { &mut self.of_rules } else { &mut self.sum };
         *sum = sum.wrapping_sub(before).wrapping_add(sum_of(file, table, &select, [key])?);
         Ok(())
     }

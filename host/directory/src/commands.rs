@@ -4,8 +4,8 @@ use bytes::Bytes;
 use prost::Message as _;
 use telegraft_ports::{Code, Digest, Outcome, Rejection};
 use telegraft_proto::internal::{
-    AdmitHost, BalanceReplicas, BalancedReplicas, CreateMachine, DirectoryCommand, DropMachine, Fences, FoundCluster,
-    HostRecord, HostState, MachineRecord, RemoveModule, RenameMachine, SetHostState, StoreModule,
+    AccessRecord, AdmitHost, BalanceReplicas, BalancedReplicas, CreateMachine, DirectoryCommand, DropMachine, Fences,
+    FoundCluster, HostRecord, HostState, MachineRecord, RemoveModule, RenameMachine, SetHostState, StoreModule,
     begin_sealing::Change, directory_command::Body,
 };
 use telegraft_raft::NodeId;
@@ -14,9 +14,11 @@ use crate::{
     certificates::name_to_record,
     copies,
     placement::{balance, place_all, place_new, place_one, voters_of},
-    resumption, sealing,
+    resumption,
+    roles::Permission,
+    sealing,
     state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, State, StoredModule},
-    webhooks,
+    templates, webhooks,
 };
 
 /// The level of the directory's commands and of log entries that this version understands. A cluster uses only what all
@@ -33,7 +35,7 @@ pub const CALLS_LEVEL: u32 = 10;
 /// Maximum number of voters of the directory's own group.
 const DIRECTORY_REPLICAS: u32 = 5;
 /// Default number of voters of a machine.
-const REPLICAS_DEFAULT: u32 = 3;
+pub const REPLICAS_DEFAULT: u32 = 3;
 /// Maximum number of machines in a cluster. Each host knows all of them.
 pub const MACHINES_MAX: usize = 10_000;
 /// Maximum size of a module, in bytes: the most that a machine takes.
@@ -87,10 +89,12 @@ pub(crate) fn apply(state: &mut State, command: DirectoryCommand) -> Option<Outc
             limits.merge(&*set.encode_to_vec()).ok()?;
             Ok(limits.encode_to_vec().into())
         }
-        Body::PutAccess(record) => state.access.put(record).map(|()| Bytes::new()),
+        Body::PutAccess(record) => put_access(state, record),
         Body::RotateToken(rotation) => state.access.rotate(&rotation).map(|token| token.encode_to_vec().into()),
         Body::RemoveAccess(remove) => state.access.remove(remove.kind(), &remove.name).map(|()| Bytes::new()),
         Body::ChangeRules(change) => state.rules.change(state.index, change),
+        Body::ChangeTemplate(change) => templates::change(state, change),
+        Body::DropTemplate(dropped) => templates::remove(state, &dropped.machines),
         Body::CreateWebhook(webhook) => webhooks::create(state, webhook),
         Body::ChangeWebhook(change) => webhooks::change(state, change),
         Body::DropWebhook(dropped) => webhooks::remove(state, &dropped.name),
@@ -101,6 +105,19 @@ pub(crate) fn apply(state: &mut State, command: DirectoryCommand) -> Option<Outc
         // These change only the audit log, which sees every command.
         Body::BeginAction(_) | Body::EndAction(_) => Ok(Bytes::new()),
     })
+}
+
+fn put_access(state: &mut State, record: AccessRecord) -> Outcome {
+    // Hosts of an earlier release refuse a permission that they do not know, so all must.
+    let is_early =
+        |known: &Permission| known.level() > state.level && record.permissions.contains(&known.name().into());
+    if let Some(early) = Permission::LISTED.into_iter().find(is_early) {
+        let message = format!(
+            "the permission `{early}` needs all hosts of the cluster to run this version: finish the upgrade first"
+        );
+        return refuse(Code::FailedPrecondition, message);
+    }
+    state.access.put(record).map(|()| Bytes::new())
 }
 
 fn found_cluster(state: &mut State, found: FoundCluster) -> Outcome {
@@ -263,8 +280,14 @@ fn end_vacancy(state: &mut State, id: NodeId) {
 }
 
 fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
-    let CreateMachine { name, replicas, founder, restored, down, alarm_hold } = create;
+    let CreateMachine { name, mut replicas, founder, restored, down, by_write, own_module, alarm_hold } = create;
     check_name(&name)?;
+    if by_write {
+        if let Some(machine) = state.machine(&name) {
+            return Ok(machine.encode_to_vec().into());
+        }
+        replicas = state.check_first_write(&name)?.replicas;
+    }
     if founder != 0 && state.host(founder).is_none() {
         return refuse(Code::NotFound, format!("there is no host {founder}, which has the backup's files"));
     }
@@ -292,15 +315,10 @@ fn create_machine(state: &mut State, create: CreateMachine) -> Outcome {
     let replicas = if replicas == 0 { REPLICAS_DEFAULT } else { replicas };
     // The host with the backup's files keeps the replica that it begins with.
     let voters = if founder == 0 { Vec::new() } else { vec![founder] };
-    state.put_machine(MachineRecord {
-        group,
-        name,
-        replicas,
-        restored,
-        voters,
-        alarm_hold,
-        ..MachineRecord::default()
-    });
+    let takes_module = founder == 0 && !own_module && state.template_module(&name).is_some();
+    let limits_after = if founder == 0 || state.templates.is_empty() { 0 } else { state.index };
+    let machine = MachineRecord { group, name, replicas, restored, voters, ..MachineRecord::default() };
+    state.put_machine(MachineRecord { takes_module, limits_after, alarm_hold, ..machine });
     place_new(state, group, &down);
     let Some(placed) = state.machines.get(&group) else { return Ok(Bytes::new()) };
     let first_voters = if founder == 0 { placed.voters.clone() } else { vec![founder] };
@@ -356,7 +374,9 @@ fn rename_machine(state: &mut State, rename: RenameMachine) -> Outcome {
     }
     let machine = state.machines.get(&group).map(|machine| MachineRecord::clone(machine)).unwrap_or_default();
     let replicas = if to == MAIN_NAME { DIRECTORY_REPLICAS } else { machine.replicas };
-    state.put_machine(MachineRecord { name: to, replicas, ..machine });
+    let limits_after = if state.templates.is_empty() { machine.limits_after } else { state.index };
+    let webhooks = webhooks::kept_as(state, &machine, &to);
+    state.put_machine(MachineRecord { name: to, replicas, limits_after, webhooks, ..machine });
     state.rules.see_rename(state.index);
     if is_main(state, group) {
         place_one(state, group);
@@ -401,6 +421,9 @@ fn remove_module(state: &mut State, remove: &RemoveModule) -> Outcome {
         return refuse(Code::InvalidArgument, "a module's digest has 32 bytes");
     };
     let Some(module) = state.modules.get(&digest).copied() else { return Ok(Bytes::new()) };
+    if state.has_template_of(&digest) {
+        return refuse(Code::FailedPrecondition, format!("a template has the module {digest}"));
+    }
     match remove.retired {
         0 if module.retired == 0 => {
             state.modules.insert(digest, StoredModule { retired: state.index, ..module });

@@ -14,6 +14,7 @@
 //! | `roles` | permissions, built-in roles, and grants |
 //! | `access` | tokens, the grants of certificates and machines, custom roles, and signers |
 //! | `rules` | destinations, secrets and the settings of prefixes |
+//! | `templates` | the module, the limits and the quota of the machines with a prefix |
 //! | `rotation` | the new secret of a token, and its overlap with the former one |
 //! | `webhooks` | webhooks, and how their positions move |
 //! | `resumption` | the orders by which a halted machine continues |
@@ -49,12 +50,13 @@ mod rotation;
 mod rules;
 mod sealing;
 mod state;
+mod templates;
 mod webhooks;
 
 pub use access::{Access, GRANTS_MAX, kind_name};
 pub use actions::limits_detail;
 pub use audit::{AUDIT_RECORDS_MAX, AuditLog, DONE};
-pub use commands::{CALLS_LEVEL, FEATURE_LEVEL, MACHINES_MAX, VACANCY_LEVEL, VOTERS_LEVEL, bad_name};
+pub use commands::{CALLS_LEVEL, FEATURE_LEVEL, MACHINES_MAX, REPLICAS_DEFAULT, VACANCY_LEVEL, VOTERS_LEVEL, bad_name};
 pub use copies::after_report;
 pub use hosts::{Duty, GroupMembers, NotMember, RefusedChange, Stored};
 pub use machine::{Directory, command, command_by};
@@ -66,4 +68,5 @@ pub use rotation::{ROTATION_LEVEL, token_life_us};
 pub use rules::{RULES_LEVEL, Rules};
 pub use sealing::SEALING_LEVEL;
 pub use state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, State, StoredModule, has_replica, is_everywhere};
-pub use webhooks::{WEBHOOK_OPTIONS_LEVEL, lag_us, old_secret, request_bytes};
+pub use templates::TEMPLATES_LEVEL;
+pub use webhooks::{WEBHOOK_OPTIONS_LEVEL, lag_us, old_secret, progress_in, request_bytes};

@@ -49,6 +49,7 @@ const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS audit (id INTEGER PRIMARY KEY, record BLOB NOT NULL) STRICT;
     CREATE TABLE IF NOT EXISTS webhooks (id INTEGER PRIMARY KEY, record BLOB NOT NULL) STRICT;
     CREATE TABLE IF NOT EXISTS rules (id TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
+    CREATE TABLE IF NOT EXISTS templates (id TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
     CREATE TABLE IF NOT EXISTS rules_checksum (id INTEGER PRIMARY KEY CHECK (id = 0), sum BLOB NOT NULL) STRICT;
 ";
 
@@ -189,6 +190,7 @@ impl Directory {
             save_records(&mut rows, "access", [&old.access.records, &next.access.records], String::clone)?;
             save_records(&mut rows, "webhooks", [&old.webhooks, &next.webhooks], by_number)?;
             save_records(&mut rows, "rules", [&old.rules.records, &next.rules.records], String::clone)?;
+            save_records(&mut rows, "templates", [&old.templates, &next.templates], String::clone)?;
             save_modules(&mut rows, old, &next)?;
             let head = DirectoryState {
                 cluster_id: next.cluster_id.clone(),
@@ -492,6 +494,7 @@ fn load(file: &Connection) -> rusqlite::Result<(Index, State, Option<SnapshotMet
     state.access = records(file, "access")?;
     state.audit = records(file, "audit")?;
     state.rules = records(file, "rules")?;
+    state.templates = records(file, "templates")?;
     state.webhooks = records(file, "webhooks")?;
     let state = State { index: applied.cast_unsigned(), modules: modules(file)?, ..state.into() };
     Ok((state.index, state, restored_from.and_then(|bytes| decode_meta(&bytes))))

@@ -11,6 +11,8 @@ pub enum Permission {
     Read,
     /// Send writes to a module.
     Write,
+    /// Create a machine by a first write, where a template allows that.
+    Create,
     /// Read all of a machine's data with SQL.
     Sql,
     /// See status, modules, limits, history and logs.
@@ -31,7 +33,9 @@ pub enum Permission {
     Access,
 }
 
-use Permission::{Access, Audit, Backup, Describe, Hosts, Inspect, Machines, Modules, Read, Restore, Sql, Write};
+use Permission::{
+    Access, Audit, Backup, Create, Describe, Hosts, Inspect, Machines, Modules, Read, Restore, Sql, Write,
+};
 
 /// The name of the role that has all permissions.
 pub const ADMIN_ROLE: &str = "admin";
@@ -53,8 +57,8 @@ const MACHINES_BYTES_MAX: usize = 129;
 
 impl Permission {
     /// The permissions that a role may list.
-    pub const LISTED: [Self; 11] =
-        [Read, Write, Sql, Inspect, Modules, Machines, Backup, Restore, Hosts, Audit, Access];
+    pub const LISTED: [Self; 12] =
+        [Read, Write, Create, Sql, Inspect, Modules, Machines, Backup, Restore, Hosts, Audit, Access];
 
     /// The permission's name in roles and messages.
     #[must_use]
@@ -63,6 +67,7 @@ impl Permission {
             Describe => "describe",
             Read => "read",
             Write => "write",
+            Create => "create",
             Sql => "sql",
             Inspect => "inspect",
             Modules => "modules",
@@ -73,6 +78,12 @@ impl Permission {
             Audit => "audit",
             Access => "access",
         }
+    }
+
+    /// The feature level from which on a custom role may list this permission.
+    #[must_use]
+    pub fn level(self) -> u32 {
+        if matches!(self, Create) { 10 } else { 0 }
     }
 
     /// Whether only a grant for the whole cluster gives this permission.

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 use imbl::OrdMap;
 use telegraft_ports::Digest;
 use telegraft_proto::internal::{
-    self, AccessRecord, DirectoryState, HostRecord, HostState, MachineRecord, Rule, WebhookRecord,
+    self, AccessRecord, DirectoryState, HostRecord, HostState, MachineRecord, Rule, TemplateRecord, WebhookRecord,
 };
 use telegraft_raft::{Index, NodeId};
 
@@ -42,6 +42,8 @@ pub struct State {
     pub access: Access,
     /// Destinations, secrets, and the settings of prefixes.
     pub rules: Rules,
+    /// The templates, by `PREFIX*`.
+    pub templates: OrdMap<String, Arc<TemplateRecord>>,
     /// Who has changed what.
     pub audit: AuditLog,
     /// The webhooks of all machines, by the index of the entry that created or last changed each.
@@ -205,6 +207,7 @@ impl From<DirectoryState> for State {
             default_limits,
             rules,
             settings_version,
+            templates,
         } = from;
         let mut state = Self { cluster_id, name, level, last_group, default_limits, ..Self::default() };
         hosts.into_iter().for_each(|host| state.put_host(host));
@@ -212,6 +215,7 @@ impl From<DirectoryState> for State {
         state.modules = modules.iter().filter_map(stored_module).collect();
         state.access = access.into_iter().collect();
         state.rules = Rules::new(rules, settings_version);
+        state.templates = templates.into_iter().map(|one| (one.machines.clone(), Arc::new(one))).collect();
         state.audit = audit.into_iter().collect();
         webhooks.into_iter().for_each(|webhook| state.put_webhook(webhook));
         state
@@ -232,6 +236,7 @@ impl From<&State> for DirectoryState {
             access: state.access.records.values().map(|record| AccessRecord::clone(record)).collect(),
             rules: state.rules.records.values().map(|rule| Rule::clone(rule)).collect(),
             settings_version: state.rules.settings_version,
+            templates: state.templates.values().map(|template| TemplateRecord::clone(template)).collect(),
             audit: state.audit.after(0).cloned().collect(),
             webhooks: state.webhooks.values().map(|webhook| WebhookRecord::clone(webhook)).collect(),
         }

@@ -1,12 +1,16 @@
-//! The records of webhooks, and the rules by which their positions move.
+//! The records of webhooks, and the rules by which their positions move. A webhook of a prefix has a position for each
+//! machine, in that machine's record.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use telegraft_ports::{Code, Outcome, Rejection, cut};
-use telegraft_proto::internal::{ChangeWebhook, WebhookProgress, WebhookRecord};
+use telegraft_proto::internal::{ChangeWebhook, MachineRecord, WebhookProgress, WebhookRecord};
 
-use crate::state::{DIRECTORY_GROUP, State};
+use crate::{
+    roles::check_machines,
+    state::{DIRECTORY_GROUP, State},
+};
 
 /// The feature level from which on a webhook can be changed, and has options for the size of its requests.
 pub const WEBHOOK_OPTIONS_LEVEL: u32 = 10;
@@ -17,6 +21,8 @@ const REQUEST_BYTES_DEFAULT: u32 = 256 << 10;
 const REQUEST_BYTES_MAX: u32 = 1 << 20;
 /// Maximum number of webhooks in a cluster. One host may deliver all of them, each with a batch in memory.
 const WEBHOOKS_MAX: usize = 256;
+/// Maximum number of webhooks that prefixes give one machine. Each has a task and a position for each of its machines.
+const OF_PREFIXES_MAX: usize = 8;
 /// Maximum length of a webhook's name, in bytes.
 const NAME_BYTES_MAX: usize = 64;
 /// Minimum and maximum length of a secret, in bytes. A shorter one could be guessed from a signature.
@@ -46,7 +52,63 @@ pub fn old_secret(webhook: &WebhookRecord, now_us: u64) -> Option<&[u8]> {
     (!webhook.old_secret.is_empty() && now_us < webhook.old_secret_until_us).then_some(&webhook.old_secret[..])
 }
 
+/// How far a webhook has come with one of its machines. `None` if it is for a prefix, and has not begun with this one.
+#[must_use]
+pub fn progress_in<'r>(webhook: &'r WebhookRecord, machine: &'r MachineRecord) -> Option<&'r WebhookProgress> {
+    match webhook.machines.is_empty() {
+        true => webhook.progress.as_ref(),
+        false => machine.webhooks.iter().find(|progress| progress.id == id_of(webhook)),
+    }
+}
+
+fn id_of(webhook: &WebhookRecord) -> u64 {
+    webhook.progress.as_ref().map_or(0, |progress| progress.id)
+}
+
+/// Whether a webhook is for a prefix of this name, or of this longer prefix.
+fn covers(webhook: &WebhookRecord, name: &str) -> bool {
+    webhook.machines.strip_suffix('*').is_some_and(|prefix| name.starts_with(prefix))
+}
+
 impl State {
+    /// The machines whose events a webhook sends.
+    pub fn webhook_machines<'s>(&'s self, webhook: &'s WebhookRecord) -> impl Iterator<Item = &'s Arc<MachineRecord>> {
+        let own = self.machines.get(&webhook.group).filter(|_| webhook.machines.is_empty());
+        own.into_iter()
+            .chain(webhook.machines.strip_suffix('*').into_iter().flat_map(|prefix| self.named(prefix, None)))
+    }
+
+    /// How far a webhook has come with each of the machines with which it has begun.
+    pub fn webhook_progress<'s>(
+        &'s self,
+        webhook: &'s WebhookRecord,
+    ) -> impl Iterator<Item = (&'s MachineRecord, &'s WebhookProgress)> {
+        self.webhook_machines(webhook).filter_map(|machine| Some((&**machine, progress_in(webhook, machine)?)))
+    }
+
+    /// The name of a webhook's machine, or its `PREFIX*`. Empty if the machine was dropped.
+    #[must_use]
+    pub fn webhook_source<'s>(&'s self, webhook: &'s WebhookRecord) -> &'s str {
+        let own = self.machines.get(&webhook.group).filter(|_| webhook.machines.is_empty());
+        own.map_or(&webhook.machines, |machine| &machine.name)
+    }
+
+    /// The webhooks of a machine, with those of its prefixes.
+    pub fn webhooks_of<'s>(&'s self, machine: &'s MachineRecord) -> impl Iterator<Item = &'s Arc<WebhookRecord>> {
+        let is_of = |webhook: &WebhookRecord| webhook.group == machine.group || covers(webhook, &machine.name);
+        self.webhooks.values().filter(move |webhook| machine.group != DIRECTORY_GROUP && is_of(webhook))
+    }
+
+    /// Replaces or removes the progress of a prefix's webhook in each of its machines.
+    fn move_progress(&mut self, id: u64, new: impl Fn(&WebhookProgress) -> Option<WebhookProgress>) {
+        let has_it = |machine: &&Arc<MachineRecord>| machine.webhooks.iter().any(|progress| progress.id == id);
+        for machine in self.machines.clone().values().filter(has_it) {
+            let moved = |known: &WebhookProgress| if known.id == id { new(known) } else { Some(known.clone()) };
+            let webhooks = machine.webhooks.iter().filter_map(moved).collect();
+            self.put_machine(MachineRecord { webhooks, ..MachineRecord::clone(machine) });
+        }
+    }
+
     /// Finds a webhook by name.
     #[must_use]
     pub fn webhook(&self, name: &str) -> Option<&Arc<WebhookRecord>> {
@@ -57,7 +119,7 @@ impl State {
         // A decoded secret shares its memory with the whole batch of entries.
         let [secret, old_secret] = [&webhook.secret, &webhook.old_secret].map(|secret| Bytes::copy_from_slice(secret));
         let webhook = WebhookRecord { secret, old_secret, ..webhook };
-        self.webhooks.insert(webhook.progress.as_ref().map_or(0, |progress| progress.id), Arc::new(webhook));
+        self.webhooks.insert(id_of(&webhook), Arc::new(webhook));
     }
 
     pub(crate) fn drop_webhooks(&mut self, is_dropped: impl Fn(&WebhookRecord) -> bool) {
@@ -67,7 +129,13 @@ impl State {
     }
 }
 
-pub(crate) fn create(state: &mut State, webhook: WebhookRecord) -> Outcome {
+/// The progress that a machine keeps when it gets another name: that of the webhooks which cover both names.
+pub(crate) fn kept_as(state: &State, machine: &MachineRecord, name: &str) -> Vec<WebhookProgress> {
+    let stays = |progress: &&WebhookProgress| state.webhooks.get(&progress.id).is_some_and(|one| covers(one, name));
+    machine.webhooks.iter().filter(stays).cloned().collect()
+}
+
+pub(crate) fn create(state: &mut State, mut webhook: WebhookRecord) -> Outcome {
     let name = &webhook.name;
     let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_.".contains(&byte);
     if !(1..=NAME_BYTES_MAX).contains(&name.len()) || !name.bytes().all(allowed) {
@@ -75,7 +143,10 @@ pub(crate) fn create(state: &mut State, webhook: WebhookRecord) -> Outcome {
         return refuse(Code::InvalidArgument, message);
     }
     check_options(&webhook.secret, webhook.request_bytes)?;
-    if webhook.group == DIRECTORY_GROUP || !state.machines.contains_key(&webhook.group) {
+    if !webhook.machines.is_empty() {
+        check_prefix(state, &webhook)?;
+        (webhook.group, webhook.last_group) = (DIRECTORY_GROUP, state.last_group);
+    } else if webhook.group == DIRECTORY_GROUP || !state.machines.contains_key(&webhook.group) {
         return refuse(Code::NotFound, "the machine has been dropped");
     }
     if state.webhook(name).is_some() {
@@ -86,12 +157,29 @@ pub(crate) fn create(state: &mut State, webhook: WebhookRecord) -> Outcome {
         let message = format!("a cluster has at most {WEBHOOKS_MAX} webhooks: remove one first");
         return refuse(Code::ResourceExhausted, message);
     }
-    begin(state, webhook);
+    begin(state, webhook, false);
     Ok(Bytes::new())
 }
 
+fn check_prefix(state: &State, new: &WebhookRecord) -> Result<(), Rejection> {
+    check_machines(&new.machines).or_else(|why| refuse(Code::InvalidArgument, why))?;
+    if !new.machines.ends_with('*') {
+        return refuse(Code::InvalidArgument, "the prefix of a webhook ends with *");
+    }
+    let longer = state.webhooks.values().map(|known| &known.machines).filter(|machines| covers(new, machines));
+    let is_full =
+        |machines: &&String| state.webhooks.values().filter(|known| covers(known, machines)).count() >= OF_PREFIXES_MAX;
+    match longer.chain([&new.machines]).find(is_full) {
+        Some(full) => {
+            let message = format!("prefixes give a machine at most {OF_PREFIXES_MAX} webhooks, and {full} has these");
+            refuse(Code::ResourceExhausted, message)
+        }
+        None => Ok(()),
+    }
+}
+
 pub(crate) fn change(state: &mut State, change: ChangeWebhook) -> Outcome {
-    let ChangeWebhook { name, secret, old_secret_until_us, request_bytes, omit_oversized } = change;
+    let ChangeWebhook { name, secret, old_secret_until_us, request_bytes, omit_oversized, skip_missed } = change;
     let mut webhook = find(state, &name)?.clone();
     check_options(&secret, request_bytes)?;
     if !secret.is_empty() && secret == webhook.secret {
@@ -106,14 +194,21 @@ pub(crate) fn change(state: &mut State, change: ChangeWebhook) -> Outcome {
     }
     webhook.omit_oversized = omit_oversized.unwrap_or(webhook.omit_oversized);
     state.drop_webhooks(|known| known.name == name);
-    begin(state, webhook);
+    begin(state, webhook, skip_missed);
     Ok(Bytes::new())
 }
 
 /// Records a webhook under a new id, so that its delivery begins at its position, and no earlier report applies to it.
-fn begin(state: &mut State, webhook: WebhookRecord) {
-    let WebhookProgress { index, number, .. } = webhook.progress.clone().unwrap_or_default();
-    let progress = WebhookProgress { id: state.index, index, number, ..WebhookProgress::default() };
+fn begin(state: &mut State, webhook: WebhookRecord, skip_missed: bool) {
+    let id = state.index;
+    let anew = |&WebhookProgress { index, number, group, stopped, skips_gap, .. }: &WebhookProgress| {
+        let skips_gap = skips_gap || (skip_missed && stopped);
+        WebhookProgress { id, index, number, group, skips_gap, ..WebhookProgress::default() }
+    };
+    if !webhook.machines.is_empty() && !state.webhooks.contains_key(&id_of(&webhook)) {
+        state.move_progress(id_of(&webhook), |known| Some(anew(known)));
+    }
+    let progress = anew(&webhook.progress.clone().unwrap_or_default());
     state.put_webhook(WebhookRecord { progress: Some(progress), ..webhook });
 }
 
@@ -137,7 +232,10 @@ fn find<'s>(state: &'s State, name: &str) -> Result<&'s WebhookRecord, Rejection
 }
 
 pub(crate) fn remove(state: &mut State, name: &str) -> Outcome {
-    find(state, name)?;
+    let webhook = find(state, name)?;
+    if !webhook.machines.is_empty() {
+        state.move_progress(id_of(webhook), |_| None);
+    }
     state.drop_webhooks(|webhook| webhook.name == name);
     Ok(Bytes::new())
 }
@@ -146,8 +244,7 @@ pub(crate) fn remove(state: &mut State, name: &str) -> Outcome {
 /// knows whether it fails now.
 pub(crate) fn report(state: &mut State, reports: Vec<WebhookProgress>) {
     for report in reports {
-        let Some(webhook) = state.webhooks.get_mut(&report.id) else { continue };
-        let known = Arc::make_mut(webhook).progress.get_or_insert_default();
+        let Some(known) = progress_mut(state, &report) else { continue };
         let (index, number) = (report.index, report.number).max((known.index, known.number));
         if report.term >= known.term {
             *known = WebhookProgress { failure: cut(&report.failure, FAILURE_BYTES_MAX).to_owned(), ..report };
@@ -156,9 +253,23 @@ pub(crate) fn report(state: &mut State, reports: Vec<WebhookProgress>) {
     }
 }
 
+/// The progress that a report is about. `None` if the webhook was changed or removed, or no longer has the machine.
+fn progress_mut<'s>(state: &'s mut State, report: &WebhookProgress) -> Option<&'s mut WebhookProgress> {
+    let webhook = state.webhooks.get(&report.id)?.clone();
+    if webhook.machines.is_empty() {
+        return Some(Arc::make_mut(state.webhooks.get_mut(&report.id)?).progress.get_or_insert_default());
+    }
+    let machine = state.machines.get_mut(&report.group).filter(|_| report.group != DIRECTORY_GROUP)?;
+    let all = &mut covers(&webhook, &machine.name).then(|| Arc::make_mut(machine))?.webhooks;
+    if all.iter().all(|known| known.id != report.id) {
+        all.push(WebhookProgress { id: report.id, group: report.group, ..WebhookProgress::default() });
+    }
+    all.iter_mut().find(|known| known.id == report.id)
+}
+
 #[cfg(test)]
 mod tests {
-    use telegraft_proto::internal::{DirectoryState, MachineRecord};
+    use telegraft_proto::internal::DirectoryState;
 
     use super::*;
 

@@ -105,6 +105,8 @@ pub enum Cause {
     WriteExpired,
     /// Too few hosts have disk space for more writes.
     DiskFull,
+    /// A first write would create more machines than its template or the cluster allows.
+    QuotaUsed,
     /// The leader's clock differs too much from the other hosts' clocks.
     ClockOff,
     /// The host is stopping.
@@ -195,6 +197,7 @@ const ON_THE_WIRE: &[(Cause, Code, &str)] = &[
     (Cause::Overloaded, Code::ResourceExhausted, "OVERLOADED"),
     (Cause::WriteExpired, Code::Aborted, "WRITE_EXPIRED"),
     (Cause::DiskFull, Code::ResourceExhausted, "DISK_FULL"),
+    (Cause::QuotaUsed, Code::ResourceExhausted, "QUOTA_USED"),
     (Cause::ClockOff, Code::Unavailable, "CLOCK_OFF"),
     (Cause::Stopping, Code::Unavailable, "STOPPING"),
     (Cause::Fault, Code::DataLoss, "STOPPING"),

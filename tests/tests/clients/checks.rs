@@ -149,7 +149,7 @@ async fn writes_go_to_the_leader(driver: &Driver, cluster: &mut Cluster) -> Resu
 
 /// Two of the hosts have no replica of the second machine, whose log is shorter than the first one's.
 async fn each_machine_has_its_own_index(driver: &Driver, cluster: &mut Cluster) -> Result<()> {
-    let create = CreateMachine { name: "second".to_owned(), replicas: 1, from: "main".to_owned() };
+    let create = CreateMachine { name: "second".to_owned(), replicas: 1, from: "main".to_owned(), own_module: false };
     cluster.client(1)?.machines().create(create).await?;
     let of_main = cluster.wait_until_applied().await?;
     for (version, host) in (1..).zip(addresses(cluster)) {
@@ -171,7 +171,9 @@ async fn each_machine_has_its_own_index(driver: &Driver, cluster: &mut Cluster) 
 async fn clients_continue_when_their_name_gets_another_machine(driver: &Driver, cluster: &Cluster) -> Result<()> {
     let host = cluster.client(1)?;
     for name in ["spare", "shop"] {
-        host.machines().create(CreateMachine { name: name.to_owned(), replicas: 1, from: "main".to_owned() }).await?;
+        host.machines()
+            .create(CreateMachine { name: name.to_owned(), replicas: 1, from: "main".to_owned(), own_module: false })
+            .await?;
     }
     let [writer, reader] =
         [false, true].map(|stream| json!({ "hosts": addresses(cluster), "stream": stream, "machine": "shop" }));

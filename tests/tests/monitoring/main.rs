@@ -73,7 +73,12 @@ async fn put_with(host: &HostClient, metadata: &[(&'static str, &str)]) -> Resul
 
 /// Creates a machine with the module of `main`.
 async fn create_machine(cluster: &Cluster, name: &str, replicas: u32) -> Result<Vec<u64>> {
-    let create = telegraft_proto::v1::CreateMachine { name: name.to_owned(), replicas, from: "main".to_owned() };
+    let create = telegraft_proto::v1::CreateMachine {
+        name: name.to_owned(),
+        replicas,
+        from: "main".to_owned(),
+        own_module: false,
+    };
     let mut request = Request::new(create);
     request.set_timeout(PATIENCE);
     Ok(cluster.client(1)?.machines().create(request).await?.into_inner().voters)

@@ -32,13 +32,17 @@ impl Core {
         Ok(ChangedSettings { are_too_many }.encode_to_vec().into())
     }
 
-    /// Replaces the settings from prefixes, unless the machine has newer ones.
+    /// Replaces the settings from prefixes, and takes the new limits of templates, unless the machine has newer ones.
     pub(super) fn inherit_settings(&mut self, batch: &mut Batch, entry: &InheritSettings) -> Result<Bytes, Ended> {
         let known = batch.now().inherited.clone();
         if known.as_ref().is_some_and(|known| known.origin == entry.origin && known.version >= entry.version) {
             return Ok(Bytes::new());
         }
-        let is_restored = known.is_some_and(|known| known.origin != entry.origin);
+        let is_restored = known.as_ref().is_some_and(|known| known.origin != entry.origin);
+        if let Some(limits) = &entry.limits {
+            let taken = |known: &Inherited| if is_restored { 0 } else { known.version.saturating_add(1) };
+            self.inherit_limits(batch, limits, known.map_or(0, |known| taken(&known).max(limits.after)))?;
+        }
         let before = settings::read(self.conn()?)?;
         let mut values = Values::new();
         for ((name, source), value) in before.clone() {

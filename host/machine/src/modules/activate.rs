@@ -26,6 +26,9 @@ use crate::{
 impl Core {
     /// Activates an uploaded module. Runs its `init` if its name is new to the machine or its schema version has risen.
     pub(crate) fn activate(&mut self, batch: &mut Batch, index: Index, activate: &Activate) -> Result<Bytes, Ended> {
+        if activate.only_first && batch.active().is_some() {
+            return Ok(Bytes::new());
+        }
         let limits = match (batch.now().limits, &activate.limits) {
             (Some(limits), _) => limits,
             (None, Some(asked)) => Limits::from(asked).effective(),

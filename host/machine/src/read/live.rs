@@ -53,6 +53,19 @@ impl MachineReader {
         })
     }
 
+    /// The entry after which the window has all its events from a time on, and no earlier one; but not beyond `latest`.
+    ///
+    /// # Errors
+    ///
+    /// Only for failures of the host.
+    pub fn events_since(&self, time_us: u64, latest: Index) -> Result<Index, MachineFault> {
+        self.read(|database, _| {
+            let live = Live::read(database.host())?;
+            let before = if live.has_tables { events::last_before(database.host(), time_us)? } else { 0 };
+            Ok(before.min(latest).max(live.removed))
+        })
+    }
+
     /// Moves a subscription that a module has just selected back to an earlier position, with the topics that it had there.
     /// Reads all events in between. Returns `None` if it is canceled.
     ///

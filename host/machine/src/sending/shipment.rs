@@ -100,6 +100,12 @@ impl Shipment {
         }
     }
 
+    /// The calls that no former receiver may have applied. Only these may create a machine.
+    pub fn new_calls(&self) -> impl Iterator<Item = Call> + use<> {
+        let doubted_through = self.route.doubted_through;
+        self.deliveries(true).into_iter().filter(move |one| one.id > doubted_through).filter_map(|one| one.call)
+    }
+
     fn deliveries(&self, with_calls: bool) -> Vec<Delivery> {
         let (mut previous, mut settled_below) = (self.previous, self.settled_below);
         let calls = self.slots.iter().filter_map(|slot| {

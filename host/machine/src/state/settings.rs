@@ -41,7 +41,7 @@ pub type Settings = BTreeMap<String, (String, Source)>;
 /// All values of a machine, by name and source.
 pub(crate) type Values = BTreeMap<(String, Source), String>;
 
-/// Identifies the settings that the machine has last taken from prefixes.
+/// Identifies the settings and limits that the machine has last taken from prefixes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Inherited {
     pub(crate) origin: String,
@@ -57,7 +57,7 @@ impl Inherited {
     /// Whether a machine that has last taken `known` has the settings of this entry, or newer ones.
     #[must_use]
     pub fn covers(known: Option<&Self>, entry: &InheritSettings) -> bool {
-        known.map_or(entry.settings.is_empty(), |known| {
+        known.map_or(entry.settings.is_empty() && entry.limits.is_none(), |known| {
             known.origin == entry.origin && (known.version >= entry.version || known.digest == digest(entry))
         })
     }
@@ -85,7 +85,12 @@ impl Inherited {
 }
 
 fn digest(entry: &InheritSettings) -> Digest {
-    let encoded: Vec<u8> = entry.settings.iter().flat_map(Message::encode_length_delimited_to_vec).collect();
+    let mut encoded: Vec<u8> = entry.settings.iter().flat_map(Message::encode_length_delimited_to_vec).collect();
+    if let Some(set_at) = entry.limits.and_then(|limits| limits.set_at) {
+        // No setting is empty, so this byte ends them.
+        encoded.push(0);
+        encoded.extend(set_at.encode_to_vec());
+    }
     Digest::of(&encoded)
 }
 

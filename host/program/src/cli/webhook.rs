@@ -1,4 +1,4 @@
-//! `telegraft webhook`: HTTP endpoints that get the events of a machine.
+//! `telegraft webhook`: HTTP endpoints that get the events of a machine, or of all machines of a prefix.
 
 use std::{
     path::PathBuf,
@@ -9,14 +9,17 @@ use clap::{Args, Subcommand, ValueEnum};
 use comfy_table::Cell;
 use serde_json::{Value, json};
 use telegraft_cli_base::{
-    connect::Target,
+    connect::{Connection, Target},
     failure::Failure,
     files,
     operation::Operation,
-    output::{Output, number},
+    output::{Output, counted, number},
 };
 use telegraft_config::settings::{format_size, parse_duration, parse_size};
-use telegraft_proto::v1::{ListWebhooks, NewWebhook, RemoveWebhook, UpdateWebhook, Webhook};
+use telegraft_proto::v1::{ListWebhooks, NewWebhook, RemoveWebhook, UpdateWebhook, Webhook, WebhookMachines};
+use tonic::Status;
+
+use super::many::is_prefix;
 
 /// For how long a secret still signs after its rotation, in seconds, unless `--overlap` is given.
 const OVERLAP_SECONDS_DEFAULT: u32 = 24 * 60 * 60;
@@ -24,11 +27,12 @@ const OVERLAP_SECONDS_DEFAULT: u32 = 24 * 60 * 60;
 /// `telegraft webhook`
 #[derive(Subcommand, Debug)]
 pub enum WebhookCommand {
-    /// Have the cluster send a machine's events to a URL
+    /// Have the cluster send the events of a machine, or of all present and future machines of a prefix, to a URL
     #[command(after_help = "\
 Examples:
   telegraft webhook create search https://search.example.com/events --prefix changes/
   telegraft webhook create billing https://billing.example.com/in --machine orders --topic paid --secret-file billing.key
+  telegraft webhook create mail https://mail.example.com/in --machine 'venue/*' --topic sold
 
 The endpoint gets each event at least once, in order, as JSON in POST requests, and must answer with a status of 2xx \
 (docs/clients/webhooks.md).")]
@@ -45,6 +49,9 @@ Examples:
     Resume {
         /// The webhook's name
         name: String,
+        /// Where it has stopped because events have left the window, continue without them
+        #[arg(long)]
+        skip_missed: bool,
     },
     /// Remove a webhook
     Remove {
@@ -126,13 +133,15 @@ pub async fn run(target: &Target, command: &WebhookCommand, output: Output) -> R
     let (webhook, told) = match command {
         WebhookCommand::List => return list(target, output).await,
         WebhookCommand::Create(args) => {
-            let (new, connection) = (args.request(&target.machine)?, target.connect().await?);
+            let (new, connection) = (args.request(&target.machine)?, connect(target).await?);
             let has_options = new.request_bytes > 0 || new.omit_oversized;
             let operation = Operation::new("creating the webhook", "webhook list");
             let created = operation.wait(connection.webhooks().create(connection.request(new))).await;
             let created = created.map_err(|status| operation.failure(&status))?;
             let Webhook { name, machine, url, position, .. } = created.get_ref();
-            let told = format!("the webhook {name} sends the events of {machine} after position {position} to {url}");
+            let begin =
+                if position.is_empty() { "from now on".to_owned() } else { format!("after position {position}") };
+            let told = format!("the webhook {name} sends the events of {machine} {begin} to {url}");
             if has_options && created.get_ref().request_bytes == 0 {
                 return Err(Failure::refused(format!(
                     "{told}, but without --request-size and --oversized, which the host's version does not have. Upgrade all \
@@ -142,16 +151,20 @@ pub async fn run(target: &Target, command: &WebhookCommand, output: Output) -> R
             (created.into_inner(), told)
         }
         WebhookCommand::Update(args) => update(target, args.request()?).await?,
-        WebhookCommand::Resume { name } => {
-            update(target, UpdateWebhook { name: name.clone(), ..UpdateWebhook::default() }).await?
+        WebhookCommand::Resume { name, skip_missed } => {
+            update(target, UpdateWebhook { name: name.clone(), skip_missed: *skip_missed, ..UpdateWebhook::default() })
+                .await?
         }
         WebhookCommand::Remove { name } => {
-            let connection = target.connect().await?;
+            let connection = connect(target).await?;
             let operation = Operation::new("removing the webhook", "webhook list");
             let request = connection.request(RemoveWebhook { name: name.clone() });
             let removed = operation.wait(connection.webhooks().remove(request)).await;
             let removed = removed.map_err(|status| operation.failure(&status))?;
-            let told = format!("the webhook {name} is removed; its position was {}", removed.get_ref().position);
+            let told = match &*removed.get_ref().position {
+                "" => format!("the webhook {name} is removed"),
+                position => format!("the webhook {name} is removed; its position was {position}"),
+            };
             (removed.into_inner(), told)
         }
     };
@@ -162,12 +175,25 @@ pub async fn run(target: &Target, command: &WebhookCommand, output: Output) -> R
     Ok(())
 }
 
+/// A connection whose calls name no machine if `--machine` is a prefix.
+async fn connect(target: &Target) -> Result<Connection, Failure> {
+    if is_prefix(&target.machine) {
+        Connection::to_any(&target.hosts, target.timeout).await
+    } else {
+        target.connect().await
+    }
+}
+
 async fn update(target: &Target, update: UpdateWebhook) -> Result<(Webhook, String), Failure> {
-    let connection = target.connect().await?;
+    let connection = connect(target).await?;
     let operation = Operation::new("updating the webhook", "webhook list");
     let webhook = operation.run(connection.webhooks().update(connection.request(update))).await?;
     let overlap = overlap(&webhook).map(|overlap| format!("; {overlap}")).unwrap_or_default();
-    let told = format!("the webhook {} continues after position {}{overlap}", webhook.name, webhook.position);
+    let place = match &*webhook.position {
+        "" => "at its position in each machine".to_owned(),
+        position => format!("after position {position}"),
+    };
+    let told = format!("the webhook {} continues {place}{overlap}", webhook.name);
     Ok((webhook, told))
 }
 
@@ -228,16 +254,27 @@ impl UpdateArgs {
             overlap_seconds: self.overlap.unwrap_or(OVERLAP_SECONDS_DEFAULT),
             request_bytes: self.options.request_size.unwrap_or(0),
             omit_oversized: self.options.oversized.map(|action| action == Oversized::Omit),
+            skip_missed: false,
         })
     }
 }
 
-async fn list(target: &Target, output: Output) -> Result<(), Failure> {
-    let connection = target.connect().await?;
-    let listed = connection.webhooks().list(connection.request(ListWebhooks {})).await;
+/// The webhooks of a machine, or those that get events of any machine of a prefix; all if `selector` is empty.
+pub async fn selected(connection: &Connection, selector: &str) -> Result<Vec<Webhook>, Status> {
+    let of_machine = if is_prefix(selector) { String::new() } else { selector.to_owned() };
     let mut webhooks =
-        listed.map_err(|status| Failure::of_read("the list was refused", &status))?.into_inner().webhooks;
-    webhooks.retain(|webhook| target.machine.is_empty() || webhook.machine == target.machine);
+        connection.webhooks().list(connection.request(ListWebhooks { of_machine })).await?.into_inner().webhooks;
+    let covers =
+        |wide: &str, other: &str| wide.strip_suffix('*').map_or(wide == other, |prefix| other.starts_with(prefix));
+    webhooks.retain(|Webhook { machine, .. }| {
+        selector.is_empty() || covers(selector, machine) || covers(machine, selector)
+    });
+    Ok(webhooks)
+}
+
+async fn list(target: &Target, output: Output) -> Result<(), Failure> {
+    let listed = selected(&connect(target).await?, &target.machine).await;
+    let webhooks = listed.map_err(|status| Failure::of_read("the list was refused", &status))?;
     if output.json {
         return output.json(&json!({ "webhooks": webhooks.iter().map(to_json).collect::<Vec<_>>() }));
     }
@@ -245,8 +282,14 @@ async fn list(target: &Target, output: Output) -> Result<(), Failure> {
         output.line("there are no webhooks");
         return Ok(());
     }
+    print(&webhooks, output);
+    Ok(())
+}
+
+/// Prints a table of webhooks, and what is wrong with them.
+pub fn print(webhooks: &[Webhook], output: Output) {
     let mut table = output.table(&["webhook", "machine", "url", "topics", "size", "position", "lag", "state"]);
-    for webhook in &webhooks {
+    for webhook in webhooks {
         let prefixes = webhook.prefixes.iter().map(|prefix| format!("{prefix}*"));
         let topics: Vec<String> = webhook.topics.iter().cloned().chain(prefixes).collect();
         table.add_row([
@@ -265,18 +308,28 @@ async fn list(target: &Target, output: Output) -> Result<(), Failure> {
         ]);
     }
     output.print_table(&table);
-    for webhook in &webhooks {
+    for webhook in webhooks {
         if let Some(overlap) = overlap(webhook) {
             output.line(&format!("\n{}: {overlap}", webhook.name));
         }
     }
-    for Webhook { name, failure, .. } in webhooks.iter().filter(|webhook| !webhook.failure.is_empty()) {
-        output.line(&format!("\n{name}: {failure}"));
+    for Webhook { name, failure, machines, .. } in webhooks.iter().filter(|webhook| !webhook.failure.is_empty()) {
+        output.line(&format!("\n{name}: {}{failure}", machines.as_ref().map(troubles).unwrap_or_default()));
     }
-    Ok(())
 }
 
-fn to_json(webhook: &Webhook) -> Value {
+/// Says for which machines a prefix's webhook does not work, and introduces the failure of the first.
+fn troubles(WebhookMachines { count, failing, stopped, troubled }: &WebhookMachines) -> String {
+    let (all, first) = (counted((*count).into(), "machine"), troubled.first().map_or("", String::as_str));
+    let more = if troubled.len() as u64 == u64::from(*failing) + u64::from(*stopped) { "" } else { " and others" };
+    format!(
+        "of {all}, it fails for {failing} and has stopped for {stopped}: {}{more}\n  {first}: ",
+        troubled.join(", ")
+    )
+}
+
+/// A webhook for `--json`.
+pub fn to_json(webhook: &Webhook) -> Value {
     let Webhook {
         name,
         machine,
@@ -291,11 +344,16 @@ fn to_json(webhook: &Webhook) -> Value {
         request_bytes,
         omit_oversized,
         old_secret_until_us,
+        machines,
     } = webhook;
+    let machines = machines.as_ref().map(|WebhookMachines { count, failing, stopped, troubled }| {
+        json!({ "count": count, "failing": failing, "stopped": stopped, "troubled": troubled })
+    });
     json!({
         "name": name, "machine": machine, "url": url, "topics": topics, "prefixes": prefixes, "signed": signed,
         "position": position, "lag_us": lag_us, "failure": (!failure.is_empty()).then_some(failure),
         "stopped": stopped, "request_bytes": (*request_bytes > 0).then_some(request_bytes),
         "omit_oversized": omit_oversized, "old_secret_until_us": (*old_secret_until_us > 0).then_some(old_secret_until_us),
+        "machines": machines,
     })
 }

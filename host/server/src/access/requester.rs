@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_directory::{DONE, MAIN_NAME, Permission, ROTATION_LEVEL, RULES_LEVEL, command, command_by};
+use telegraft_directory::{
+    DONE, MAIN_NAME, Permission, ROTATION_LEVEL, RULES_LEVEL, TEMPLATES_LEVEL, command, command_by,
+};
 use telegraft_ports::{chain, cut};
 use telegraft_proto::{
     internal::{
@@ -78,6 +80,14 @@ impl Requester<'_> {
         let message = "settings, destinations, secrets and grants of machines need all hosts of the cluster to run this version: \
                        finish the upgrade first";
         Err(Refusal::new(Cause::NotChanged, message))
+    }
+
+    /// The same for templates, and for webhooks of prefixes.
+    pub async fn check_templates_level(&self) -> Result<(), Refusal> {
+        let message = "templates and webhooks of prefixes need all hosts of the cluster to run this version: finish the upgrade first";
+        // Both came with one level.
+        const { assert!(TEMPLATES_LEVEL == RULES_LEVEL) };
+        self.check_rules_level().await.map_err(|refusal| Refusal::new(refusal.cause, message))
     }
 
     /// Creates a token. Returns its text, and its record, which has only the hash.

@@ -23,11 +23,12 @@ use crate::{
     access::{requester::Requester, who::Scope},
     backup::send,
     machines::{
+        beginning,
         limits::answer,
         operation::Operation,
         rebuild, requests,
         resume::{self, Way},
-        select, survivor, template,
+        select, survivor,
     },
     refusal::Refusal,
     routing::reads::read_blocking,
@@ -73,7 +74,7 @@ impl MachinesApi for Service {
         if !forwarded && let Some(created) = requests::create_elsewhere(&self.machines, &by, &asked).await? {
             return Ok(Response::new(created));
         }
-        Ok(Response::new(info(&self.operation(by).create(asked.name, asked.replicas, &asked.from).await?)))
+        Ok(Response::new(info(&self.operation(by).create(asked).await?)))
     }
 
     async fn list(&self, request: Request<ListMachines>) -> Result<Response<MachineList>, Status> {
@@ -112,7 +113,7 @@ impl MachinesApi for Service {
         let (by, asked) = self.open(request);
         let machine = self.named(&by, Permission::Inspect, &asked.machine).await?;
         let _turn = self.host.ports.bounds.begin_inspection().await?;
-        let (index, limits, used) = template::limits_of(&machine)?;
+        let (index, limits, used) = beginning::limits_of(&machine)?;
         Ok(Response::new(answer(index, limits, self.host.initial_limits(), used)))
     }
 

@@ -12,6 +12,7 @@
 //! | `outgoing` | the calls that modules make |
 //! | `machines` | machines, their limits, history, backups and data |
 //! | `rules` | settings of machines, destinations and secrets |
+//! | `templates` | the templates of prefixes |
 //! | `modules` | upload, activation, rollback, trials |
 //! | `cluster` | status, hosts and leadership; tokens, roles and the audit log; monitoring |
 //! | `standard` | gRPC's standard services |
@@ -36,6 +37,7 @@ mod rules;
 mod service;
 pub mod standard;
 mod status;
+mod templates;
 pub mod waiting;
 pub mod web;
 
@@ -48,7 +50,7 @@ use telegraft_proto::{
         cluster_server::ClusterServer, destinations_server::DestinationsServer, events_server::EventsServer,
         machines_server::MachinesServer, modules_server::ModulesServer, monitor_server::MonitorServer,
         secrets_server::SecretsServer, settings_server::SettingsServer, telegraft_server::TelegraftServer,
-        webhooks_server::WebhooksServer,
+        templates_server::TemplatesServer, webhooks_server::WebhooksServer,
     },
 };
 use telegraft_wasm::Compiler;
@@ -120,6 +122,7 @@ impl Services {
         let calls = ClientService { machines: machines.clone(), stopped: stopped.clone() };
         let access = taking_compressed!(AccessServer::new(service.clone()));
         let webhooks = taking_compressed!(WebhooksServer::new(service.clone()));
+        let templates = taking_compressed!(TemplatesServer::new(service.clone()));
         let destinations = taking_compressed!(DestinationsServer::new(service.clone()));
         let secrets = taking_compressed!(SecretsServer::new(service.clone()));
         let own = Routes::new(
@@ -133,6 +136,7 @@ impl Services {
         .add_service(taking_compressed!(MachinesServer::new(service.clone())))
         .add_service(taking_compressed!(EventsServer::new(service.clone())))
         .add_service(taking_compressed!(SettingsServer::new(service.clone())))
+        .add_service(templates.max_decoding_message_size(access::REQUEST_BYTES_MAX))
         .add_service(destinations.max_decoding_message_size(access::REQUEST_BYTES_MAX))
         .add_service(secrets.max_decoding_message_size(access::REQUEST_BYTES_MAX))
         .add_service(taking_compressed!(ClusterServer::new(service.clone())))

@@ -204,6 +204,11 @@ impl HostState {
         liveness.verdict(Instant::now(), self.settings.raft.election_min, load)
     }
 
+    /// The hosts that a new machine should avoid.
+    pub fn suspects(&self) -> Vec<NodeId> {
+        self.peers.all().keys().copied().filter(|id| self.verdict(*id) >= Verdict::Suspect).collect()
+    }
+
     /// Like [`Self::verdict`], but a host that may only be reconnecting is late. For conditions that must not flicker.
     pub fn steady_verdict(&self, id: NodeId) -> Verdict {
         let may_reconnect = self.peer(id).is_some_and(|peer| peer.liveness().may_reconnect(Instant::now()));

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use telegraft_directory::{DIRECTORY_GROUP, lag_us};
+use telegraft_directory::{DIRECTORY_GROUP, lag_us, progress_in};
 use telegraft_machine::{ALARM_ATTEMPTS_MAX, MachineReader};
 use telegraft_proto::internal::WebhookProgress;
 
@@ -114,6 +114,9 @@ fn webhooks(
     describe: impl Fn(&str, &WebhookProgress) -> Option<String>,
 ) -> Vec<String> {
     let directory = host.directory.current();
-    let own = directory.webhooks.values().filter(|webhook| webhook.group == group.id && group.leads());
-    own.filter_map(|webhook| describe(&webhook.name, webhook.progress.as_ref()?)).collect()
+    let Some(machine) = directory.machines.get(&group.id).filter(|_| group.leads()) else { return Vec::new() };
+    directory
+        .webhooks_of(machine)
+        .filter_map(|webhook| describe(&webhook.name, progress_in(webhook, machine)?))
+        .collect()
 }

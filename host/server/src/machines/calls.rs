@@ -14,6 +14,7 @@ use tonic::Code;
 use super::named::Named;
 use crate::{
     admission::memory::Weight,
+    host::state::HostState,
     refusal::{CAUSE_KEY, Cause, INDEX_KEY, ORIGIN_KEY, Refusal},
     telemetry::calls::{Kind, Recording},
 };
@@ -37,17 +38,7 @@ impl Named {
         let deadline = self.writes.deadline(timeout);
         self.check((&call.machine, &call.origin), &call.method, call.payload.len(), deadline).await?;
         self.check_unary(&call.method)?;
-        if call.client_id.len() > CLIENT_ID_BYTES_MAX {
-            return Err(Refusal::bad_call(format!(
-                "`client_id` is {} bytes long, at most {CLIENT_ID_BYTES_MAX} are allowed",
-                call.client_id.len()
-            )));
-        }
-        if call.client_id.is_empty() != (call.request_id == 0) {
-            return Err(Refusal::bad_call(
-                "a session needs a `client_id` and a `request_id` that is greater than 0 and new for each write: set both, or neither",
-            ));
-        }
+        check_session(&call)?;
         let admitted = self.group.write_queue.admit(&self.host.ports.bounds, weight, deadline)?;
         let recording = Recording::begin(&self.host, self.group.id, Kind::Write, &call.method);
         let command = Command {
@@ -205,7 +196,8 @@ impl Named {
         Refusal::halted(why).with_leader(&self.host.client_address(self.group.leader()))
     }
 
-    /// Refuses a malformed call to the machine `name`, and one whose index belongs to another log.
+    /// Refuses a malformed call to the machine `name`, and one whose index belongs to another log. Waits until a new
+    /// machine has the module of its template.
     async fn check(
         &self,
         (name, origin): (&str, &str),
@@ -213,25 +205,47 @@ impl Named {
         payload_bytes: usize,
         deadline: Instant,
     ) -> Result<(), Refusal> {
-        // This also refuses the method of alarms, which has no slash.
-        let well_formed = method.split('/').count() == 2 && !method.starts_with('/') && !method.ends_with('/');
-        if !well_formed || method.len() > METHOD_BYTES_MAX {
-            return Err(Refusal::bad_call(format!(
-                "`method` must be a full gRPC method name of at most {METHOD_BYTES_MAX} bytes, such as \
-                 `chat.v1.Chat/SendMessage`"
-            )));
-        }
-        let limit = self.host.settings.requests.payload_bytes_max;
-        if payload_bytes as u64 > limit {
-            return Err(Refusal::bad_call(format!(
-                "the payload is {payload_bytes} bytes long, at most {limit} are allowed (requests.payload_bytes_max)"
-            )));
-        }
+        check_form(&self.host, method, payload_bytes)?;
         if !origin.is_empty() && origin != self.origin {
             return Err(Box::pin(self.refuse_origin(name, deadline)).await);
         }
-        Ok(())
+        self.until_set_up(deadline).await
     }
+}
+
+/// Refuses a call with a malformed method, or too large a payload.
+pub fn check_form(host: &HostState, method: &str, payload_bytes: usize) -> Result<(), Refusal> {
+    // This also refuses the method of alarms, which has no slash.
+    let well_formed = method.split('/').count() == 2 && !method.starts_with('/') && !method.ends_with('/');
+    if !well_formed || method.len() > METHOD_BYTES_MAX {
+        return Err(Refusal::bad_call(format!(
+            "`method` must be a full gRPC method name of at most {METHOD_BYTES_MAX} bytes, such as \
+                 `chat.v1.Chat/SendMessage`"
+        )));
+    }
+    let limit = host.settings.requests.payload_bytes_max;
+    if payload_bytes as u64 > limit {
+        return Err(Refusal::bad_call(format!(
+            "the payload is {payload_bytes} bytes long, at most {limit} are allowed (requests.payload_bytes_max)"
+        )));
+    }
+    Ok(())
+}
+
+/// Refuses a write with a malformed session.
+pub fn check_session(call: &WriteCall) -> Result<(), Refusal> {
+    if call.client_id.len() > CLIENT_ID_BYTES_MAX {
+        return Err(Refusal::bad_call(format!(
+            "`client_id` is {} bytes long, at most {CLIENT_ID_BYTES_MAX} are allowed",
+            call.client_id.len()
+        )));
+    }
+    if call.client_id.is_empty() != (call.request_id == 0) {
+        return Err(Refusal::bad_call(
+            "a session needs a `client_id` and a `request_id` that is greater than 0 and new for each write: set both, or neither",
+        ));
+    }
+    Ok(())
 }
 
 /// Whether a read was rejected because there is no module, or because the module does not have the method.

@@ -115,6 +115,7 @@ fn describe(body: &Body) -> (&'static str, String) {
             let names = change.set.iter().map(|setting| &*setting.name).chain(change.unset.iter().map(|name| &**name));
             ("settings", names.collect::<Vec<_>>().join(", "))
         }
+        Body::InheritSettings(entry) if entry.limits.is_some() => ("settings", "of prefixes, with limits".to_owned()),
         Body::InheritSettings(_) => ("settings", "of prefixes".to_owned()),
         Body::SetEngine(set) => ("engine", set.engine.clone()),
         Body::EndReuse(end) => ("end-of-reuse", format!("because of entry {}", end.index)),

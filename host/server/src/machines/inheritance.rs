@@ -1,5 +1,6 @@
-//! Copies the settings of prefixes from the directory into the log of a machine that this host leads. Only a leader proposes that
-//! entry; whoever needs the settings waits for it. While the machine has them, nothing here has a timer or opens a file.
+//! Copies the settings of prefixes and the limits of templates from the directory into the log of a machine that this host
+//! leads, and then has `setup` give a new one its module. Only a leader proposes that entry; whoever needs the settings waits
+//! for it. While the machine has them, nothing here has a timer or opens a file.
 
 use std::{
     sync::Arc,
@@ -9,11 +10,13 @@ use std::{
 use telegraft_directory::{RULES_LEVEL, State};
 use telegraft_machine::{Inherited, MachineReader};
 use telegraft_ports::chain;
-use telegraft_proto::internal::{Command, InheritSettings, Setting, command::Body};
+use telegraft_proto::internal::{Command, InheritSettings, InheritedLimits, Setting, command::Body};
 use tokio::sync::Semaphore;
 
+use super::setup;
 use crate::{
     host::state::HostState,
+    modules::readiness::Readiness,
     refusal::{Cause, Refusal},
     replica::{inbox::NodeHandle, state::GroupState},
     routing::{reads::until_linearizable, writes::Writes},
@@ -26,10 +29,17 @@ const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_
 
 /// The entry that a machine lacks, by a state of the directory.
 fn lacking(host: &HostState, directory: &State, group: u64, machine: &MachineReader) -> Option<InheritSettings> {
-    let name = &directory.machines.get(&group).filter(|_| directory.level >= RULES_LEVEL)?.name;
-    let settings = directory.rules.settings(name).into_iter();
+    let record = directory.machines.get(&group).filter(|_| directory.level >= RULES_LEVEL)?;
+    let settings = directory.rules.settings(&record.name).into_iter();
     let settings = settings.map(|rule| Setting { name: rule.name.clone(), value: rule.value.clone() }).collect();
-    let entry = InheritSettings { origin: host.origin(group), version: directory.rules.settings_version, settings };
+    let limits = directory.template_limits(&record.name).map(|(values, set_at)| InheritedLimits {
+        values: Some(values),
+        set_at: Some(set_at),
+        after: record.limits_after,
+        defaults: Some(host.initial_limits().into()),
+    });
+    let (origin, version) = (host.origin(group), directory.rules.settings_version);
+    let entry = InheritSettings { origin, version, settings, limits };
     (!Inherited::covers(machine.inherited().as_deref(), &entry)).then_some(entry)
 }
 
@@ -52,7 +62,7 @@ pub async fn until_inherited(
             () = tokio::time::sleep_until(deadline.into()) => {
                 let name = host.machine_name(group.id);
                 let message = format!(
-                    "the machine {name} has not taken the settings of its prefixes yet: see `telegraft status --machine {name}`"
+                    "the machine {name} has not taken the settings and limits of its prefixes yet: see `telegraft status --machine {name}`"
                 );
                 return Err(Refusal::new(Cause::NotCaughtUp, message));
             }
@@ -73,6 +83,8 @@ pub struct Heir {
     pub node: NodeHandle,
     /// Proposes the entries.
     pub writes: Writes,
+    /// Checks whether all hosts have compiled a module.
+    pub readiness: Readiness,
 }
 
 impl Heir {
@@ -84,7 +96,7 @@ impl Heir {
             let (term, mut pause) = (self.group.leadership().term, PAUSES.0);
             // Most machines have no such settings, so their task stays small.
             while self.group.leads()
-                && let Err(refusal) = Box::pin(self.inherit(term, &mut current_in)).await
+                && let Err(refusal) = Box::pin(self.take_all(term, &mut current_in)).await
             {
                 tracing::debug!(group = self.group.id, refusal = %chain(&refusal), "the settings of prefixes have to wait");
                 tokio::time::sleep(pause).await;
@@ -100,11 +112,17 @@ impl Heir {
         }
     }
 
+    /// The module comes last, because its `init` may read the settings.
+    async fn take_all(&self, term: u64, current_in: &mut Option<u64>) -> Result<(), Refusal> {
+        self.inherit(term, current_in).await?;
+        setup::activate_owed((&self.host, &self.group), &self.machine, (&self.writes, &self.readiness)).await
+    }
+
     /// Proposes the entry that the machine lacks, if any. `current_in` is the term in which this replica is known to have applied
     /// all such entries.
     async fn inherit(&self, term: u64, current_in: &mut Option<u64>) -> Result<(), Refusal> {
         static TURNS: Semaphore = Semaphore::const_new(AT_ONCE_MAX);
-        let Self { host, group, machine, node, writes } = self;
+        let Self { host, group, machine, node, writes, .. } = self;
         let lacks = || lacking(host, &host.directory.current(), group.id, machine);
         if *current_in != Some(term) && host.directory.current().rules.settings_version > 0 {
             until_linearizable(host, group, node, writes.deadline(None)).await?;

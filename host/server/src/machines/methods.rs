@@ -15,6 +15,10 @@ impl Named {
     ///
     /// Fails if there is no such method, or if this host cannot tell within `timeout`.
     pub async fn is_query(&self, method: &str, timeout: Option<Duration>) -> Result<bool, Refusal> {
+        if let Ok(is_query) = self.is_query_here(method) {
+            return Ok(is_query);
+        }
+        self.until_set_up(self.writes.deadline(timeout)).await?;
         self.find(timeout, || self.is_query_here(method)).await
     }
 

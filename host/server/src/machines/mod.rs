@@ -7,8 +7,9 @@
 //! | `named`, `sealing` | a machine that a call has found by its name; how a machine loses its name |
 //! | `calls`, `select` | the checks that every write and read passes; SQL statements of people |
 //! | `operation` | how a machine is created, restored, renamed and dropped |
-//! | `template`, `limits`, `replacing` | what a new machine begins with; limits; whether a machine can replace another |
-//! | `settings`, `inheritance` | operators' changes of settings; how a machine takes those of its prefixes |
+//! | `first_write`, `setup`, `templates` | a machine that a write creates; how it gets its template's module; operators' changes of templates |
+//! | `beginning`, `limits`, `replacing` | what a new machine begins with; limits; whether a machine can replace another |
+//! | `settings`, `inheritance` | operators' changes of settings; how a machine takes those of its prefixes, and their limits |
 //! | `survivor` | a replica that may have lost its majority |
 //! | `copies` | the voters that restored machines have so far |
 //! | `rebuild`, `resume`, `orders`, `engines` | replicas that start again: after damage, by an operator's order, with another engine |
@@ -21,6 +22,7 @@
 //! | `entries`, `explain` | what people see of a log's entries, and of one that is applied again |
 
 mod applied_log;
+pub mod beginning;
 pub mod calls;
 mod confirm;
 pub mod copies;
@@ -30,6 +32,7 @@ mod elsewhere;
 pub mod engines;
 pub mod entries;
 pub mod explain;
+pub mod first_write;
 pub mod follow;
 pub mod for_peers;
 mod frozen;
@@ -47,8 +50,9 @@ pub mod resume;
 pub mod sealing;
 pub mod select;
 pub mod settings;
+mod setup;
 pub mod survivor;
-pub mod template;
+pub mod templates;
 mod withheld;
 
 use std::{
@@ -70,7 +74,7 @@ use telegraft_raft::Storage;
 use telegraft_wasm::Compiler;
 use tokio::{sync::OwnedMutexGuard, task::spawn_blocking};
 
-use self::{inheritance::Heir, withheld::Withheld};
+use self::{first_write::TemplateServices, inheritance::Heir, withheld::Withheld};
 use crate::{
     backup::restores,
     events::{
@@ -152,6 +156,14 @@ impl Machine {
     pub async fn until_current(&self, deadline: Instant) -> Result<(), Refusal> {
         self.replica.until_current(&self.host, deadline).await
     }
+
+    /// See [`setup::until_set_up`].
+    pub async fn until_set_up(&self, deadline: Instant) -> Result<(), Refusal> {
+        if self.reader.active().is_some() {
+            return Ok(());
+        }
+        Box::pin(setup::until_set_up(&self.host, &self.group, &self.reader, deadline)).await
+    }
 }
 
 /// All machines that run on this host, and what they share.
@@ -177,6 +189,7 @@ pub struct Machines {
     /// Why machines could not be started on this host, by group.
     failed: Mutex<BTreeMap<u64, String>>,
     withheld: Arc<Withheld>,
+    template_services: TemplateServices,
 }
 
 impl Machines {
@@ -209,6 +222,7 @@ impl Machines {
             some_are_elsewhere: AtomicBool::new(false),
             failed: Mutex::default(),
             withheld,
+            template_services: TemplateServices::default(),
         };
         let state = machines.shared.host.directory.current();
         machines.clear_dropped(&state)?;
@@ -292,12 +306,14 @@ impl Machines {
         let (group, node, writes) = (replica.group.clone(), replica.node.clone(), replica.writes.clone());
         let reads = Reads::new(host.clone(), group.clone(), node.clone(), reader.clone(), self.read_threads.clone());
         let log = Arc::new(applied_log::AppliedLog(log, group.clone()));
+        let readiness = Readiness::new(host.clone(), group.clone(), self.compiler.clone());
         let heir = Heir {
             host: host.clone(),
             group: group.clone(),
             machine: reader.clone(),
             node: node.clone(),
             writes: writes.clone(),
+            readiness: readiness.clone(),
         };
         replica.add_task(spawn_task("settings", faults.clone(), heir.run()));
         let machine = Machine {
@@ -312,7 +328,7 @@ impl Machines {
             log: log.clone(),
             replica: replica.clone(),
             trials: Trials::new(self.trial_room.clone(), host.clone(), reader.clone(), log, (record.group, folder)),
-            readiness: Readiness::new(host.clone(), group.clone(), self.compiler.clone()),
+            readiness,
             writes: writes.clone(),
             reader: reader.clone(),
         };

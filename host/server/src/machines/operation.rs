@@ -7,17 +7,17 @@ use std::{
 };
 
 use futures::Stream;
-use telegraft_directory::{Permission, has_replica};
+use telegraft_directory::{Permission, TEMPLATES_LEVEL, has_replica};
 use telegraft_proto::{
     internal::{
         CreateMachine, DropMachine, MachineRecord, RenameMachine, begin_sealing::Change as Unnaming,
         directory_command::Body as Change,
     },
-    v1::RestoreMachine,
+    v1::{self, RestoreMachine},
 };
 use tonic::Code;
 
-use super::{Machines, named::until_record, replacing, sealing, template::Template};
+use super::{Machines, beginning::Beginning, named::until_record, replacing, sealing, templates};
 use crate::{
     access::who::Who,
     backup::{archive::rest::Archiver, restores::Restored},
@@ -26,7 +26,6 @@ use crate::{
     outgoing::state::check_level,
     refusal::{Applied, Cause, Refusal},
     replica::Replica,
-    transport::peers::liveness::Verdict,
 };
 
 /// Interval at which a host checks whether a machine that was just created runs on it.
@@ -68,12 +67,18 @@ fn check_restore(host: &HostState, name: &str) -> Result<(), Refusal> {
 
 impl Operation {
     /// Creates a machine, with the module, the limits and the own settings of the machine `from` unless that is empty.
-    pub async fn create(&self, name: String, replicas: u32, from: &str) -> Result<MachineRecord, Refusal> {
+    /// Otherwise it gets what its templates have.
+    pub async fn create(&self, asked: v1::CreateMachine) -> Result<MachineRecord, Refusal> {
+        let v1::CreateMachine { name, replicas, from, own_module } = asked;
         let (host, timeout) = (&self.machines.shared.host, self.timeout);
         // Read this first, so that nothing is created if the other machine does not exist.
-        let template =
-            if from.is_empty() { None } else { Some(Template::of(&self.machines.named(from).await?.machine, &name)?) };
-        let create = CreateMachine { name, replicas, down: self.hosts_down(), ..CreateMachine::default() };
+        let copied = if from.is_empty() {
+            None
+        } else {
+            Some(Beginning::of(&self.machines.named(&from).await?.machine, &name)?)
+        };
+        let own_module = (own_module || copied.is_some()) && host.directory.current().level >= TEMPLATES_LEVEL;
+        let create = CreateMachine { name, replicas, down: host.suspects(), own_module, ..CreateMachine::default() };
         let created = self.change(Change::CreateMachine(create)).await?;
         self.until_known(created.group).await;
         // Until its first turn, the replica would be taken for one that does not vote.
@@ -81,11 +86,19 @@ impl Operation {
         // Otherwise a client could create machines faster than they elect their leaders.
         let patience = timeout.map_or(ELECTION_PATIENCE, |timeout| ELECTION_PATIENCE.min(timeout / 2));
         self.until_it_runs(&created, Some(patience), |replica| replica.group.leader() != 0).await;
-        if let Some(template) = template.or_else(|| Template::of_cluster(host))
-            && let Err(refusal) = template.apply(&self.machines, &created.name, timeout).await
-        {
+        let has_template = created.takes_module || host.directory.current().template_limits(&created.name).is_some();
+        let (setup, done) = match (copied, Beginning::of_cluster(host)) {
+            (Some(copied), _) => (format!("like {from}"), copied.apply(&self.machines, &created.name, timeout).await),
+            _ if has_template => {
+                ("by its template".to_owned(), templates::until_followed(&self.machines, &created, timeout).await)
+            }
+            (None, Some(defaults)) => {
+                ("with the default limits".to_owned(), defaults.apply(&self.machines, &created.name, timeout).await)
+            }
+            (None, None) => return Ok(created),
+        };
+        if let Err(refusal) = done {
             // Another client may already have written to it, so it is not dropped here.
-            let setup = if from.is_empty() { "with the default limits".to_owned() } else { format!("like {from}") };
             let (name, why) = (&created.name, &refusal.message);
             let message = format!("the machine {name} was created, but it could not be set up {setup}: {why}");
             return Err(Refusal { message, applied: Applied::Unknown, ..refusal });
@@ -139,8 +152,16 @@ impl Operation {
             let level = self.machines.current_directory(self.deadline()).await?.level;
             check_level(level, "a backup of a machine with settings or calls")?;
         }
-        let (founder, down) = (host.id(), self.hosts_down());
-        let create = CreateMachine { name, replicas, founder, restored: restored.name(), down, alarm_hold };
+        let (founder, down) = (host.id(), host.suspects());
+        let create = CreateMachine {
+            name,
+            replicas,
+            founder,
+            restored: restored.name(),
+            down,
+            alarm_hold,
+            ..CreateMachine::default()
+        };
         // Even if this host stops now, the machine may be created, and need the files.
         let folder = restored.keep();
         let created = self.change(Change::CreateMachine(create)).await;
@@ -234,12 +255,6 @@ impl Operation {
             return None;
         }
         self.machines.current_directory(self.deadline()).await.ok()?.who_changed(name)
-    }
-
-    /// The hosts that a new machine should avoid.
-    fn hosts_down(&self) -> Vec<u64> {
-        let host = &self.machines.shared.host;
-        host.peers.all().keys().copied().filter(|id| host.verdict(*id) >= Verdict::Suspect).collect()
     }
 
     /// Waits until this host knows of a new machine, for which the client may send its next call.

@@ -133,9 +133,11 @@ impl Machines {
         all.contradicted = self.replicas().iter().filter(|replica| replica.group.doubts.count() > 0).count() as u64;
         let directory = self.shared.host.directory.current();
         let fails = |progress: &WebhookProgress| progress.stopped || !progress.failure.is_empty();
-        let failing = directory.webhooks.values().filter(|webhook| webhook.progress.as_ref().is_some_and(fails));
-        let (failing, now_us): (BTreeSet<u64>, _) =
-            (failing.map(|webhook| webhook.group).collect(), self.shared.host.clock.now_us());
+        let failing = directory.webhooks.values().flat_map(|webhook| directory.webhook_progress(webhook));
+        let (failing, now_us): (BTreeSet<u64>, _) = (
+            failing.filter(|(_, progress)| fails(progress)).map(|(machine, _)| machine.group).collect(),
+            self.shared.host.clock.now_us(),
+        );
         for machine in self.all() {
             let group = &machine.group;
             let (is_open, lag) = (group.files.are_open(), group.apply_lag());

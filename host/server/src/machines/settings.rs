@@ -93,7 +93,11 @@ pub async fn until_taken(machines: &Machines, by: &Requester<'_>, asked: AwaitSe
 }
 
 /// Refuses a caller that lacks a permission for all machines of a pattern. Returns its prefix.
-fn permit_prefix<'p>(by: &Requester<'_>, permission: Permission, pattern: &'p str) -> Result<&'p str, Refusal> {
+pub(super) fn permit_prefix<'p>(
+    by: &Requester<'_>,
+    permission: Permission,
+    pattern: &'p str,
+) -> Result<&'p str, Refusal> {
     // A grant covers this text only if its own prefix begins this one.
     by.permit(permission, pattern)?;
     check_machines(pattern).map_err(Refusal::bad_call)?;

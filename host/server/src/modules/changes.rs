@@ -175,6 +175,7 @@ impl Named {
             reuse,
             limits: Some(limits.into()),
             engine: engine_name().to_owned(),
+            ..Activate::default()
         };
         Ok(self.change(Body::Activate(activate), self.writes.deadline(timeout)).await?.0)
     }

@@ -27,7 +27,7 @@ use super::{
 use crate::{
     access::{requester::Requester, who::Who},
     host::state::HostState,
-    machines::{named::Named, template},
+    machines::{beginning, named::Named},
     refusal::{Cause, Refusal},
     routing::reads::read_blocking,
 };
@@ -75,7 +75,7 @@ pub async fn upload(
         let detail = format!("{}{signed}", label(&name, &version, &digest));
         let (digest, name, version) = (Bytes::copy_from_slice(&digest.0), name.clone(), version.clone());
         let head = ModuleChunk { digest, size, name, version, schema, ..ModuleChunk::default() };
-        let limits = template::limits_of(of)?.1;
+        let limits = beginning::limits_of(of)?.1;
         let replicated = of.replicate_module(by.directory, (&head, limits), || Ok(bytes), by.timeout);
         by.audited("module.upload", machine, &detail, replicated).await?
     };
@@ -145,6 +145,7 @@ pub async fn prepare_rehearsal(of: &Named) -> Result<(), Refusal> {
 /// The active module. With `catches_up`, no activation that was acknowledged before is missed.
 pub async fn active(of: &Named, by: &Requester<'_>, catches_up: bool) -> Result<Arc<ActiveModule>, Refusal> {
     of.group.until_first_state(by.deadline()).await?;
+    of.until_set_up(by.deadline()).await?;
     if catches_up {
         of.catch_up(by.timeout).await?;
     }

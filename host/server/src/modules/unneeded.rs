@@ -57,6 +57,7 @@ pub async fn remove_from_directory(machines: Arc<Machines>) {
 async fn remove(machines: &Machines, known: &mut Known, in_flight: Duration) -> anyhow::Result<()> {
     let (state, directory) = (machines.shared().host.directory.current(), &machines.directory().writes);
     let mut unneeded: BTreeSet<Digest> = state.modules.keys().copied().collect();
+    unneeded.retain(|digest| !state.has_template_of(digest));
     for machine in machines.all() {
         unneeded.retain(|digest| !machine.reader.module_digests().contains(digest));
     }

@@ -31,6 +31,9 @@ pub async fn receive(machines: &Machines, request: &DeliverRequest) -> DeliverRe
     if record.awaits_copies {
         return unanswered("the receiver was restored, and takes writes when its data is on its other hosts");
     }
+    if let Err(refusal) = machine.until_set_up(Instant::now() + TIME_MAX).await {
+        return unanswered(refusal.told());
+    }
     let reply = apply(&machine, request).await;
     if request.epoch == record.epoch && machine.check_epoch(request.epoch).is_err() {
         // This ends a fence of which the directory knows nothing, as a client's call does.

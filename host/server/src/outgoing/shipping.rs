@@ -12,7 +12,7 @@ use telegraft_raft::NodeId;
 use super::receiving::{receive, unanswered};
 use crate::{
     machines::{Machine, Machines},
-    outside::permits::machine_caller,
+    outside::permits::{machine_as_client, machine_caller},
     refusal::{Cause, Refusal},
     transport::peers::client::Call,
 };
@@ -33,6 +33,10 @@ pub async fn ship(
         deliver @ Step::Deliver(_) => deliver,
         _ => step(from, &*machines.current_directory(deadline).await?, shipment).await?,
     };
+    let step = match step {
+        Step::Refuse(FailureCode::NotFound, why) => create_receiver(machines, from, shipment, why).await?,
+        other => other,
+    };
     Ok(match step {
         Step::Deliver(request) | Step::Recall(request) => Shipped::Sent(deliver(machines, leaders, request).await),
         Step::Refuse(code, why) => Shipped::Refused(code, why),
@@ -42,6 +46,35 @@ pub async fn ship(
             from.writes.submit_here(command, deadline).await.ok_or_else(lost)?.map(|_| Shipped::Routed)?
         }
     })
+}
+
+/// Creates the missing receiver of a shipment, if one of the calls is a first write. Returns the step that is due then.
+async fn create_receiver(
+    machines: &Machines,
+    from: &Machine,
+    shipment: &Shipment,
+    why: String,
+) -> Result<Step, Refusal> {
+    let (host, name) = (&from.host, &*shipment.name);
+    let who = machine_as_client(&host.directory.current(), &host.machine_name(from.group.id));
+    let mut refusal = Refusal::new(Cause::NoSuchTarget, why);
+    if let Err(unknown) = machines.permit_first_write(&who, name, refusal.clone()) {
+        return Ok(Step::Refuse(FailureCode::NotFound, unknown.message));
+    }
+    for call in shipment.new_calls() {
+        let Err(refused) = machines.create_by_write(&who, name, &call, from.writes.deadline(None)).await else {
+            return step(from, &host.directory.current(), shipment).await;
+        };
+        match refused.cause {
+            Cause::QuotaUsed => return Ok(Step::Refuse(FailureCode::ResourceExhausted, refused.message)),
+            Cause::NoSuchTarget => break,
+            Cause::BadCall | Cause::NotServed => {
+                refusal.message = format!("there is no machine {name}: {}", refused.told())
+            }
+            _ => return Err(refused),
+        }
+    }
+    Ok(Step::Refuse(FailureCode::NotFound, refusal.message))
 }
 
 async fn step(from: &Machine, directory: &State, shipment: &Shipment) -> Result<Step, Refusal> {

@@ -57,12 +57,8 @@ pub async fn lacking(host: &HostState, machine: &str, url: &str, secrets: &[Stri
 ///
 /// [`Cause::Denied`] is final. After [`Cause::NotCaughtUp`], ask again.
 pub async fn machine_caller(host: &HostState, sender: &str, receiver: &str) -> Result<Caller, Refusal> {
-    let principal = format!("{PRINCIPAL_PREFIX}{sender}");
     let caller = |directory: &State| {
-        let actor = Some(Actor { principal: principal.clone(), proof: PROOF.to_owned(), address: String::new() });
-        let identity = Identity { actor, grants: directory.access.of_machine(sender), ..Identity::default() };
-        let who = Who::Client { identity: Some(Arc::new(identity)), address: None };
-        let caller = who.calling(host, Permission::Write, receiver).map_err(|_| {
+        let caller = machine_as_client(directory, sender).calling(host, Permission::Write, receiver).map_err(|_| {
             let message = format!(
                 "the machine {sender} may not write to {receiver}: if it should, an operator runs `telegraft grant set \
                  --from-machine {sender} --role write@{receiver}`, with its other roles too"
@@ -76,6 +72,14 @@ pub async fn machine_caller(host: &HostState, sender: &str, receiver: &str) -> R
         return caller(&directory);
     }
     decide(host, caller).await.unwrap_or_else(|| Err(Refusal::new(Cause::NotCaughtUp, UNCONFIRMED)))
+}
+
+/// A machine with its grants.
+pub fn machine_as_client(directory: &State, name: &str) -> Who {
+    let (principal, proof) = (format!("{PRINCIPAL_PREFIX}{name}"), PROOF.to_owned());
+    let actor = Some(Actor { principal, proof, address: String::new() });
+    let identity = Identity { actor, grants: directory.access.of_machine(name), ..Identity::default() };
+    Who::Client { identity: Some(Arc::new(identity)), address: None }
 }
 
 /// Decides by a directory that is recent enough. `None` if there is no such one.

@@ -19,7 +19,7 @@ pub struct Route {
     /// The receiver's group; 0 for none.
     pub(crate) receiver: u64,
     /// A receiver that is gone may have applied the calls up to this one.
-    doubted_through: u64,
+    pub doubted_through: u64,
 }
 
 const SELECT: &str = "SELECT generation, receiver, doubted_through, stream FROM _telegraft_routes";

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
-use rusqlite::{Connection, params};
+use rusqlite::{Connection, OptionalExtension as _, params};
 use telegraft_ports::{FaultKind, MachineFault};
 use telegraft_proto::internal::{StoredEvent, StoredEvents};
 use telegraft_raft::Index;
@@ -110,6 +110,16 @@ impl Live {
                 .map(drop)
         })
     }
+}
+
+/// The newest entry with events from before a time; 0 if there is none.
+pub(crate) fn last_before(conn: &Connection, time_us: u64) -> Result<Index, MachineFault> {
+    sql("events", || {
+        let select = "SELECT at FROM _telegraft_events WHERE time_us < ?1 ORDER BY at DESC LIMIT 1";
+        let found =
+            conn.query_row(select, [i64::try_from(time_us).unwrap_or(i64::MAX)], |row| row.get(0)).optional()?;
+        Ok(found.map_or(0, i64::cast_unsigned))
+    })
 }
 
 /// Reads the events after an entry, in a state that has applied the entry `applied`. Ends with the entry at which they reach

@@ -129,7 +129,12 @@ pub fn replicas(text: &str) -> Result<u32, String> {
 pub async fn create(target: &Target, args: &CreateArgs, output: Output) -> Result<(), Failure> {
     let module = args.module.as_deref().map(checked).transpose()?;
     let connection = target.connect().await?;
-    let message = CreateMachine { name: args.name.clone(), replicas: args.replicas, from: args.from.clone() };
+    let message = CreateMachine {
+        name: args.name.clone(),
+        replicas: args.replicas,
+        from: args.from.clone(),
+        own_module: module.is_some(),
+    };
     let request = connection.request_within(message, if args.from.is_empty() { TIMEOUT } else { UPLOAD_TIMEOUT });
     let mut operation = Operation::new("creating the machine", &format!("machine list {}", args.name));
     if module.is_some() || !args.from.is_empty() {
@@ -205,7 +210,7 @@ pub fn confirm_replacement(name: &str) -> Result<(), Failure> {
 /// the webhooks that this removes.
 pub async fn replace(connection: &Connection, name: &str, to: &str, force: bool) -> Result<MachineInfo, Failure> {
     // Not every caller may list them.
-    let webhooks = connection.webhooks().list(connection.request(ListWebhooks {})).await;
+    let webhooks = connection.webhooks().list(connection.request(ListWebhooks::default())).await;
     let webhooks = webhooks.map(|listed| listed.into_inner().webhooks).unwrap_or_default();
     let replaced = take_place(connection, name, to, force).await?;
     for Webhook { name, url, .. } in webhooks.iter().filter(|webhook| webhook.machine == to) {

@@ -8,7 +8,10 @@ use telegraft_proto::v1::{
 };
 use tonic::{Request, Response, Status, Streaming};
 
-use super::stream::{self, Replies};
+use super::{
+    first::{self, Missed},
+    stream::{self, Replies},
+};
 use crate::{
     access::who::Who,
     api::{
@@ -19,7 +22,7 @@ use crate::{
         request::parts,
     },
     machines::Machines,
-    transport::listen::Stopped,
+    transport::{listen::Stopped, peers::identity::is_introduced},
 };
 
 /// The gRPC service `telegraft.v1.Telegraft`, for all machines.
@@ -34,11 +37,16 @@ pub struct ClientService {
 impl Telegraft for ClientService {
     async fn client_request(&self, mut request: Request<WriteCall>) -> Result<Response<CallReply>, Status> {
         let weight = arrived(&mut request, |call| &mut call.payload)?;
+        let is_forwarded = is_introduced(request.metadata().as_ref());
         let (who, timeout, call) = parts(request);
         let caller = who.calling(&self.machines.shared().host, Permission::Write, &call.machine)?;
-        Ok(Response::new(
-            self.machines.named_for_calls(&call.machine).await?.write(call, caller, timeout, weight).await?,
-        ))
+        Ok(Response::new(match self.machines.named_for_calls(&call.machine).await {
+            Ok(machine) => machine.write(call, caller, timeout, weight).await?,
+            Err(refusal) => {
+                Box::pin(first::write(&self.machines, Missed { call, refusal, who, is_forwarded, timeout, weight }))
+                    .await?
+            }
+        }))
     }
 
     async fn client_query(&self, mut request: Request<ReadCall>) -> Result<Response<CallReply>, Status> {
@@ -54,12 +62,19 @@ impl Telegraft for ClientService {
         let name = &request.get_ref().machine;
         let who = Who::of(request.extensions());
         who.permit(&self.machines.shared().host, Permission::Describe, name)?;
-        let machine = self.machines.named_for_calls(name).await?;
+        let principal = who.actor().unwrap_or_default().principal;
+        let machine = match self.machines.named_for_calls(name).await {
+            Ok(machine) => machine,
+            // Clients ask before they write. The log that their first write begins has no entries yet.
+            Err(unknown) => {
+                self.machines.permit_first_write(&who, name, unknown)?;
+                return Ok(Response::new(MachineLocation { principal, ..MachineLocation::default() }));
+            }
+        };
         // The index of a host that the others refuse may be from another cluster's log.
         machine.reads.check_member()?;
         let leader = machine.host.client_address(machine.group.leader());
         let index = machine.group.positions.commit.get();
-        let principal = who.actor().unwrap_or_default().principal;
         Ok(Response::new(MachineLocation { index, leader, origin: machine.origin.clone(), principal }))
     }
 

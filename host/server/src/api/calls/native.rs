@@ -7,15 +7,17 @@ use bytes::Bytes;
 use telegraft_directory::Permission;
 use telegraft_proto::{
     MACHINE_METADATA, ORIGIN_METADATA,
-    v1::{Consistency, ReadCall, WriteCall},
+    v1::{CallReply, Consistency, ReadCall, WriteCall},
 };
 use tonic::{
     Request, Response, Status,
     metadata::{MetadataMap, MetadataValue},
 };
 
+use super::first::{self, Missed, may_be_first};
 use crate::{
     access::who::Who,
+    admission::memory::Weight,
     api::{
         codec::{
             compression::{Compression, compress_replies},
@@ -28,6 +30,7 @@ use crate::{
     events::watch::OfMethod,
     machines::Machines,
     refusal::Refusal,
+    transport::peers::identity::is_introduced,
 };
 
 /// Metadata of a write: the client's id, a part of the write's session.
@@ -71,7 +74,13 @@ impl NativeService {
         let timeout = timeout(request.metadata().as_ref());
         let (who, host) = (Who::of(request.extensions()), &self.machines.shared().host);
         let machine = text(request.metadata(), MACHINE_METADATA)?.unwrap_or_default();
-        let calls = self.machines.named_for_calls(machine).await?;
+        let calls = match self.machines.named_for_calls(machine).await {
+            Ok(calls) => calls,
+            Err(refusal) => {
+                let machine = machine.to_owned();
+                return Box::pin(self.answer_missed((machine, method), request, refusal, weight)).await.map(response);
+            }
+        };
         let is_query = calls.is_query(&method, timeout).await?;
         let caller = who.calling(host, if is_query { Permission::Read } else { Permission::Write }, machine)?;
         if is_query && calls.is_subscription(&method) {
@@ -88,22 +97,48 @@ impl NativeService {
             let call = ReadCall { machine, method, payload, consistency: consistency.into(), min_index, origin };
             calls.query(call, caller, timeout, weight).await?
         } else {
-            let (client_id, request_id) = session(request.metadata())?;
-            let (expires_index, origin) = expires_index(request.metadata())?;
-            let (origin, payload) = (origin.to_owned(), request.into_inner());
-            let call = WriteCall { machine, method, payload, client_id, request_id, expires_index, origin };
-            calls.write(call, caller, timeout, weight).await?
+            calls.write(write_call((machine, method), request)?, caller, timeout, weight).await?
         };
-        let mut response = Response::new(reply.payload);
-        let mut index = MetadataValue::from(reply.index);
-        // Keeps it out of the connection's table of headers, which every reply would search for a value that is always new.
-        index.set_sensitive(true);
-        response.metadata_mut().insert(INDEX, index);
-        if let Ok(origin) = MetadataValue::try_from(Bytes::from(reply.origin)) {
-            response.metadata_mut().insert(ORIGIN_METADATA, origin);
-        }
-        Ok(response)
+        Ok(response(reply))
     }
+
+    /// Answers a call whose machine was not found, with the `refusal` unless it is a first write.
+    async fn answer_missed(
+        &self,
+        (machine, method): (String, String),
+        request: Request<Bytes>,
+        refusal: Refusal,
+        weight: Weight,
+    ) -> Result<CallReply, Status> {
+        let machines = &*self.machines;
+        let awaited = if may_be_first(machines, &machine) { machines.of_template(&machine).await? } else { None };
+        if awaited.is_none_or(|awaited| awaited.service.is_query(&method) != Some(false)) {
+            return Err(refusal.into());
+        }
+        let (who, headers) = (Who::of(request.extensions()), request.metadata().as_ref());
+        let (is_forwarded, timeout) = (is_introduced(headers), timeout(headers));
+        let call = write_call((machine, method), request)?;
+        first::write(machines, Missed { call, refusal, who, is_forwarded, timeout, weight }).await
+    }
+}
+
+fn write_call((machine, method): (String, String), request: Request<Bytes>) -> Result<WriteCall, Refusal> {
+    let (client_id, request_id) = session(request.metadata())?;
+    let (expires_index, origin) = expires_index(request.metadata())?;
+    let (origin, payload) = (origin.to_owned(), request.into_inner());
+    Ok(WriteCall { machine, method, payload, client_id, request_id, expires_index, origin })
+}
+
+fn response(reply: CallReply) -> Response<Bytes> {
+    let mut response = Response::new(reply.payload);
+    let mut index = MetadataValue::from(reply.index);
+    // Keeps it out of the connection's table of headers, which every reply would search for a value that is always new.
+    index.set_sensitive(true);
+    response.metadata_mut().insert(INDEX, index);
+    if let Ok(origin) = MetadataValue::try_from(Bytes::from(reply.origin)) {
+        response.metadata_mut().insert(ORIGIN_METADATA, origin);
+    }
+    response
 }
 
 fn text<'a>(metadata: &'a MetadataMap, key: &str) -> Result<Option<&'a str>, Refusal> {

@@ -5,7 +5,6 @@
 //! is dropped, replaced, rebuilt or moved.
 
 use std::{
-    convert::Infallible,
     future::poll_fn,
     pin::pin,
     sync::Arc,
@@ -13,7 +12,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use axum::body::Body;
 use bytes::Bytes;
 use futures::{
     FutureExt as _, Stream, StreamExt as _,
@@ -24,28 +22,29 @@ use prost::Message as _;
 use telegraft_directory::Permission;
 use telegraft_proto::v1::{
     CallFailure, CallReply, ReadCall, StreamCall, StreamReply, WriteCall, stream_call::Call, stream_reply::Outcome,
-    telegraft_client::TelegraftClient,
 };
 use tokio::{
     sync::mpsc,
     task::{JoinSet, coop::unconstrained, yield_now},
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Status, Streaming};
+use tonic::{Status, Streaming};
 
+use super::{
+    first::{self, Missed},
+    forward::forward,
+};
 use crate::{
     access::{guard::Renewal, who::Who},
-    admission::memory::{CALL_BYTES, Charge, Weight},
+    admission::memory::{CALL_BYTES, Charge},
     api::{
         front::{admission::Held, naming},
-        relay::outgoing,
         request::oversize,
     },
-    host::state::HostState,
     machines::Machines,
     refusal::{Cause, Refusal},
     telemetry::context::Context,
-    transport::{listen::Stopped, peers::peer::PeerState},
+    transport::listen::Stopped,
 };
 
 /// Number of calls that run or whose replies wait, at which a stream is no longer read. Enough to fill several batches of
@@ -257,36 +256,13 @@ async fn carry_out(
     {
         return forward(machines.shared().host.clone(), peer, (who, weight), call, timeout).boxed().await;
     }
-    let calls = machines.named_for_calls(machine).await?;
-    Ok(match call {
-        Call::Write(write) => calls.write(write, caller, timeout, weight).await?,
-        Call::Read(read) => calls.read(read, caller, timeout, weight).await?,
+    Ok(match (machines.named_for_calls(machine).await, call) {
+        (Ok(calls), Call::Write(write)) => calls.write(write, caller, timeout, weight).await?,
+        (Err(refusal), Call::Write(call)) => {
+            first::write(machines, Missed { call, refusal, who, is_forwarded: false, timeout, weight }).boxed().await?
+        }
+        (calls, Call::Read(read)) => calls?.read(read, caller, timeout, weight).await?,
     })
-}
-
-/// Forwards one call to a host that has its machine. Whole streams are not forwarded: their calls may be for different
-/// machines.
-async fn forward(
-    host: Arc<HostState>,
-    peer: Arc<PeerState>,
-    (who, weight): (Who, Weight),
-    call: Call,
-    timeout: Option<Duration>,
-) -> Result<CallReply, Status> {
-    let mut request = Request::new(());
-    request.extensions_mut().insert(who);
-    request.extensions_mut().insert(weight);
-    request.set_timeout(timeout.unwrap_or(host.settings.requests.timeout).min(host.settings.requests.timeout_max));
-    let relay = tower::service_fn(move |request: http::Request<tonic::body::Body>| {
-        let (host, peer) = (host.clone(), peer.clone());
-        async move { Ok::<_, Infallible>(outgoing::send(request.map(Body::new), &peer, &host).await) }
-    });
-    let mut client = TelegraftClient::new(relay).max_decoding_message_size(usize::MAX);
-    let reply = match call {
-        Call::Write(write) => client.client_request(request.map(|()| write)).await,
-        Call::Read(read) => client.client_query(request.map(|()| read)).await,
-    };
-    Ok(reply?.into_inner())
 }
 
 #[cfg(test)]

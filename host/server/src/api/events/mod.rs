@@ -76,8 +76,8 @@ impl Webhooks for Service {
     }
 
     async fn list(&self, request: Request<ListWebhooks>) -> Result<Response<WebhookList>, Status> {
-        let (by, _) = self.open(request);
-        Ok(Response::new(WebhookList { webhooks: webhooks::list(&self.machines, &by).await? }))
+        let (by, asked) = self.open(request);
+        Ok(Response::new(WebhookList { webhooks: webhooks::list(&self.machines, &by, &asked.of_machine).await? }))
     }
 
     async fn update(&self, request: Request<UpdateWebhook>) -> Result<Response<Webhook>, Status> {

@@ -85,6 +85,10 @@ fn need_of_own(method: &str) -> Option<Need> {
         ("Webhooks", "List") => OfCluster(Inspect),
         ("Settings", "Get" | "GetOfPrefix") => OfMachine(Inspect),
         ("Settings", "Change" | "ChangeOfPrefix" | "Wait") => OfMachine(Machines),
+        ("Templates", "List") => OfMachine(Inspect),
+        // Its module needs `modules`, and its other parts `machines`.
+        ("Templates", "Set") => OfMachine(Describe),
+        ("Templates", "Drop") => OfMachine(Machines),
         // A destination opens the hosts' network to a module.
         ("Destinations", "Allow" | "Remove") | ("Secrets", "Set" | "Remove" | "Reencrypt") => OfCluster(Access),
         ("Destinations" | "Secrets", "List") => OfCluster(Inspect),

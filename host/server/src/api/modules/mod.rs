@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status, Streaming};
 use self::trial_report::{dry_run_report, rehearsal_message};
 use super::{calls::native::CONSISTENCY, front::naming, service::Service};
 use crate::{
-    machines::named::Named,
+    machines::{first_write::Awaited, named::Named, templates::cluster_module_info},
     modules::requests::{self, module_info},
     refusal::Refusal,
     routing::reads::read_blocking,
@@ -96,6 +96,11 @@ impl Modules for Service {
     async fn describe(&self, request: Request<DescribeModule>) -> Result<Response<ModuleDescription>, Status> {
         let catches_up = request.metadata().get(CONSISTENCY).is_some_and(|asked| asked == "linearizable");
         let (by, asked) = self.open(request);
+        by.permit(Permission::Describe, &asked.machine)?;
+        if let Some(Awaited { module, service }) = self.machines.awaited(&asked.machine).await? {
+            let (module, service) = (Some(cluster_module_info(&module)), Bytes::copy_from_slice(&service.bytes));
+            return Ok(Response::new(ModuleDescription { module, service }));
+        }
         let of = self.named(&by, Permission::Describe, &asked.machine).await?;
         let active = requests::active(&of, &by, catches_up).await?;
         Ok(Response::new(ModuleDescription {

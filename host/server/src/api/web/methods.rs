@@ -23,7 +23,7 @@ use crate::{
         },
         front::naming,
     },
-    machines::Machines,
+    machines::{Machines, first_write::Awaited, templates::cluster_module_info},
     modules::{descriptors, json::check_maps},
     refusal::{Cause, Refusal},
     transport::peers::refusals,
@@ -136,10 +136,15 @@ impl Methods {
         Ok(Found { method, module: Some(module) })
     }
 
-    /// Finds a method of a machine that has a replica on this host.
+    /// Finds a method of a machine that has a replica on this host, or that a first write would create.
     async fn here(&self, machine: &str, method: &str, catches_up: bool) -> Result<MethodDescriptor, Refusal> {
         let starting = || Refusal::new(Cause::NoCluster, "this host runs no machines yet");
-        let calls = self.machines.as_ref().ok_or_else(starting)?.named_for_calls(machine).await?;
+        let machines = self.machines.as_ref().ok_or_else(starting)?;
+        if let Some(Awaited { module, service }) = machines.awaited(machine).await? {
+            let digest = cluster_module_info(&module).digest;
+            return method_in(&self.checked(digest, move || Ok(service.pool.clone())).await?, method);
+        }
+        let calls = machines.named_for_calls(machine).await?;
         if catches_up {
             calls.catch_up(None).await?;
         }

@@ -55,7 +55,7 @@ pub struct Request {
 }
 
 impl Batch {
-    /// Reads the events after a position. `machine` is the machine's name.
+    /// Reads the events after a position. `machine` is the machine's name, and `origin` its origin.
     ///
     /// # Errors
     ///
@@ -63,7 +63,7 @@ impl Batch {
     pub fn read(
         reader: &MachineReader,
         webhook: &WebhookRecord,
-        machine: &str,
+        (machine, origin): (&str, &str),
         after: Position,
     ) -> Result<Result<Self, OutsideWindow>, MachineFault> {
         let bytes_max = BATCH_BYTES.max(request_bytes(webhook) as usize);
@@ -101,7 +101,7 @@ impl Batch {
         let bytes: usize = range.entries.iter().flat_map(|entry| &entry.events).map(prost::Message::encoded_len).sum();
         Ok(Ok(Self {
             events,
-            head: json!({ "webhook": webhook.name, "machine": machine, "origin": webhook.origin }),
+            head: json!({ "webhook": webhook.name, "machine": machine, "origin": origin }),
             position: cut.unwrap_or(subscription.position()),
             has_passed_events: !range.entries.is_empty(),
             is_last: cut.is_none() && bytes < bytes_max / 2,

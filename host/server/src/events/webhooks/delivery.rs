@@ -1,19 +1,20 @@
 //! The delivery of one webhook by the leader of its machine. It reads the machine's stored events at the pace of the endpoint,
-//! so an endpoint that is slow or down costs one batch of memory.
+//! so an endpoint that is slow or down costs one batch of memory. The machines of a prefix take turns, and hold neither a turn
+//! nor a batch between their attempts.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use http::StatusCode;
-use telegraft_directory::request_bytes;
+use telegraft_directory::{progress_in, request_bytes};
 use telegraft_machine::{MachineReader, OutsideWindow, Position};
 use telegraft_ports::{MachineFault, chain};
 use telegraft_proto::{
-    internal::{WebhookProgress, WebhookRecord},
+    internal::{MachineRecord, WebhookProgress, WebhookRecord},
     v1::Consistency,
 };
-use telegraft_raft::Term;
+use telegraft_raft::{Index, Term};
 use tokio::{
-    sync::{Mutex, watch},
+    sync::{Mutex, Semaphore, watch},
     time::sleep,
 };
 
@@ -35,8 +36,8 @@ const WINDOW_INTERVAL: Duration = Duration::from_secs(1);
 /// What all deliveries of this host share.
 #[derive(Default)]
 pub struct Deliveries {
-    /// The progress that the directory does not have yet, by the ids of the webhooks.
-    pub(super) unreported: watch::Sender<BTreeMap<u64, WebhookProgress>>,
+    /// The progress that the directory does not have yet, by its id and its group.
+    pub(super) unreported: watch::Sender<BTreeMap<(u64, u64), WebhookProgress>>,
     /// Held while a batch is read, so that webhooks never take all threads for reads.
     read_turn: Mutex<()>,
 }
@@ -83,12 +84,25 @@ enum Stop {
     Recovered,
 }
 
-/// The delivery of one webhook during one term.
+/// Why a batch was not sent to its end.
+enum Break {
+    Stop(Stop),
+    /// An attempt has failed. The rest is read again after this pause.
+    Pause(Duration),
+}
+
+/// The delivery of one webhook for one machine during one term.
 pub struct Delivery {
     all: Arc<Deliveries>,
+    /// Shared by all machines of the webhook.
+    turns: Arc<Semaphore>,
     machine: Arc<Machine>,
     webhook: Arc<WebhookRecord>,
     progress: WebhookProgress,
+    /// Set until a prefix's webhook has a position in the machine: it begins after this entry at the latest.
+    begins_by: Option<Index>,
+    /// Number of failed attempts at the present size of requests.
+    attempts: u32,
     /// The pause after the next failure.
     pause: Duration,
     size: Size,
@@ -96,10 +110,20 @@ pub struct Delivery {
 
 impl Delivery {
     /// Continues after the position that the directory has.
-    pub fn new(all: Arc<Deliveries>, machine: Arc<Machine>, webhook: Arc<WebhookRecord>, term: Term) -> Self {
-        let progress = WebhookProgress { term, ..webhook.progress.clone().unwrap_or_default() };
+    pub fn new(
+        (all, turns): (Arc<Deliveries>, Arc<Semaphore>),
+        (machine, record): (Arc<Machine>, &MachineRecord),
+        webhook: Arc<WebhookRecord>,
+        term: Term,
+    ) -> Self {
+        let (known, id) = (progress_in(&webhook, record), webhook.progress.as_ref().map_or(0, |progress| progress.id));
+        // The time of the webhook's creation is that of another host's clock, so it must not decide alone.
+        let is_younger = record.group > webhook.last_group && record.restored.is_empty();
+        let begins_by = known.is_none().then(|| if is_younger { 0 } else { machine.group.applied_ahead() });
+        let first = || WebhookProgress { id, group: record.group, ..WebhookProgress::default() };
+        let progress = WebhookProgress { term, ..known.cloned().unwrap_or_else(first) };
         let size = Size::new(request_bytes(&webhook) as usize);
-        Self { all, machine, webhook, progress, pause: RETRY_PAUSES.0, size }
+        Self { all, turns, machine, webhook, progress, begins_by, attempts: 0, pause: RETRY_PAUSES.0, size }
     }
 
     /// Delivers events until it is dropped. Stops where the endpoint would miss one, or wants no more.
@@ -112,6 +136,12 @@ impl Delivery {
             self.deliver().await
         };
         let why = match stop {
+            Stop::Gap(_) if !self.webhook.machines.is_empty() => format!(
+                "events after position {} have left the machine's window. Bring the endpoint up to date by other means, and \
+                 run `telegraft webhook resume {} --skip-missed`",
+                self.position(),
+                self.webhook.name
+            ),
             Stop::Gap(OutsideWindow { oldest }) => format!(
                 "events after position {} have left the machine's window. Bring the endpoint up to date by other means, remove \
                  the webhook, and create it again; --after {oldest} was the oldest possible position when it stopped",
@@ -128,7 +158,7 @@ impl Delivery {
                     .to_owned()
             }
         };
-        tracing::error!(webhook = self.webhook.name, why, "a webhook has stopped");
+        tracing::error!(webhook = self.webhook.name, machine = self.machine_name(), why, "a webhook has stopped");
         if self.progress.waiting_us == 0 {
             self.progress.waiting_us = self.machine.host.clock.now_us();
         }
@@ -138,40 +168,70 @@ impl Delivery {
     }
 
     async fn deliver(&mut self) -> Stop {
-        let (all, machine) = (self.all.clone(), self.machine.clone());
+        let (machine, turns) = (self.machine.clone(), self.turns.clone());
         let mut applied = machine.group.watch_applied();
         loop {
             let after = self.position();
             machine.group.refresh().await;
             // The sender lives as long as the machine that this value holds.
             let _ = applied.wait_for(|index| *index > after.complete_through()).await.map(drop);
-            match self.read(after).await {
-                Ok(Ok(batch)) => tokio::select! {
-                    outside = all.until_outside(&machine, batch.position) => return Stop::Gap(outside),
-                    sent = self.send(&batch) => if let Err(stop) = sent {
-                        return stop;
-                    }
-                },
-                Ok(Err(outside)) => return Stop::Gap(outside),
-                Err(refusal) => {
-                    self.retry(format!("the machine's events cannot be read: {}", chain(&refusal)), Duration::ZERO)
-                        .await;
+            let turn = turns.acquire().await;
+            // Most machines of a prefix are idle, so their tasks stay small.
+            let sent = Box::pin(self.send_next()).await;
+            drop(turn);
+            match sent {
+                Ok(false) => {}
+                Ok(true) => sleep(BATCH_PAUSE).await,
+                Err(Break::Pause(pause)) => sleep(pause).await,
+                Err(Break::Stop(Stop::Gap(OutsideWindow { oldest }))) if self.progress.skips_gap => {
+                    let (webhook, machine) = (&self.webhook.name, self.machine_name());
+                    tracing::warn!(webhook, machine, from = %after, to = %oldest, "a webhook passes over missed events");
+                    self.move_to(oldest);
+                    self.progress.skips_gap = true;
                 }
+                Err(Break::Stop(stop)) => return stop,
             }
         }
+    }
+
+    /// Reads a batch and sends it. Returns whether it has reached the newest entry.
+    async fn send_next(&mut self) -> Result<bool, Break> {
+        let (all, machine) = (self.all.clone(), self.machine.clone());
+        match self.read().await {
+            Ok(Ok(batch)) => tokio::select! {
+                outside = all.until_outside(&machine, batch.position) => Err(Break::Stop(Stop::Gap(outside))),
+                sent = self.send(&batch) => sent.map(|()| batch.is_last),
+            },
+            Ok(Err(outside)) => Err(Break::Stop(Stop::Gap(outside))),
+            Err(refusal) => {
+                let failure = format!("the machine's events cannot be read: {}", chain(&refusal));
+                Err(Break::Pause(self.fail(failure, Duration::ZERO)))
+            }
+        }
+    }
+
+    fn machine_name(&self) -> String {
+        self.machine.host.machine_name(self.machine.group.id)
     }
 
     fn position(&self) -> Position {
         Position { index: self.progress.index, number: self.progress.number }
     }
 
-    async fn read(&self, after: Position) -> Result<Result<Batch, OutsideWindow>, Refusal> {
-        let (webhook, name) = (self.webhook.clone(), self.machine.host.machine_name(self.webhook.group));
-        self.all.read(&self.machine, move |reader| Batch::read(reader, &webhook, &name, after)).await
+    async fn read(&mut self) -> Result<Result<Batch, OutsideWindow>, Refusal> {
+        if let Some(latest) = self.begins_by {
+            let since_us = self.webhook.since_us;
+            let after = self.all.read(&self.machine, move |reader| reader.events_since(since_us, latest)).await?;
+            let Position { index, number } = Position::end_of(after);
+            (self.progress.index, self.progress.number, self.begins_by) = (index, number, None);
+        }
+        let (webhook, after) = (self.webhook.clone(), self.position());
+        let (name, origin) = (self.machine_name(), self.machine.origin.clone());
+        self.all.read(&self.machine, move |reader| Batch::read(reader, &webhook, (&name, &origin), after)).await
     }
 
     /// Sends the events of a batch until the endpoint has accepted all, and moves to its end.
-    async fn send(&mut self, batch: &Batch) -> Result<(), Stop> {
+    async fn send(&mut self, batch: &Batch) -> Result<(), Break> {
         let mut waiting = &batch.events[..];
         while let Some((first, after)) = waiting.split_first() {
             self.progress.waiting_us = first.time_us;
@@ -184,23 +244,21 @@ impl Delivery {
             }
         }
         // Entries without any event are not reported: the window cannot pass a position unless there are events after it.
-        let is_news = batch.has_passed_events || !self.progress.failure.is_empty() || self.progress.waiting_us > 0;
+        let WebhookProgress { failure, waiting_us, skips_gap, .. } = &self.progress;
+        let is_news = batch.has_passed_events || !failure.is_empty() || *waiting_us > 0 || *skips_gap;
         self.move_to(batch.position);
         if is_news {
             self.report();
-        }
-        if batch.is_last {
-            sleep(BATCH_PAUSE).await;
         }
         Ok(())
     }
 
     /// Sends requests that begin with the event `first`, and returns the one that the endpoint accepts.
-    async fn send_some(&mut self, batch: &Batch, first: &Event, after: &[Event]) -> Result<Request, Stop> {
-        let (mut request, mut attempts) = (batch.request(first, after, self.size.bytes()), 0);
+    async fn send_some(&mut self, batch: &Batch, first: &Event, after: &[Event]) -> Result<Request, Break> {
+        let mut request = batch.request(first, after, self.size.bytes());
         loop {
             let Err(mut failure) = self.post(&request).await else { return Ok(request) };
-            attempts += 1;
+            self.attempts = self.attempts.saturating_add(1);
             let is_too_large = |failure: &Failure| failure.status() == Some(StatusCode::PAYLOAD_TOO_LARGE);
             let (bytes, is_single) = (request.body.len(), request.events == 1);
             // A 413 with a pause is temporary (RFC 9110, 15.5.14).
@@ -215,17 +273,21 @@ impl Delivery {
                 failure = of_short;
             }
             if failure.status() == Some(StatusCode::GONE) {
-                return Err(Stop::Gone);
+                return Err(Break::Stop(Stop::Gone));
             }
-            if !is_single && failure.suggests_smaller(attempts) {
+            if !is_single && failure.suggests_smaller(self.attempts) {
                 self.size.shrink(bytes);
-                (request, attempts) = (batch.request(first, after, self.size.bytes()), 0);
+                (request, self.attempts) = (batch.request(first, after, self.size.bytes()), 0);
                 if is_final {
                     continue;
                 }
             }
             let advice = if is_single && is_too_large(&failure) { self.too_large(first, bytes) } else { String::new() };
-            self.retry(format!("{failure}{advice}"), failure.pause()).await;
+            let pause = self.fail(format!("{failure}{advice}"), failure.pause());
+            if !self.webhook.machines.is_empty() {
+                return Err(Break::Pause(pause));
+            }
+            sleep(pause).await;
         }
     }
 
@@ -250,25 +312,30 @@ impl Delivery {
     /// Notes that the endpoint has all events up to a position.
     fn move_to(&mut self, Position { index, number }: Position) {
         if !self.progress.failure.is_empty() {
-            tracing::info!(webhook = self.webhook.name, "a webhook works again");
+            tracing::info!(webhook = self.webhook.name, machine = self.machine_name(), "a webhook works again");
         }
-        let WebhookProgress { id, term, .. } = self.progress;
-        self.progress = WebhookProgress { id, term, index, number, ..WebhookProgress::default() };
-        self.pause = RETRY_PAUSES.0;
+        let WebhookProgress { id, term, group, .. } = self.progress;
+        self.progress = WebhookProgress { id, term, index, number, group, ..WebhookProgress::default() };
+        (self.pause, self.attempts) = (RETRY_PAUSES.0, 0);
     }
 
-    /// Records a failure, and waits until the next attempt is due, at least for the time that the endpoint has `asked` for.
-    async fn retry(&mut self, failure: String, asked: Duration) {
+    /// Records a failure. Returns the pause before the next attempt: at least the time that the endpoint has `asked` for.
+    fn fail(&mut self, failure: String, asked: Duration) -> Duration {
         if self.progress.failure != failure {
-            tracing::warn!(webhook = self.webhook.name, failure, "a webhook fails");
+            tracing::warn!(webhook = self.webhook.name, machine = self.machine_name(), failure, "a webhook fails");
             self.progress.failure = failure;
             self.report();
         }
-        sleep(self.pause.mul_f64(rand::random_range(0.75..1.0)).max(asked)).await;
+        let pause = self.pause.mul_f64(rand::random_range(0.75..1.0)).max(asked);
         self.pause = (self.pause * 2).min(RETRY_PAUSES.1);
+        pause
     }
 
     fn report(&self) {
-        self.all.unreported.send_modify(|reports| drop(reports.insert(self.progress.id, self.progress.clone())));
+        // A position that is not known yet must not be recorded as the beginning of the log.
+        if self.begins_by.is_none() || self.progress.stopped {
+            let key = (self.progress.id, self.progress.group);
+            self.all.unreported.send_modify(|reports| drop(reports.insert(key, self.progress.clone())));
+        }
     }
 }

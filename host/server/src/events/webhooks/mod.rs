@@ -3,7 +3,7 @@
 //!
 //! | file | owns |
 //! |---|---|
-//! | `delivery` | one webhook: its position, its retries, and which changes are reported |
+//! | `delivery` | one webhook for one machine: its position, its retries, and which changes are reported |
 //! | `batch` | the next events, and the bodies of requests |
 //! | `size` | how large a request may be |
 //! | `signatures` | the headers that identify and sign a request |
@@ -25,9 +25,9 @@ use std::{
 
 use telegraft_directory::{State, command};
 use telegraft_ports::chain;
-use telegraft_proto::internal::{ReportWebhooks, directory_command::Body};
+use telegraft_proto::internal::{ReportWebhooks, WebhookProgress, directory_command::Body};
 use telegraft_raft::{Role, Term};
-use tokio::{task::AbortHandle, time::sleep};
+use tokio::{sync::Semaphore, task::AbortHandle, time::sleep};
 
 use self::delivery::{Deliveries, Delivery};
 use crate::{
@@ -38,10 +38,22 @@ use crate::{
 
 /// Interval at which to look which machines with webhooks this host leads.
 const LOOK_INTERVAL: Duration = Duration::from_millis(250);
-/// Minimum time between two reports of this host. Each is one entry of the directory, for all webhooks.
+/// Minimum time between two reports of this host. Each is one entry of the directory, for many webhooks.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of positions in one report, which must fit into a forwarded command with their failures.
+const REPORTS_MAX: usize = 500;
+/// Maximum number of machines for which this host sends the events of one webhook at once. Each holds a batch and a connection.
+const AT_ONCE_MAX: usize = 16;
 
-/// The task of one webhook, which ends when this is dropped.
+/// The tasks of one webhook.
+struct Tasks {
+    /// Each of them takes one of these turns to read and send a batch.
+    turns: Arc<Semaphore>,
+    /// By group.
+    running: BTreeMap<u64, Running>,
+}
+
+/// The task of one webhook for one machine, which ends when this is dropped.
 struct Running {
     machine: Weak<Machine>,
     term: Term,
@@ -65,9 +77,15 @@ async fn follow_leadership(machines: &Machines, deliveries: &Arc<Deliveries>) {
     loop {
         let state = directory.borrow_and_update().clone();
         running = start_and_stop(machines, deliveries, &state, running);
+        let mut interval = LOOK_INTERVAL;
+        // A prefix may have thousands of machines, and the directory changes often while they are created.
+        if state.webhooks.values().any(|webhook| !webhook.machines.is_empty()) {
+            interval = machines.scan_interval(LOOK_INTERVAL);
+            sleep(interval / 4).await;
+        }
         tokio::select! {
             _ = directory.changed() => {}
-            () = sleep(LOOK_INTERVAL), if !state.webhooks.is_empty() => {}
+            () = sleep(interval), if !state.webhooks.is_empty() => {}
         }
     }
 }
@@ -77,23 +95,29 @@ fn start_and_stop(
     machines: &Machines,
     deliveries: &Arc<Deliveries>,
     state: &State,
-    mut before: BTreeMap<u64, Running>,
-) -> BTreeMap<u64, Running> {
+    mut before: BTreeMap<u64, Tasks>,
+) -> BTreeMap<u64, Tasks> {
     let mut now = BTreeMap::new();
     for (id, webhook) in &state.webhooks {
-        let Some(machine) = machines.of_group(webhook.group) else { continue };
-        let (leadership, replica) = (machine.group.leadership(), Arc::downgrade(&machine));
-        if leadership.role != Role::Leader {
-            continue;
+        let new = || Tasks { turns: Arc::new(Semaphore::new(AT_ONCE_MAX)), running: BTreeMap::new() };
+        let mut tasks = before.remove(id).unwrap_or_else(new);
+        let mut earlier = std::mem::take(&mut tasks.running);
+        for record in state.webhook_machines(webhook) {
+            let Some(machine) = machines.of_group(record.group) else { continue };
+            let (leadership, replica) = (machine.group.leadership(), Arc::downgrade(&machine));
+            if leadership.role != Role::Leader {
+                continue;
+            }
+            let is_same = |running: &Running| running.term == leadership.term && running.machine.ptr_eq(&replica);
+            let running = earlier.remove(&record.group).filter(is_same).unwrap_or_else(|| {
+                let shared = (deliveries.clone(), tasks.turns.clone());
+                let delivery = Delivery::new(shared, (machine, record), webhook.clone(), leadership.term);
+                let task = spawn_task("webhook", machines.shared().faults.clone(), delivery.run());
+                Running { machine: replica, term: leadership.term, task }
+            });
+            tasks.running.insert(record.group, running);
         }
-        let same =
-            before.remove(id).filter(|running| running.term == leadership.term && running.machine.ptr_eq(&replica));
-        let start = || {
-            let delivery = Delivery::new(deliveries.clone(), machine, webhook.clone(), leadership.term);
-            let task = spawn_task("webhook", machines.shared().faults.clone(), delivery.run());
-            Running { machine: replica, term: leadership.term, task }
-        };
-        now.insert(*id, same.unwrap_or_else(start));
+        now.insert(*id, tasks);
     }
     now
 }
@@ -102,11 +126,20 @@ async fn report(deliveries: &Deliveries, directory: &Writes) {
     let mut unreported = deliveries.unreported.subscribe();
     while unreported.wait_for(|reports| !reports.is_empty()).await.is_ok() {
         sleep(REPORT_INTERVAL).await;
-        let sent = unreported.borrow().clone();
-        let reports = ReportWebhooks { reports: sent.values().cloned().collect() };
-        match directory.submit(command(Body::ReportWebhooks(reports)), directory.deadline(None)).await {
-            Ok(_) => deliveries.unreported.send_modify(|now| now.retain(|id, report| sent.get(id) != Some(report))),
-            Err(refusal) => tracing::debug!(refusal = %chain(&refusal), "the progress of webhooks was not recorded"),
+        let all: Vec<WebhookProgress> = unreported.borrow().values().cloned().collect();
+        for sent in all.chunks(REPORTS_MAX) {
+            let reports = Body::ReportWebhooks(ReportWebhooks { reports: sent.to_vec() });
+            if let Err(refusal) = directory.submit(command(reports), directory.deadline(None)).await {
+                tracing::debug!(refusal = %chain(&refusal), "the progress of webhooks was not recorded");
+                break;
+            }
+            deliveries.unreported.send_modify(|now| {
+                for report in sent {
+                    if now.get(&(report.id, report.group)) == Some(report) {
+                        now.remove(&(report.id, report.group));
+                    }
+                }
+            });
         }
     }
 }

@@ -3,11 +3,13 @@
 use std::time::Instant;
 
 use reqwest::Url;
-use telegraft_directory::{WEBHOOK_OPTIONS_LEVEL, lag_us, old_secret, request_bytes};
+use telegraft_directory::{
+    DIRECTORY_GROUP, State, WEBHOOK_OPTIONS_LEVEL, lag_us, old_secret, progress_in, request_bytes,
+};
 use telegraft_machine::{Position, Subscription};
 use telegraft_proto::{
     internal::{ChangeWebhook, DropWebhook, WebhookProgress, WebhookRecord, directory_command::Body},
-    v1::{NewWebhook, UpdateWebhook, Webhook},
+    v1::{NewWebhook, UpdateWebhook, Webhook, WebhookMachines},
 };
 
 use crate::{
@@ -17,6 +19,9 @@ use crate::{
     refusal::{Cause, Refusal},
 };
 
+/// Maximum number of machines with trouble that the description of a prefix's webhook names.
+const TROUBLED_MAX: usize = 10;
+
 /// Creates a webhook.
 pub async fn create(machines: &Machines, by: &Requester<'_>, asked: NewWebhook) -> Result<Webhook, Refusal> {
     let NewWebhook { machine, name, url, topics, prefixes, after, secret, request_bytes, omit_oversized } = asked;
@@ -24,47 +29,63 @@ pub async fn create(machines: &Machines, by: &Requester<'_>, asked: NewWebhook) 
         check_level(machines, by).await?;
     }
     let (url, shown_url) = urls(&url)?;
-    let machine = machines.named_for_calls(&machine).await?;
-    let Position { index, number } = first_position(&machine, &after, by.deadline()).await?;
-    machine.check_name()?;
-    let (group, progress) = (machine.group.id, Some(WebhookProgress { index, number, ..Default::default() }));
-    let origin = by.host.origin(group);
-    let record = WebhookRecord {
+    let mut record = WebhookRecord {
         name,
-        group,
         url,
         shown_url,
         topics,
         prefixes,
         secret,
-        progress,
-        origin,
         request_bytes,
         omit_oversized,
         ..WebhookRecord::default()
     };
+    if machine.ends_with('*') {
+        if !after.is_empty() {
+            return Err(Refusal::bad_call(
+                "each machine has its own positions, so a prefix's webhook takes no `after`",
+            ));
+        }
+        by.check_templates_level().await?;
+        (record.group, record.machines, record.since_us) = (DIRECTORY_GROUP, machine, by.host.clock.now_us());
+    } else {
+        let machine = machines.named_for_calls(&machine).await?;
+        let Position { index, number } = first_position(&machine, &after, by.deadline()).await?;
+        machine.check_name()?;
+        (record.group, record.progress) =
+            (machine.group.id, Some(WebhookProgress { index, number, ..Default::default() }));
+    }
+    record.origin = by.host.origin(record.group);
     by.change_directory(Body::CreateWebhook(record.clone())).await?;
     Ok(shown(by.host, &record))
 }
 
-/// All webhooks, by name.
-pub async fn list(machines: &Machines, by: &Requester<'_>) -> Result<Vec<Webhook>, Refusal> {
+/// All webhooks by name, or only those of the machine `of_machine`.
+pub async fn list(machines: &Machines, by: &Requester<'_>, of_machine: &str) -> Result<Vec<Webhook>, Refusal> {
     let directory = machines.current_directory(by.deadline()).await?;
-    let mut webhooks: Vec<Webhook> = directory.webhooks.values().map(|record| shown(by.host, record)).collect();
+    let mut webhooks: Vec<Webhook> = match (of_machine, directory.machine(of_machine)) {
+        ("", _) => directory.webhooks.values().map(|record| shown(by.host, record)).collect(),
+        (_, None) => Vec::new(),
+        (_, Some(machine)) => {
+            let of = |record: &WebhookRecord| described(by.host, &directory, record, progress_in(record, machine));
+            directory.webhooks_of(machine).map(|record| of(record)).collect()
+        }
+    };
     webhooks.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(webhooks)
 }
 
 /// Changes a webhook's secret or options.
 pub async fn update(machines: &Machines, by: &Requester<'_>, asked: UpdateWebhook) -> Result<Webhook, Refusal> {
-    let UpdateWebhook { name, secret, overlap_seconds, request_bytes, omit_oversized } = asked;
+    let UpdateWebhook { name, secret, overlap_seconds, request_bytes, omit_oversized, skip_missed } = asked;
     check_level(machines, by).await?;
     let old_secret_until_us = match u64::from(overlap_seconds) {
         // The clock of the machine's leader may be behind this one.
         0 => 0,
         seconds => by.host.clock.now_us().saturating_add(seconds * 1_000_000),
     };
-    let change = ChangeWebhook { name: name.clone(), secret, old_secret_until_us, request_bytes, omit_oversized };
+    let change =
+        ChangeWebhook { name: name.clone(), secret, old_secret_until_us, request_bytes, omit_oversized, skip_missed };
     by.change_directory(Body::ChangeWebhook(change)).await?;
     Ok(by.host.directory.current().webhook(&name).map(|record| shown(by.host, record)).unwrap_or_default())
 }
@@ -86,17 +107,45 @@ async fn check_level(machines: &Machines, by: &Requester<'_>) -> Result<(), Refu
     Err(Refusal::new(Cause::NotChanged, message))
 }
 
-/// A webhook for clients, without its secrets.
+/// A webhook for clients, with a summary of its machines if it is for a prefix.
 fn shown(host: &HostState, record: &WebhookRecord) -> Webhook {
-    let progress = record.progress.clone().unwrap_or_default();
+    let directory = host.directory.current();
+    if record.machines.is_empty() {
+        return described(host, &directory, record, record.progress.as_ref());
+    }
+    let mut troubled: Vec<_> = directory.webhook_progress(record).filter(|(_, one)| !one.failure.is_empty()).collect();
+    troubled.sort_by_key(|(_, progress)| !progress.stopped);
+    let number = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+    let stopped = troubled.iter().filter(|(_, progress)| progress.stopped).count();
+    let machines = WebhookMachines {
+        count: number(directory.webhook_machines(record).count()),
+        failing: number(troubled.len() - stopped),
+        stopped: number(stopped),
+        troubled: troubled.iter().take(TROUBLED_MAX).map(|(machine, _)| machine.name.clone()).collect(),
+    };
+    let lags = directory.webhook_progress(record).map(|(_, progress)| lag_us(progress, host.clock.now_us()));
+    let worst = described(host, &directory, record, troubled.first().map(|(_, progress)| *progress));
+    Webhook { position: String::new(), lag_us: lags.max().unwrap_or(0), machines: Some(machines), ..worst }
+}
+
+/// A webhook with its progress in one machine, and without its secrets.
+fn described(
+    host: &HostState,
+    directory: &State,
+    record: &WebhookRecord,
+    progress: Option<&WebhookProgress>,
+) -> Webhook {
+    let position = progress.map(|&WebhookProgress { index, number, .. }| Position { index, number }.to_string());
+    let progress = progress.cloned().unwrap_or_default();
     Webhook {
         name: record.name.clone(),
-        machine: host.machine_name(record.group),
+        machine: directory.webhook_source(record).to_owned(),
+        machines: None,
         url: record.shown_url.clone(),
         topics: record.topics.clone(),
         prefixes: record.prefixes.clone(),
         signed: !record.secret.is_empty(),
-        position: Position { index: progress.index, number: progress.number }.to_string(),
+        position: position.unwrap_or_default(),
         lag_us: lag_us(&progress, host.clock.now_us()),
         failure: progress.failure,
         stopped: progress.stopped,

@@ -9,24 +9,25 @@ use crate::{host::state::HostState, telemetry::histogram::seconds};
 /// Renders the metrics of all webhooks of the cluster.
 pub fn render(host: &HostState, page: &mut Page) {
     let (directory, now_us) = (host.directory.current(), host.clock.now_us());
-    let all = || {
-        let webhooks = directory.webhooks.values();
-        webhooks.filter_map(|webhook| Some((labels(&[("webhook", &webhook.name)]), webhook.progress.as_ref()?)))
+    // That of a prefix has the highest value of its machines.
+    let all = |value: &dyn Fn(&WebhookProgress) -> u64| {
+        let highest = |webhook| directory.webhook_progress(webhook).map(|(_, progress)| value(progress)).max();
+        let of = directory.webhooks.values().map(|one| (labels(&[("webhook", &one.name)]), highest(one).unwrap_or(0)));
+        of.collect::<Vec<_>>().into_iter()
     };
-    let fails = |progress: &WebhookProgress| u64::from(!progress.failure.is_empty());
     page.many(
         "telegraft_webhook_failing",
         "1 if a webhook's newest attempt has failed; `telegraft webhook list` says why.",
-        all().map(|(labels, progress)| (labels, fails(progress))),
+        all(&|progress| u64::from(!progress.failure.is_empty())),
     );
     page.many(
         "telegraft_webhook_stopped",
         "1 if a webhook sends nothing more, because of a gap or the status 410; `telegraft webhook list` says what to do.",
-        all().map(|(labels, progress)| (labels, u64::from(progress.stopped))),
+        all(&|progress| u64::from(progress.stopped)),
     );
     page.many(
         "telegraft_webhook_lag_seconds",
         "Age of the oldest event that waits for a webhook's endpoint; 0 if none does.",
-        all().map(|(labels, progress)| (labels, seconds(lag_us(progress, now_us)))),
+        all(&|progress| lag_us(progress, now_us)).map(|(labels, lag_us)| (labels, seconds(lag_us))),
     );
 }

@@ -1,4 +1,5 @@
-//! What a new machine begins with: the active module, the limits and the own settings of another machine, or the cluster's default limits.
+//! What a new machine begins with: the active module, the limits and the own settings of another machine, or the cluster's
+//! default limits. Its creator carries this out. What it gets from a template is in `inheritance` and `setup`.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +14,7 @@ use telegraft_proto::{
 };
 use tonic::{Status, transport::Channel};
 
-use super::{Machine, Machines, limits::to_client, settings};
+use super::{Machine, Machines, inheritance::until_inherited, limits::to_client, settings};
 use crate::{
     host::state::HostState,
     refusal::Refusal,
@@ -26,8 +27,8 @@ const UPLOAD_BYTES: usize = 256 << 10;
 
 /// The cluster's default limits, if the machine has not got any limits yet, because its creation was interrupted.
 fn owed_limits(machine: &Machine) -> Result<Option<Limits>, Refusal> {
-    let Some(template) = Template::of_cluster(&machine.host) else { return Ok(None) };
-    Ok((!read_blocking(|| machine.reader.has_limits())?).then_some(template.limits))
+    let Some(beginning) = Beginning::of_cluster(&machine.host) else { return Ok(None) };
+    Ok((!read_blocking(|| machine.reader.has_limits())?).then_some(beginning.limits))
 }
 
 /// The applied index, the limits that hold for a machine or that its first activation sets, and the size of its data.
@@ -43,6 +44,10 @@ pub fn limits_of(machine: &Machine) -> Result<(u64, Limits, u64), Refusal> {
 ///
 /// Fails if the machine's database cannot be read, or if this replica may be behind.
 pub async fn setting(machine: &Machine, asked: internal::Limits, deadline: Instant) -> Result<SetLimits, Refusal> {
+    if machine.host.directory.current().template_limits(&machine.host.machine_name(machine.group.id)).is_some() {
+        // The later change must win.
+        until_inherited(&machine.host, &machine.group, &machine.reader, deadline).await?;
+    }
     if owed_limits(machine)?.is_none() {
         return Ok(SetLimits { limits: Some(asked) });
     }
@@ -52,14 +57,14 @@ pub async fn setting(machine: &Machine, asked: internal::Limits, deadline: Insta
 }
 
 /// The limits, the settings and the module for a new machine.
-pub struct Template {
+pub struct Beginning {
     limits: Limits,
     settings: Vec<Setting>,
     /// The module, and the machine that has its bytes.
     module: Option<(ModuleRecord, MachineReader)>,
 }
 
-impl Template {
+impl Beginning {
     /// The cluster's default limits; `None` if it has none.
     pub fn of_cluster(host: &HostState) -> Option<Self> {
         host.directory.current().default_limits.map(|_| Self {
@@ -89,7 +94,11 @@ impl Template {
     }
 
     /// Gives a new machine the limits, the settings and the module.
-    pub async fn apply(self, machines: &Machines, name: &str, timeout: Option<Duration>) -> Result<(), Refusal> {
+    pub async fn apply(mut self, machines: &Machines, name: &str, timeout: Option<Duration>) -> Result<(), Refusal> {
+        let of_template = machines.shared().host.directory.current().template_limits(name);
+        if let Some((limits, _)) = &of_template {
+            self.limits = Limits::from(limits).or(self.limits);
+        }
         if let Some(peer) = machines.elsewhere(name, false) {
             let applied = self.apply_elsewhere(&machines.shared().host, peer.channel.clone(), name, timeout).await;
             return applied.map_err(|status| refusals::for_client(&status));
@@ -99,8 +108,9 @@ impl Template {
             let change = ChangeSettings { set: self.settings, unset: Vec::new() };
             settings::submit(&calls, change, calls.writes.deadline(timeout)).await?;
         }
-        // The first activation sets the limits too, but a large module needs them before that.
-        if self.module.as_ref().is_none_or(|(record, _)| record.size > Limits::DEFAULT.module_bytes) {
+        // The first activation sets the limits too, but a large module needs them before that, and a template may come first.
+        let is_small = |(record, _): &(ModuleRecord, _)| record.size <= Limits::DEFAULT.module_bytes;
+        if of_template.is_some() || !self.module.as_ref().is_some_and(is_small) {
             let set = SetLimits { limits: Some(self.limits.into()) };
             calls.change(Body::SetLimits(set), calls.writes.deadline(timeout)).await?;
         }

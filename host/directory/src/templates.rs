@@ -1,0 +1,193 @@
+//! Templates: the module and the limits of the machines with a prefix, and whether a first write creates one. Owns which
+//! template gives a machine what: for the module, for each limit and for the quota, the longest prefix that has it wins.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use telegraft_ports::{Code, Digest, Outcome, Rejection};
+use telegraft_proto::internal::{ChangeTemplate, ClusterModule, Limits, MachineRecord, TemplateRecord};
+
+use crate::{
+    roles::{check_machines, patterns_of},
+    state::State,
+};
+
+/// The feature level from which on there are templates, and webhooks of prefixes.
+pub const TEMPLATES_LEVEL: u32 = 10;
+
+/// Maximum number of templates. Each host has them in memory, and they are listed in one message.
+const TEMPLATES_MAX: usize = 1_000;
+
+fn refuse<T>(code: Code, message: impl Into<String>) -> Result<T, Rejection> {
+    Err(Rejection::module(code, message))
+}
+
+fn prefix_of(template: &TemplateRecord) -> &str {
+    template.machines.trim_end_matches('*')
+}
+
+impl State {
+    /// The templates that apply to a name, or to all machines of a prefix; that of the longest prefix first.
+    fn templates_of(&self, name: &str) -> impl Iterator<Item = &TemplateRecord> {
+        let patterns = (!self.templates.is_empty()).then(|| patterns_of(name).rev());
+        patterns.into_iter().flatten().filter_map(|machines| self.templates.get(&machines)).map(Arc::as_ref)
+    }
+
+    /// The module that templates give a new machine with this name.
+    #[must_use]
+    pub fn template_module(&self, name: &str) -> Option<&ClusterModule> {
+        self.templates_of(name).find_map(|template| template.module.as_ref())
+    }
+
+    /// The limits that templates give a machine, and for each the index of the entry that set it. `None` if there are none.
+    #[must_use]
+    pub fn template_limits(&self, name: &str) -> Option<(Limits, Limits)> {
+        let first = |one, other| if one == 0 { other } else { one };
+        let all = self.templates_of(name).filter_map(|template| template.limits.zip(template.limits_set_at));
+        all.reduce(|longer, shorter| (longer.0.zip(shorter.0, first), longer.1.zip(shorter.1, first)))
+    }
+
+    /// The template by which a write creates a machine with this name, whether or not its quota is used up.
+    #[must_use]
+    pub fn creating_template(&self, name: &str) -> Option<&TemplateRecord> {
+        self.templates_of(name).find(|template| template.quota > 0).filter(|_| self.template_module(name).is_some())
+    }
+
+    /// Like [`Self::creating_template`], if there is room for another machine.
+    ///
+    /// # Errors
+    ///
+    /// If no template lets a write create this machine, or its quota is used up.
+    pub fn check_first_write(&self, name: &str) -> Result<&TemplateRecord, Rejection> {
+        let Some(template @ TemplateRecord { machines, quota, .. }) = self.creating_template(name) else {
+            return refuse(Code::NotFound, format!("there is no machine {name}"));
+        };
+        if self.machine_count(template) < *quota {
+            return Ok(template);
+        }
+        let message = format!(
+            "the machine {name} is not created, because the quota of {machines} is used up ({quota}): an operator can drop \
+             machines, or raise it with `telegraft template set --machine '{machines}' --quota N`"
+        );
+        refuse(Code::ResourceExhausted, message)
+    }
+
+    /// Whether a template has this module, so that its bytes must stay.
+    #[must_use]
+    pub fn has_template_of(&self, digest: &Digest) -> bool {
+        self.templates.values().filter_map(|template| template.module.as_ref()).any(|module| *module.digest == digest.0)
+    }
+
+    /// Number of machines that have a template's prefix.
+    #[must_use]
+    pub fn machine_count(&self, template: &TemplateRecord) -> u32 {
+        u32::try_from(self.named(prefix_of(template), None).count()).unwrap_or(u32::MAX)
+    }
+
+    /// Replaces the module of the template of exactly these machines, if there is one.
+    pub(crate) fn set_template_module(&mut self, machines: &str, module: Option<ClusterModule>) {
+        if let Some(template) = self.templates.get(machines) {
+            self.put_template(TemplateRecord { module, ..TemplateRecord::clone(template) });
+            self.rules.settings_version = self.index;
+        }
+    }
+
+    pub(crate) fn put_template(&mut self, mut template: TemplateRecord) {
+        if let Some(module) = &mut template.module {
+            // A decoded digest shares its memory with the whole batch of entries.
+            module.digest = Bytes::copy_from_slice(&module.digest);
+        }
+        self.templates.insert(template.machines.clone(), Arc::new(template));
+    }
+}
+
+/// Creates or changes a template.
+pub(crate) fn change(state: &mut State, change: ChangeTemplate) -> Outcome {
+    check(state, &change)?;
+    let ChangeTemplate { machines, module, limits, unset_limits, quota, replicas } = change;
+    let old = state.templates.get(&machines).map(|old| TemplateRecord::clone(old)).unwrap_or_default();
+    let (set, unset) = (limits.unwrap_or_default(), unset_limits.unwrap_or_default());
+    let changed = |old: Option<Limits>, new: Limits| {
+        let kept = old.unwrap_or_default().zip(unset, |old, unset| if unset == 0 { old } else { 0 });
+        Some(kept.zip(new, |kept, new| if new == 0 { kept } else { new })).filter(|all| *all != Limits::default())
+    };
+    let set_at = set.map(|_, value| if value == 0 { 0 } else { state.index });
+    state.put_template(TemplateRecord {
+        machines: machines.clone(),
+        limits: changed(old.limits, set),
+        limits_set_at: changed(old.limits_set_at, set_at),
+        quota: quota.unwrap_or(old.quota),
+        replicas: if replicas == 0 { old.replicas } else { replicas },
+        ..old
+    });
+    if module.is_some() {
+        state.set_template_module(&machines, module);
+    }
+    if unset != Limits::default() {
+        keep_limits(state, &machines);
+    }
+    state.rules.settings_version = state.index;
+    Ok(Bytes::new())
+}
+
+fn check(state: &State, change: &ChangeTemplate) -> Result<(), Rejection> {
+    let ChangeTemplate { machines, module, replicas, .. } = change;
+    check_machines(machines).or_else(|why| refuse(Code::InvalidArgument, why))?;
+    if !machines.ends_with('*') {
+        return refuse(Code::InvalidArgument, "a template is for a prefix: write PREFIX* or *");
+    }
+    if !matches!(replicas, 0 | 1 | 3 | 5) {
+        return refuse(Code::InvalidArgument, format!("a machine has 1, 3 or 5 replicas, not {replicas}"));
+    }
+    let is_stored =
+        |module: &ClusterModule| Digest::try_from(&*module.digest).is_ok_and(|digest| state.offers_module(&digest));
+    if module.as_ref().is_some_and(|module| !is_stored(module)) {
+        return refuse(Code::FailedPrecondition, "the cluster no longer has the module: upload it again");
+    }
+    if state.templates.len() >= TEMPLATES_MAX && !state.templates.contains_key(machines) {
+        return refuse(
+            Code::ResourceExhausted,
+            format!("a cluster has at most {TEMPLATES_MAX} templates: drop one first"),
+        );
+    }
+    Ok(())
+}
+
+/// Removes a template.
+pub(crate) fn remove(state: &mut State, machines: &str) -> Outcome {
+    check_machines(machines).or_else(|why| refuse(Code::InvalidArgument, why))?;
+    let Some(removed) = state.templates.remove(machines) else {
+        return refuse(Code::NotFound, format!("there is no template for {machines}: see `telegraft template list`"));
+    };
+    if removed.limits.is_some() {
+        keep_limits(state, machines);
+    }
+    state.rules.settings_version = state.index;
+    Ok(Bytes::new())
+}
+
+/// Keeps the machines of a prefix from taking the older limits of a shorter prefix, which a template no longer hides.
+fn keep_limits(state: &mut State, machines: &str) {
+    if state.template_limits(machines).is_none() {
+        return;
+    }
+    for machine in state.named(machines.trim_end_matches('*'), None).cloned().collect::<Vec<_>>() {
+        state.put_machine(MachineRecord { limits_after: state.index, ..MachineRecord::clone(&machine) });
+    }
+}
+
+/// The details of a change, for the audit log. `limits` describes those that it sets.
+pub(crate) fn detail(change: &ChangeTemplate, limits: String) -> String {
+    let module = change.module.as_ref().map(|ClusterModule { name, version, digest, .. }| {
+        let digits: String = digest.iter().take(6).map(|byte| format!("{byte:02x}")).collect();
+        format!("module {name} {version} {digits}")
+    });
+    let unset = change.unset_limits.unwrap_or_default().named().into_iter().filter(|(_, value)| *value > 0);
+    let parts = [
+        module,
+        change.quota.map(|quota| format!("quota={quota}")),
+        (change.replicas > 0).then(|| format!("replicas={}", change.replicas)),
+        Some(limits).filter(|limits| !limits.is_empty()),
+    ];
+    parts.into_iter().flatten().chain(unset.map(|(name, _)| format!("unset {name}"))).collect::<Vec<_>>().join(", ")
+}
