@@ -419,7 +419,10 @@ async fn commands_say_what_they_have_done_and_what_they_have_not() -> Result<()>
     let list = run("machine list").await?.stdout;
     let rows: Vec<String> =
         list.lines().skip(1).map(|row| row.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
-    ensure!(rows == ["empty 1 of 3 1", "main all hosts 1"], "{list}");
+    ensure!(
+        rows.len() == 2 && rows[0] == "empty 1 of 3 1 none 0 B" && rows[1].starts_with("main all hosts 1 "),
+        "{list}"
+    );
 
     let audit = run("audit").await?;
     ensure!(audit.code == 0 && audit.stderr.contains("this host is open"), "{audit:?}");

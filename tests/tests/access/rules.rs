@@ -55,7 +55,7 @@ async fn settings_reach_modules_and_follow_names(closed: &Closed) -> Result<()> 
         ensure!(balance(closed, &format!("v/copy{host}")).await? == "7");
     }
     let changed = closed.json(3, &tenant, "setting set color=blue opening=6 --machine v/*").await?;
-    ensure!(changed["machines"] == 3, "{changed}");
+    ensure!(changed["succeeded"] == 3, "{changed}");
     for (host, machine) in (1..).zip(["v/1", "v/copy1", "v/copy2"]) {
         ensure!(
             read(closed, host, machine, "color").await? == "blue"

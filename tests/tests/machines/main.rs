@@ -5,6 +5,7 @@ mod crashes;
 mod differing;
 mod names;
 mod outcomes;
+mod prefixes;
 mod queries;
 mod removal;
 mod streams;

@@ -176,6 +176,7 @@ Examples:
   telegraft sql \"SELECT name FROM users ORDER BY name LIMIT 10\"
   telegraft sql --csv \"SELECT * FROM messages\" > messages.csv
   telegraft sql --json - < report.sql | jq '.rows[].name'
+  telegraft sql --machine 'venue/*' \"SELECT count(*) FROM orders\"
   telegraft sql --at-index 5000 \"SELECT count(*) FROM messages\"
 
 The statement may use the SQL of a module's reads (docs/modules/sql.md), and changes nothing. It has 60 s, unless --timeout sets \

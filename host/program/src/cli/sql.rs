@@ -13,7 +13,7 @@ use comfy_table::{Cell, Table};
 use indicatif::ProgressBar;
 use serde_json::{Map, Value, json};
 use telegraft_cli_base::{
-    connect::Target,
+    connect::{Connection, Target},
     failure::Failure,
     files,
     output::{Output, counted, grouped, number},
@@ -21,7 +21,13 @@ use telegraft_cli_base::{
 };
 use telegraft_proto::v1::{SelectRows, SelectedRows, SqlValue, sql_value::Value as Sql};
 
-use super::call::{Freshness, to_hex};
+use super::{
+    call::{Freshness, to_hex},
+    many::{
+        self,
+        rows::{incomplete, select_all},
+    },
+};
 
 /// Deadline of a statement, unless `--timeout` sets another. Hosts allow no longer one by default.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,6 +35,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 pub const REBUILD_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Maximum number of characters of a value in a table.
 const CELL_CHARS_MAX: usize = 100;
+/// The note of a result from many machines.
+const MOMENTS: &str = "the machines were read at different moments";
 
 /// `telegraft sql`
 #[derive(Args, Debug)]
@@ -62,34 +70,70 @@ pub async fn run(target: &Target, args: &SqlArgs, output: Output) -> Result<(), 
         return Err(Failure::usage("give either --csv or --json"));
     }
     let sql = if args.schema { String::new() } else { args.text()? };
-    let connection = target.connect().await?;
     let (consistency, min_index) = args.freshness.fields();
-    let machine = connection.machine.clone();
     let at_index = args.at_index.unwrap_or_default();
-    let request =
-        SelectRows { machine, sql, schema: args.schema, consistency: consistency.into(), min_index, at_index };
-    let timeout = if at_index == 0 { TIMEOUT } else { REBUILD_TIMEOUT };
+    let asked = SelectRows {
+        machine: String::new(),
+        sql,
+        schema: args.schema,
+        consistency: consistency.into(),
+        min_index,
+        at_index,
+    };
+    if many::is_prefix(&target.machine) {
+        return run_for_prefix(target, args, &asked, output).await;
+    }
+    let connection = target.connect().await?;
     let spinner = if at_index == 0 || output.json { ProgressBar::hidden() } else { ProgressBar::new_spinner() };
     spinner.set_message(format!("rebuilding the state at index {}", grouped(at_index)));
     spinner.enable_steady_tick(Duration::from_millis(100));
-    let selected = connection.machines().select(connection.request_within(request, timeout)).await;
+    let selected = select(&connection, &asked).await;
     spinner.finish_and_clear();
-    let selected = selected.map_err(|status| Failure::of_read("the statement", &status))?.into_inner();
+    let selected = selected?;
     if output.json {
         output.json(&as_json(&selected))?;
     } else if args.csv {
         print_csv(&selected, args.exact);
     } else {
-        print(&selected, output);
+        print(&selected, &format!("at index {}", grouped(selected.index)), output);
     }
-    if selected.truncated {
-        let rows = counted(rows(&selected).count() as u64, "row");
-        return Err(Failure::refused(format!(
-            "the result is incomplete: only the first {rows} fit into a reply\n  what to do: select fewer rows or columns at \
-             once, for example with WHERE and LIMIT"
-        )));
+    if selected.truncated { Err(incomplete(rows(&selected).count() as u64)) } else { Ok(()) }
+}
+
+async fn select(connection: &Connection, asked: &SelectRows) -> Result<SelectedRows, Failure> {
+    let timeout = if asked.at_index == 0 { TIMEOUT } else { REBUILD_TIMEOUT };
+    let request =
+        connection.request_within(SelectRows { machine: connection.machine.clone(), ..asked.clone() }, timeout);
+    let selected = connection.machines().select(request).await;
+    Ok(selected.map_err(|status| Failure::of_read("the statement", &status))?.into_inner())
+}
+
+/// Runs a statement on each machine of a prefix, and prints all rows as one result.
+async fn run_for_prefix(target: &Target, args: &SqlArgs, asked: &SelectRows, output: Output) -> Result<(), Failure> {
+    if asked.at_index > 0 || asked.min_index > 0 {
+        return Err(Failure::usage("each machine has its own log, so an index needs the name of one machine"));
     }
-    Ok(())
+    let (selected, parts) = select_all(target, async |own: &Connection| select(own, asked).await).await?;
+    if output.json {
+        let (mut report, mut result) =
+            (parts.to_json(|part| json!({ "index": part.index, "rows": part.rows })), as_json(&selected));
+        for key in ["columns", "rows", "truncated"] {
+            report[key] = result[key].take();
+        }
+        report["note"] = MOMENTS.into();
+        output.json(&report)?;
+    } else if !parts.done.is_empty() || !selected.values.is_empty() {
+        if args.csv {
+            print_csv(&selected, args.exact);
+        } else {
+            print(&selected, "in all", output);
+        }
+        let indexes: Vec<String> =
+            parts.done.iter().map(|(name, part)| format!("{name} at index {}", part.index)).collect();
+        let indexes = many::some_of(indexes.iter().map(String::as_str));
+        stderr_line(format_args!("note: {MOMENTS}{}{indexes}", if indexes.is_empty() { "" } else { ": " }));
+    }
+    parts.conclude()
 }
 
 impl SqlArgs {
@@ -115,8 +159,8 @@ fn rows(selected: &SelectedRows) -> impl Iterator<Item = &[SqlValue]> {
 }
 
 /// Prints a table, or on a terminal that is too narrow for it, each row as a list of its values. Notes that are not data go
-/// to stderr.
-fn print(selected: &SelectedRows, output: Output) {
+/// to stderr, where `source` follows the number of rows.
+fn print(selected: &SelectedRows, source: &str, output: Output) {
     let names: Vec<String> = selected.columns.iter().map(|name| printable(name)).collect();
     let table = table(selected, &names, output);
     let width: usize = table.column_max_content_widths().into_iter().map(|width| usize::from(width) + 2).sum();
@@ -128,11 +172,7 @@ fn print(selected: &SelectedRows, output: Output) {
         selected.values.iter().any(|value| shown(value).chars().nth(CELL_CHARS_MAX).is_some())
     };
     let cut = if is_cut { "; long values are cut (…): --json and --csv print them whole" } else { "" };
-    stderr_line(format_args!(
-        "{} at index {}{cut}",
-        counted(rows(selected).count() as u64, "row"),
-        grouped(selected.index)
-    ));
+    stderr_line(format_args!("{} {source}{cut}", counted(rows(selected).count() as u64, "row")));
 }
 
 fn table(selected: &SelectedRows, names: &[String], output: Output) -> Table {

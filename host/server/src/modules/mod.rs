@@ -6,6 +6,7 @@
 //! | `changes`, `names` | upload, activation, rollback and removal; how people name a module |
 //! | `stored`, `unneeded` | the modules in the directory, and their removal |
 //! | `trials`, `readiness` | dry runs and rehearsals; the wait for all compilers before an activation |
+//! | `tried` | the module that is kept between dry runs on many machines |
 //! | `instances` | the compiler, and the end of idle instances |
 //! | `services` | the gRPC services of the active modules |
 //! | `descriptors` | the definitions of the host's own services, and how they are served beside a module's |
@@ -24,4 +25,5 @@ pub mod services;
 pub mod signature;
 pub mod stored;
 pub mod trials;
+pub mod tried;
 pub mod unneeded;

@@ -35,6 +35,7 @@ use tokio::{
     task::JoinError,
 };
 
+use super::tried::TriedModule;
 use crate::{
     host::state::HostState,
     refusal::{Cause, Refusal},
@@ -82,6 +83,8 @@ pub struct TrialRoom {
     machines: Mutex<BTreeMap<u64, MachineReader>>,
     /// Whether these are all machines of this host. Otherwise a trial cannot tell which compiled modules are needed.
     all_run: AtomicBool,
+    /// The module that is being tried on many machines.
+    pub tried: TriedModule,
 }
 
 impl TrialRoom {
@@ -91,7 +94,14 @@ impl TrialRoom {
         TrialFolder::clear_leftovers(&folder)
             .with_context(|| format!("cannot remove {}, left by a trial", folder.display()))?;
         let slot = Arc::new(Semaphore::new(1));
-        Ok(Self { compiler, folder, slot, machines: Mutex::default(), all_run: AtomicBool::new(false) })
+        Ok(Self {
+            compiler,
+            folder,
+            slot,
+            machines: Mutex::default(),
+            all_run: AtomicBool::new(false),
+            tried: TriedModule::default(),
+        })
     }
 
     /// Refuses if a trial is running.
@@ -135,7 +145,8 @@ impl TrialRoom {
     /// Removes the compiled modules that no machine has. All machines of this host must run.
     pub fn clear_compiled(&self) {
         let machines: Vec<MachineReader> = self.machines.lock().values().cloned().collect();
-        let modules: Vec<_> = machines.iter().flat_map(|machine| machine.module_digests().to_vec()).collect();
+        let mut modules: Vec<_> = machines.iter().flat_map(|machine| machine.module_digests().to_vec()).collect();
+        modules.extend(self.tried.digest());
         self.compiler.keep_only(&modules);
     }
 }

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use clap::Args;
-use serde_json::json;
+use serde_json::{Value, json};
 use telegraft_cli_base::{
-    connect::Target,
+    connect::{Connection, Target},
     failure::Failure,
     operation::Operation,
     output::{Output, grouped},
@@ -13,7 +13,10 @@ use telegraft_cli_base::{
 use telegraft_config::settings::{format_duration, format_size, parse_duration, parse_size};
 use telegraft_proto::v1::{ConfigureEvents, EventSettings, GetEventSettings};
 
-use crate::cli::sql::printable;
+use crate::cli::{
+    many::{self, Done},
+    sql::printable,
+};
 
 /// `telegraft machine events`
 #[derive(Args, Debug)]
@@ -52,32 +55,43 @@ pub async fn run(target: &Target, args: &EventsArgs, output: Output) -> Result<(
         add_tables: args.add_table.clone(),
         remove_tables: args.remove_table.clone(),
     };
-    let (connection, machine) = (target.connect().await?, target.machine.clone());
-    let reply = if change == ConfigureEvents::default() {
-        let request = connection.request(GetEventSettings { machine });
-        let reply = connection.events().settings(request).await;
-        reply.map_err(|status| Failure::of_read("getting the settings of events", &status))?.into_inner()
-    } else {
-        let request = connection.request(ConfigureEvents { machine, ..change });
-        let operation = Operation::within(&target.machine, "changing the settings of events", "machine events");
-        operation.run(connection.events().configure(request)).await?
+    let changed = async |own: Connection| {
+        let machine = own.machine.clone();
+        if change == ConfigureEvents::default() {
+            let reply = own.events().settings(own.request(GetEventSettings { machine })).await;
+            return Ok(reply
+                .map_err(|status| Failure::of_read("getting the settings of events", &status))?
+                .into_inner());
+        }
+        let request = own.request(ConfigureEvents { machine, ..change.clone() });
+        let operation = Operation::within(&own.machine, "changing the settings of events", "machine events");
+        operation.run(own.events().configure(request)).await
     };
-    print(&reply, output)
+    let is_one = !many::is_prefix(&target.machine);
+    let told = async |own| changed(own).await.map(|settings| Done::new(as_text(&settings, is_one), as_json(&settings)));
+    many::run_or_one(target, "the settings of events", output, told).await
 }
 
-fn print(settings: &EventSettings, output: Output) -> Result<(), Failure> {
+fn as_json(settings: &EventSettings) -> Value {
     let EventSettings { events_bytes, events_age_us, tables, bytes_used, oldest, index } = settings;
-    if output.json {
-        return output.json(&json!({
-            "index": index, "events_bytes": events_bytes, "events_age_us": events_age_us, "bytes_used": bytes_used,
-            "oldest": oldest, "tables": tables,
-        }));
-    }
+    json!({
+        "index": index, "events_bytes": events_bytes, "events_age_us": events_age_us, "bytes_used": bytes_used,
+        "oldest": oldest, "tables": tables,
+    })
+}
+
+/// The settings for people. Which events are kept differs between any two machines, so it is told only of one.
+fn as_text(settings: &EventSettings, is_one: bool) -> String {
+    let EventSettings { events_bytes, events_age_us, tables, bytes_used, oldest, index } = settings;
     let (bytes, age) = (format_size(*events_bytes), format_duration(Duration::from_micros(*events_age_us)));
     let tables: Vec<String> = tables.iter().map(|table| printable(table)).collect();
-    output.line(&format!("window    at most {bytes}, for {age}; less near the limit database_bytes"));
-    output
-        .line(&format!("kept      {} bytes: all events after position {oldest}, up to {index}", grouped(*bytes_used)));
-    output.line(&format!("row feed  {}", if tables.is_empty() { "no tables".to_owned() } else { tables.join(", ") }));
-    Ok(())
+    let mut lines = vec![format!("window    at most {bytes}, for {age}; less near the limit database_bytes")];
+    if is_one {
+        lines.push(format!(
+            "kept      {} bytes: all events after position {oldest}, up to {index}",
+            grouped(*bytes_used)
+        ));
+    }
+    lines.push(format!("row feed  {}", if tables.is_empty() { "no tables".to_owned() } else { tables.join(", ") }));
+    lines.join("\n")
 }

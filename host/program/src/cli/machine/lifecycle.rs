@@ -1,4 +1,4 @@
-//! `telegraft machine create`, `list`, `rename`, `drop`, `snapshot` and `rebuild`. Its parent has the commands about one machine's
+//! `telegraft machine create`, `rename`, `drop`, `snapshot` and `rebuild`. Its parent has the commands about one machine's
 //! limits and history.
 
 use std::{
@@ -15,7 +15,6 @@ use serde_json::{Value, json};
 use telegraft_cli_base::{
     connect::{Connection, TIMEOUT, Target},
     failure::{Failure, may_have_been_done},
-    machines,
     modules::{UPLOAD_TIMEOUT, read, upload},
     operation::Operation,
     output::{Output, grouped},
@@ -32,6 +31,8 @@ use telegraft_proto::v1::{
 use telegraft_wasm::{check_complexity, check_preamble};
 use tonic::Code;
 
+use crate::cli::many::{self, Done, Selection};
+
 /// Deadline of commands that copy a machine's data, unless `--timeout` sets another. A host copies about 100 MB a second.
 pub const COPY_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Interval at which to look whether data has been copied.
@@ -40,6 +41,10 @@ const COPY_INTERVAL: Duration = Duration::from_millis(200);
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 /// Interval at which progress is printed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+/// Number of snapshots that are asked for at once. Those of one host wait for each other.
+const SNAPSHOTS_AT_ONCE: usize = 4;
+/// The headings of the [`cells`].
+pub const HEADINGS: [&str; 3] = ["machine", "replicas", "voters"];
 
 /// `telegraft machine create`
 #[derive(Args, Debug)]
@@ -55,14 +60,6 @@ pub struct CreateArgs {
     /// Machine from which to copy the active module, the limits and the own settings, but no data
     #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true, conflicts_with = "module")]
     from: String,
-}
-
-/// `telegraft machine list`
-#[derive(Args, Debug)]
-pub struct ListArgs {
-    /// List only machines whose names begin with this text
-    #[arg(default_value = "", hide_default_value = true)]
-    prefix: String,
 }
 
 /// `telegraft machine rename`
@@ -162,15 +159,6 @@ fn checked(file: &Path) -> Result<Bytes, Failure> {
     let refused = |bad| Failure::usage(format!("no machine was created: {}: {}", file.display(), chain(&bad)));
     check_preamble(&bytes).and_then(|()| check_complexity(&bytes)).map_err(refused)?;
     Ok(bytes)
-}
-
-/// Lists the machines.
-///
-/// # Errors
-///
-/// Returns the cluster's refusal.
-pub async fn list(target: &Target, args: &ListArgs, output: Output) -> Result<(), Failure> {
-    print(&machines::all(&target.connect().await?, &args.prefix).await?, output)
 }
 
 /// Renames a machine.
@@ -361,23 +349,32 @@ pub async fn drop(target: &Target, args: &DropArgs, output: Output) -> Result<()
 /// Returns the host's refusal.
 pub async fn snapshot(target: &Target, args: &SnapshotArgs, output: Output) -> Result<(), Failure> {
     let machine = name_of(target, args.name.as_ref())?;
-    let connection = target.connect().await?;
-    let request = connection.request_within(TakeSnapshot { machine: machine.to_owned() }, COPY_TIMEOUT);
-    let taken = Operation::repeatable("taking a snapshot").run(connection.machines().snapshot(request)).await?;
-    let TakenSnapshot { host_id, index, bytes, duration_ms, existed } = taken;
-    let machine = if machine.is_empty() { MAIN_NAME } else { machine };
-    if output.json {
-        return output.json(&json!({
-"machine": machine, "host_id": host_id, "index": index, "bytes": bytes, "duration_ms": duration_ms, "existed": existed,
-        }));
+    let take = async |own: Connection| {
+        let request = own.request_within(TakeSnapshot { machine: own.machine.clone() }, COPY_TIMEOUT);
+        let taken = Operation::repeatable("taking a snapshot").run(own.machines().snapshot(request)).await?;
+        let TakenSnapshot { host_id, index, bytes, duration_ms, existed } = taken;
+        let name = if own.machine.is_empty() { MAIN_NAME } else { &own.machine };
+        let (at, size) = (grouped(index), HumanBytes(bytes));
+        let text = match (many::is_prefix(machine), existed) {
+            (true, true) => format!("host {host_id} has a snapshot already, and no entry since"),
+            (true, false) => format!("host {host_id} took a snapshot"),
+            (_, true) => {
+                format!("host {host_id} has a snapshot of {name} at index {at} already ({size}), and no entry since")
+            }
+            (_, false) => {
+                format!("host {host_id} took a snapshot of {name} at index {at}: {size}, in {duration_ms} ms")
+            }
+        };
+        let json = json!({
+            "machine": name, "host_id": host_id, "index": index, "bytes": bytes, "duration_ms": duration_ms, "existed": existed,
+        });
+        Ok(Done::new(text, json))
+    };
+    if !many::is_prefix(machine) {
+        return take(target.connect().await?.to_machine(machine)).await?.print(output);
     }
-    let (index, size) = (grouped(index), HumanBytes(bytes));
-    output.line(&if existed {
-        format!("host {host_id} has a snapshot of {machine} at index {index} already ({size}), and no entry since")
-    } else {
-        format!("host {host_id} took a snapshot of {machine} at index {index}: {size}, in {duration_ms} ms")
-    });
-    Ok(())
+    let selection = Selection::of(target, machine).await?.at_once(SNAPSHOTS_AT_ONCE);
+    selection.each("taking snapshots", take).await.report(output)
 }
 
 /// Asks on a terminal for a confirmation, which is the text `expected`. Without a terminal, nothing is confirmed.
@@ -399,18 +396,21 @@ pub fn print(machines: &[MachineInfo], output: Output) -> Result<(), Failure> {
         let machines: Vec<Value> = machines.iter().map(json_of).collect();
         return output.json(&json!({ "machines": machines }));
     }
-    let mut table = output.table(&["machine", "replicas", "voters"]);
-    for machine in machines {
-        let voters: Vec<String> = machine.voters.iter().map(u64::to_string).collect();
-        let replicas = match machine.replicas as usize {
-            _ if machine.name == MAIN_NAME => "all hosts".to_owned(),
-            wanted if wanted == voters.len() => wanted.to_string(),
-            wanted => format!("{} of {wanted}", voters.len()),
-        };
-        table.add_row(vec![Cell::new(&machine.name), Cell::new(replicas), Cell::new(voters.join(", "))]);
-    }
+    let mut table = output.table(&HEADINGS);
+    table.add_rows(machines.iter().map(cells));
     output.print_table(&table);
     Ok(())
+}
+
+/// A machine for people: its name and where its replicas are.
+pub fn cells(machine: &MachineInfo) -> [Cell; 3] {
+    let voters: Vec<String> = machine.voters.iter().map(u64::to_string).collect();
+    let replicas = match machine.replicas as usize {
+        _ if machine.name == MAIN_NAME => "all hosts".to_owned(),
+        wanted if wanted == voters.len() => wanted.to_string(),
+        wanted => format!("{} of {wanted}", voters.len()),
+    };
+    [Cell::new(&machine.name), Cell::new(replicas), Cell::new(voters.join(", "))]
 }
 
 /// A machine for programs. `replicas` is the number that was asked for; `main` has none, since it is on all hosts.

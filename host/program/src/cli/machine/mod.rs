@@ -1,5 +1,5 @@
 //! `telegraft machine`: shows a machine's limits, sets them through the log, and shows its history. `lifecycle` creates,
-//! lists, renames and drops machines, takes their snapshots, and rebuilds their data.
+//! renames and drops machines, takes their snapshots, and rebuilds their data.
 
 mod alarms;
 mod calls;
@@ -7,6 +7,7 @@ mod events;
 mod explain;
 pub mod held;
 pub mod lifecycle;
+mod list;
 mod resume;
 
 use std::str::FromStr;
@@ -14,7 +15,7 @@ use std::str::FromStr;
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
 use telegraft_cli_base::{
-    connect::Target,
+    connect::{Connection, Target},
     failure::Failure,
     operation::Operation,
     output::{Output, grouped, number, short_digest, time},
@@ -30,10 +31,14 @@ use self::{
     calls::CallsArgs,
     events::EventsArgs,
     explain::ExplainArgs,
-    lifecycle::{CreateArgs, DropArgs, ListArgs, RebuildArgs, RenameArgs, SnapshotArgs},
+    lifecycle::{CreateArgs, DropArgs, RebuildArgs, RenameArgs, SnapshotArgs},
+    list::ListArgs,
     resume::{ResumeArgs, resume},
 };
-use crate::cli::backup::salvage;
+use crate::cli::{
+    backup::salvage,
+    many::{self, Done},
+};
 
 /// `telegraft machine`
 #[derive(Subcommand, Debug)]
@@ -45,7 +50,7 @@ Examples:
   telegraft machine create orders/acme --from orders
   telegraft call Orders/Place '{}' --machine orders")]
     Create(CreateArgs),
-    /// List the machines of the cluster
+    /// List the machines of the cluster, with their modules, schema versions and sizes
     List(ListArgs),
     /// Rename a machine, or let it replace another one
     #[command(after_help = "\
@@ -60,6 +65,7 @@ Examples:
 Examples:
   telegraft machine limits
   telegraft machine limits --set fuel=500000000 --set value_bytes=2MiB
+  telegraft machine limits --set rows=50000 --machine 'venue/*'      in each of these machines
   telegraft machine limits --defaults --set database_bytes=1GiB      for new machines
 
 A call that exceeds a limit is undone, and its error names the limit. A new machine gets the cluster's default limits, or else \
@@ -72,6 +78,7 @@ those in the hosts' settings (machine.fuel and so on); after that, only this com
 Examples:
   telegraft machine snapshot
   telegraft machine snapshot orders --host 10.0.0.2:7400
+  telegraft machine snapshot --machine 'venue/*'
 
 Hosts take snapshots by themselves (`telegraft config`, [snapshots]). Take one to read the \
 data of this moment later (`telegraft sql --at-index`). A host keeps the newest two, and its log from the older \
@@ -199,6 +206,13 @@ impl Limit {
             Unit::Count => grouped(value),
         }
     }
+
+    /// The name and the value in a machine, with the default if that differs.
+    fn line(&self, of: &MachineLimits) -> String {
+        let [value, default] = [of.limits, of.default].map(|limits| (self.of)(&limits.unwrap_or_default()));
+        let default = if value == default { String::new() } else { format!(" (default: {})", self.text(default)) };
+        format!("{:<15} {}{default}", self.name, self.text(value))
+    }
 }
 
 /// Formats a size in the largest unit that divides it.
@@ -247,7 +261,7 @@ impl FromStr for Setting {
 pub async fn run(target: &Target, command: &MachineCommand, output: Output) -> Result<(), Failure> {
     match command {
         MachineCommand::Create(args) => lifecycle::create(target, args, output).await,
-        MachineCommand::List(args) => lifecycle::list(target, args, output).await,
+        MachineCommand::List(args) => list::run(target, args, output).await,
         MachineCommand::Rename(args) => lifecycle::rename(target, args, output).await,
         MachineCommand::Drop(args) => lifecycle::drop(target, args, output).await,
         MachineCommand::Snapshot(args) => lifecycle::snapshot(target, args, output).await,
@@ -277,7 +291,41 @@ async fn limits(target: &Target, args: &LimitsArgs, output: Output) -> Result<()
         }
         (limit.set)(&mut wanted, *value);
     }
-    let connection = target.connect().await?;
+    if many::is_prefix(&target.machine) {
+        if args.defaults {
+            return Err(Failure::usage(
+                "--defaults is about all new machines: leave --machine out. `telegraft template` is about those of a prefix",
+            ));
+        }
+        let work = async |own: Connection| {
+            let (before, after) = change_limits(&own, args, wanted).await?;
+            let lines = match &after {
+                Some(after) => changes(&args.set, &before, after, ""),
+                None => LIMITS.iter().map(|limit| limit.line(&before)).collect(),
+            };
+            Ok(Done::new(lines.join("\n"), limits_json(&after.unwrap_or(before))))
+        };
+        return many::run(target, "the limits", output, work).await;
+    }
+    match change_limits(&target.connect().await?, args, wanted).await? {
+        (before, Some(after)) if !output.json => {
+            let scope = match args.defaults {
+                true => " for new machines".to_owned(),
+                false => format!(" on every host since log index {}", after.index),
+            };
+            output.line(&changes(&args.set, &before, &after, &scope).join("\n"));
+            Ok(())
+        }
+        (before, after) => print_limits(&after.unwrap_or(before), args.defaults, output),
+    }
+}
+
+/// Sets the limits that are `wanted`, if there are any. Returns all limits before, and after that.
+async fn change_limits(
+    connection: &Connection,
+    args: &LimitsArgs,
+    wanted: Limits,
+) -> Result<(MachineLimits, Option<MachineLimits>), Failure> {
     let (mut client, machine, limits) = (connection.machines(), connection.machine.clone(), Some(wanted));
     let before = match args.defaults {
         true => client.default_limits(connection.request(GetDefaultLimits {})).await,
@@ -285,7 +333,7 @@ async fn limits(target: &Target, args: &LimitsArgs, output: Output) -> Result<()
     };
     let before = before.map_err(|status| Failure::of_read("getting the limits", &status))?.into_inner();
     if args.set.is_empty() {
-        return print_limits(&before, args.defaults, output);
+        return Ok((before, None));
     }
     check(&args.set, before.max.as_ref())?;
     let after = match args.defaults {
@@ -298,19 +346,16 @@ async fn limits(target: &Target, args: &LimitsArgs, output: Output) -> Result<()
             operation.run(client.set_limits(connection.request(SetMachineLimits { machine, limits }))).await?
         }
     };
-    if output.json {
-        return print_limits(&after, args.defaults, output);
-    }
+    Ok((before, Some(after)))
+}
+
+/// A line for each limit that was set. `scope` follows its new value.
+fn changes(set: &[Setting], before: &MachineLimits, after: &MachineLimits, scope: &str) -> Vec<String> {
     let (was, is) = (before.limits.unwrap_or_default(), after.limits.unwrap_or_default());
-    for Setting { limit, .. } in &args.set {
-        let (was, is) = (limit.text((limit.of)(&was)), limit.text((limit.of)(&is)));
-        let scope = match args.defaults {
-            true => "for new machines".to_owned(),
-            false => format!("on every host since log index {}", after.index),
-        };
-        output.line(&format!("{} is {is} {scope}; it was {was}", limit.name));
-    }
-    Ok(())
+    let line = |Setting { limit, .. }: &Setting| {
+        format!("{} is {}{scope}; it was {}", limit.name, limit.text((limit.of)(&is)), limit.text((limit.of)(&was)))
+    };
+    set.iter().map(line).collect()
 }
 
 /// Rejects values above the maximum before they are sent, with readable units.
@@ -327,19 +372,23 @@ fn check(settings: &[Setting], max: Option<&Limits>) -> Result<(), Failure> {
     if wrong.is_empty() { Ok(()) } else { Err(Failure::usage(wrong.join("; "))) }
 }
 
+fn limits_json(limits: &MachineLimits) -> Value {
+    let object = |limits: Option<Limits>| -> Value {
+        let pairs = LIMITS.iter().map(|limit| (limit.name.to_owned(), json!((limit.of)(&limits.unwrap_or_default()))));
+        Value::Object(pairs.collect::<Map<_, _>>())
+    };
+    json!({
+        "index": limits.index, "limits": object(limits.limits), "default": object(limits.default), "max": object(limits.max),
+        "database_bytes_used": limits.database_bytes_used,
+    })
+}
+
 fn print_limits(limits: &MachineLimits, are_defaults: bool, output: Output) -> Result<(), Failure> {
+    if output.json {
+        return output.json(&limits_json(limits));
+    }
     let now = limits.limits.unwrap_or_default();
     let (default, max) = (limits.default.unwrap_or_default(), limits.max.unwrap_or_default());
-    if output.json {
-        let object = |limits: &Limits| -> Value {
-            let pairs = LIMITS.iter().map(|limit| (limit.name.to_owned(), json!((limit.of)(limits))));
-            Value::Object(pairs.collect::<Map<_, _>>())
-        };
-        return output.json(&json!({
-            "index": limits.index, "limits": object(&now), "default": object(&default), "max": object(&max),
-            "database_bytes_used": limits.database_bytes_used,
-        }));
-    }
     let [value, default_heading] = if are_defaults { ["for new machines", "built in"] } else { ["value", "default"] };
     let mut table = output.table(&["limit", value, default_heading, "maximum", "applies to"]);
     for limit in LIMITS {

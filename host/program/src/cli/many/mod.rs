@@ -1,11 +1,13 @@
 //! Commands for all machines of a prefix. Owns which machines `--machine 'PREFIX*'` selects, how many of them are worked on at
-//! once, and the progress bar. `report` owns what is printed afterwards, and `commands` which commands take a prefix.
+//! once, and the progress bar. `report` owns what is printed afterwards, `rows` the joined result of `sql`, and `commands` which
+//! commands take a prefix.
 //!
 //! Most commands call [`run`] if [`is_prefix`]. One that asks before it acts, or prints a table, uses a [`Selection`] and its
 //! [`Outcomes`].
 
 pub mod commands;
 mod report;
+pub mod rows;
 
 use futures::{StreamExt as _, stream};
 use indicatif::{ProgressBar, ProgressStyle};
@@ -42,6 +44,23 @@ pub async fn run(
     work: impl AsyncFn(Connection) -> Result<Done, Failure>,
 ) -> Result<(), Failure> {
     Selection::of(target, &target.machine).await?.each(doing, work).await.report(output)
+}
+
+/// Like [`run`], but the target may also be one machine, whose outcome is then printed as it is.
+///
+/// # Errors
+///
+/// See [`run`]. Returns a single machine's own failure.
+pub async fn run_or_one(
+    target: &Target,
+    doing: &str,
+    output: Output,
+    work: impl AsyncFn(Connection) -> Result<Done, Failure>,
+) -> Result<(), Failure> {
+    match is_prefix(&target.machine) {
+        true => run(target, doing, output, work).await,
+        false => work(target.connect().await?).await?.print(output),
+    }
 }
 
 /// The machines that a command is about.

@@ -23,6 +23,15 @@ impl Done {
     pub fn new(text: impl Into<String>, json: Value) -> Self {
         Self { text: text.into(), json }
     }
+
+    /// Prints it as the whole output of a command for one machine.
+    pub fn print(&self, output: Output) -> Result<(), Failure> {
+        if output.json {
+            return output.json(&self.json);
+        }
+        output.line(&self.text);
+        Ok(())
+    }
 }
 
 /// What has become of each machine. Both lists are sorted by the machines' names.

@@ -3,6 +3,7 @@
 pub mod author;
 mod client;
 pub mod compiler;
+mod dry_runs;
 pub mod examples;
 pub mod remove;
 mod test;
@@ -33,7 +34,7 @@ use self::{
     remove::{PruneArgs, RemoveArgs},
     trial::RehearseArgs,
 };
-use crate::cli::access::signer;
+use crate::cli::{access::signer, many};
 
 /// `telegraft module`
 #[derive(Subcommand, Debug)]
@@ -169,6 +170,9 @@ pub async fn run(target: &Target, command: &ModuleCommand, output: Output) -> Re
                 let Wanted::File(bytes) = wanted else {
                     return Err(Failure::usage("--dry-run takes a module's file, not a digest"));
                 };
+                if many::is_prefix(&target.machine) {
+                    return dry_runs::run(target, bytes, args.reuse, output).await;
+                }
                 let connection = target.connect().await?;
                 return trial::dry_run(&connection, bytes, args.reuse, output).await;
             }
@@ -191,8 +195,8 @@ pub async fn run(target: &Target, command: &ModuleCommand, output: Output) -> Re
             let connection = target.connect().await?;
             trial::rehearse(&connection, bytes, args, output).await
         }
-        ModuleCommand::Remove(args) => remove::remove(&target.connect().await?, args, output).await,
-        ModuleCommand::Prune(args) => remove::prune(&target.connect().await?, args, output).await,
+        ModuleCommand::Remove(args) => remove::remove(target, args, output).await,
+        ModuleCommand::Prune(args) => remove::prune(target, args, output).await,
         ModuleCommand::List => {
             let connection = target.connect().await?;
             print_list(&list(&connection).await?, output)

@@ -3,14 +3,16 @@
 use std::time::Duration;
 
 use clap::Args;
-use serde_json::json;
+use serde_json::{Value, json};
 use telegraft_cli_base::{
-    connect::Connection,
+    connect::{Connection, Target},
     failure::Failure,
     operation::Operation,
     output::{Output, counted, grouped, short_digest},
 };
 use telegraft_proto::v1::{PruneModules, RemoveModule, RemovedModule, RemovedModules};
+
+use crate::cli::many::{self, Done};
 
 /// Default deadline of a removal. It reads every page of the removed data, and other writes wait meanwhile.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -46,11 +48,13 @@ pub struct PruneArgs {
 /// # Errors
 ///
 /// Returns the cluster's refusal.
-pub async fn remove(connection: &Connection, args: &RemoveArgs, output: Output) -> Result<(), Failure> {
-    let message = RemoveModule { machine: connection.machine.clone(), module: args.module.clone() };
-    let request = connection.request_within(message, TIMEOUT);
-    let operation = Operation::within(&connection.machine, "removing the module", "module list");
-    print(&operation.run(connection.modules().remove(request)).await?, false, output)
+pub async fn remove(target: &Target, args: &RemoveArgs, output: Output) -> Result<(), Failure> {
+    let remove = async |own: Connection| {
+        let message = RemoveModule { machine: own.machine.clone(), module: args.module.clone() };
+        let operation = Operation::within(&own.machine, "removing the module", "module list");
+        Ok(described(&operation.run(own.modules().remove(own.request_within(message, TIMEOUT))).await?, false))
+    };
+    many::run_or_one(target, "removing the module", output, remove).await
 }
 
 /// Removes all modules that are not needed, or lists them with `--dry-run`.
@@ -58,16 +62,19 @@ pub async fn remove(connection: &Connection, args: &RemoveArgs, output: Output) 
 /// # Errors
 ///
 /// Returns the cluster's refusal.
-pub async fn prune(connection: &Connection, args: &PruneArgs, output: Output) -> Result<(), Failure> {
+pub async fn prune(target: &Target, args: &PruneArgs, output: Output) -> Result<(), Failure> {
     let PruneArgs { name, keep, rollbacks, dry_run } = args;
-    let message = PruneModules {
-        machine: connection.machine.clone(),
-        keep: *keep,
-        rollbacks: *rollbacks,
-        name: name.clone().unwrap_or_default(),
-        dry_run: *dry_run,
+    let prune = async |own: Connection| {
+        let message = PruneModules {
+            machine: own.machine.clone(),
+            keep: *keep,
+            rollbacks: *rollbacks,
+            name: name.clone().unwrap_or_default(),
+            dry_run: *dry_run,
+        };
+        Ok(described(&prune_modules(&own, message).await?, *dry_run))
     };
-    print(&prune_modules(connection, message).await?, *dry_run, output)
+    many::run_or_one(target, "pruning modules", output, prune).await
 }
 
 /// Sends a request to remove the modules that are not needed.
@@ -85,26 +92,23 @@ pub async fn prune_modules(connection: &Connection, message: PruneModules) -> Re
     operation.run(connection.modules().prune(request)).await
 }
 
-fn print(removed: &RemovedModules, dry_run: bool, output: Output) -> Result<(), Failure> {
+fn described(removed: &RemovedModules, dry_run: bool) -> Done {
     let RemovedModules { modules, rollbacks, index } = removed;
     let bytes: u64 = modules.iter().map(|module| module.size).sum();
-    if output.json {
-        let module = |module: &RemovedModule| json!({ "digest": module.digest, "name": module.name, "version": module.version, "size": module.size });
-        return output.json(&json!({
-            "modules": modules.iter().map(module).collect::<Vec<_>>(), "bytes": bytes, "rollbacks": rollbacks,
-            "index": index, "dry_run": dry_run,
-        }));
-    }
+    let (mut lines, mut objects) = (Vec::new(), Vec::<Value>::new());
     for RemovedModule { digest, name, version, size } in modules {
-        output.line(&format!("{name} {version} ({}), {} bytes", short_digest(digest), grouped(*size)));
+        lines.push(format!("{name} {version} ({}), {} bytes", short_digest(digest), grouped(*size)));
+        objects.push(json!({ "digest": digest, "name": name, "version": version, "size": size }));
     }
     let [removed, gave_up] = if dry_run { ["would remove", "would give up"] } else { ["removed", "gave up"] };
     if *rollbacks > 0 {
-        output.line(&format!("{gave_up} {}", counted(u64::from(*rollbacks), "rollback")));
+        lines.push(format!("{gave_up} {}", counted(u64::from(*rollbacks), "rollback")));
     }
-    output.line(&match modules.len() as u64 {
+    lines.push(match modules.len() as u64 {
         0 => "no module to remove: all are active, needed for a rollback, or among the newest uploads".to_owned(),
-        many => format!("{removed} {}, {} bytes", counted(many, "module"), grouped(bytes)),
+        count => format!("{removed} {}, {} bytes", counted(count, "module"), grouped(bytes)),
     });
-    Ok(())
+    let json =
+        json!({ "modules": objects, "bytes": bytes, "rollbacks": rollbacks, "index": index, "dry_run": dry_run });
+    Done::new(lines.join("\n"), json)
 }

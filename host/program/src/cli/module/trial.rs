@@ -55,16 +55,21 @@ pub struct RehearseArgs {
 ///
 /// Returns the cluster's refusal, including that of the tried activation.
 pub async fn dry_run(connection: &Connection, bytes: Bytes, reuse: bool, output: Output) -> Result<(), Failure> {
-    let chunks = chunks(bytes, TryModule { machine: connection.machine.clone(), reuse, ..TryModule::default() });
-    let request = connection.request_within(chunks, DRY_RUN_TIMEOUT);
-    let report = Operation::repeatable("the dry run").wait(connection.modules().dry_run(request)).await;
-    let report = report.map_err(|status| Failure::of_read("the dry run", &status))?.into_inner();
+    let report = request_dry_run(connection, bytes, TryModule { reuse, ..TryModule::default() }).await?;
     if output.json {
         output.json(&dry_run_json(&report))?;
     } else {
         print_dry_run(&report, output);
     }
     if report.refused.is_empty() { Ok(()) } else { Err(Failure::silent(Kind::Refused)) }
+}
+
+/// Has a host try a module on the connection's machine. `head` has the other parameters.
+pub async fn request_dry_run(connection: &Connection, bytes: Bytes, head: TryModule) -> Result<DryRunReport, Failure> {
+    let chunks = chunks(bytes, TryModule { machine: connection.machine.clone(), ..head });
+    let request = connection.request_within(chunks, DRY_RUN_TIMEOUT);
+    let report = Operation::repeatable("the dry run").wait(connection.modules().dry_run(request)).await;
+    Ok(report.map_err(|status| Failure::of_read("the dry run", &status))?.into_inner())
 }
 
 /// Runs a rehearsal and prints how another module would have answered the newest writes. Any difference is a failure.
@@ -237,7 +242,8 @@ fn hex_text(bytes: &[u8], all: u64) -> String {
     format!("{}{more} ({})", to_hex(shown), counted(all, "byte"))
 }
 
-fn dry_run_json(report: &DryRunReport) -> Value {
+/// A dry run's report for programs.
+pub fn dry_run_json(report: &DryRunReport) -> Value {
     let schema: Vec<Value> = report
         .schema_changes
         .iter()

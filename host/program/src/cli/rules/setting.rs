@@ -3,13 +3,12 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use futures::{StreamExt as _, stream};
 use serde_json::{Value, json};
 use telegraft_cli_base::{
     connect::{Connection, Target},
-    failure::{Failure, in_one_line},
+    failure::Failure,
     operation::Operation,
-    output::{Output, counted},
+    output::Output,
 };
 use telegraft_proto::v1::{
     AwaitSettings, ChangePrefixSettings, ChangeSettings, ChangedPrefixSettings, GetPrefixSettings, GetSettings,
@@ -18,14 +17,15 @@ use telegraft_proto::v1::{
 use tonic::Code;
 
 use super::connect;
-use crate::cli::sql::printable;
+use crate::cli::{
+    many::{self, Done, Selection},
+    sql::printable,
+};
 
 /// Number of machines that are waited for at once.
 const AT_ONCE: usize = 32;
 /// Default time limit for each of them. The machines of a large prefix take turns.
 const WAIT_TIME: Duration = Duration::from_secs(30);
-/// Maximum number of machines that a failure names.
-const NAMED_MAX: usize = 5;
 
 /// `telegraft setting`
 #[derive(Subcommand, Debug)]
@@ -60,7 +60,7 @@ fn setting(text: &str) -> Result<Setting, String> {
 /// Runs a `setting` command.
 pub async fn run(target: &Target, command: &SettingCommand, output: Output) -> Result<(), Failure> {
     let (machines, connection) = connect(target).await?;
-    let (is_prefix, mut client) = (machines.ends_with('*'), connection.settings());
+    let (is_prefix, mut client) = (many::is_prefix(&machines), connection.settings());
     let (set, unset) = match command {
         SettingCommand::Set { settings } => (settings.clone(), Vec::new()),
         SettingCommand::Unset { names } => (Vec::new(), names.clone()),
@@ -76,54 +76,52 @@ pub async fn run(target: &Target, command: &SettingCommand, output: Output) -> R
         }
     };
     let operation = Operation::repeatable("changing the settings");
-    let (settings, described, told) = if is_prefix {
+    if is_prefix {
         let request = connection.request(ChangePrefixSettings { machines: machines.clone(), set, unset });
         let ChangedPrefixSettings { settings, machines: names, version } =
             operation.run(client.change_of_prefix(request)).await?;
-        let count = operation.wait(until_taken(&connection, names, version)).await?;
-        (
-            settings,
-            json!({ "machines": count }),
-            format!("the settings of {machines} are in {}", counted(count, "machine")),
-        )
-    } else {
-        let request = connection.request(ChangeSettings { machine: machines.clone(), set, unset });
-        let SettingList { settings, index } = operation.run(client.change(request)).await?;
-        (settings, json!({ "index": index }), format!("the settings of {machines} from index {index} on"))
-    };
-    if !output.json {
-        output.line(&told);
+        return until_taken(Selection::named(connection, &machines, names), &settings, version, output).await;
     }
-    print(&settings, described, output)
+    let request = connection.request(ChangeSettings { machine: machines.clone(), set, unset });
+    let SettingList { settings, index } = operation.run(client.change(request)).await?;
+    if !output.json {
+        output.line(&format!("the settings of {machines} from index {index} on"));
+    }
+    print(&settings, json!({ "index": index }), output)
 }
 
-/// Waits until machines have taken a change of their prefix. Returns how many of them still exist.
-async fn until_taken(connection: &Connection, machines: Vec<String>, version: u64) -> Result<u64, Failure> {
-    let wait = async |machine: String| {
-        let request = connection.request_within(AwaitSettings { machine: machine.clone(), version }, WAIT_TIME);
-        connection.settings().wait(request).await.map_err(|status| (machine, status))
+/// Waits until machines have taken a change of their prefix, after which it has these `settings`, and reports that.
+async fn until_taken(selection: Selection, settings: &[Setting], version: u64, output: Output) -> Result<(), Failure> {
+    let wait = async |own: Connection| {
+        let request = own.request_within(AwaitSettings { machine: own.machine.clone(), version }, WAIT_TIME);
+        match own.settings().wait(request).await {
+            Ok(_) => Ok(Done::new("has the change", json!({ "gone": false }))),
+            Err(status) if status.code() == Code::NotFound => {
+                Ok(Done::new("was dropped or renamed", json!({ "gone": true })))
+            }
+            Err(status) => Err(Failure::of_read("waiting for the change", &status)),
+        }
     };
-    let outcomes: Vec<_> = stream::iter(machines).map(wait).buffer_unordered(AT_ONCE).collect().await;
-    let count = outcomes.iter().filter(|outcome| outcome.is_ok()).count() as u64;
-    let late: Vec<_> =
-        outcomes.into_iter().filter_map(Result::err).filter(|(_, status)| status.code() != Code::NotFound).collect();
-    let Some((first, why)) = late.first() else { return Ok(count) };
-    let names: Vec<&str> = late.iter().take(NAMED_MAX).map(|(name, _)| name.as_str()).collect();
-    Err(Failure::refused(format!(
-        "the prefix has the change, but {} may not have it yet, such as {}. Each takes it as soon as it can; run the command \
-         again to wait for that\n  {first}: {}",
-        counted(late.len() as u64, "machine"),
-        names.join(", "),
-        in_one_line(why)
-    )))
+    let selection = selection.at_once(AT_ONCE);
+    let outcomes = selection.each("changing the settings", wait).await;
+    if !output.json {
+        output.line(&format!("the settings of {}, also for its future machines", selection.selector));
+        print(settings, Value::Null, output)?;
+    }
+    outcomes.report_with(json!({ "settings": as_json(settings) }), output).map_err(|failure| {
+        failure.after("the prefix has the change, and these machines take it as soon as they can. Run the command again to wait for that")
+    })
+}
+
+fn as_json(settings: &[Setting]) -> Value {
+    let object = |Setting { name, value, source }: &Setting| json!({ "name": name, "value": value, "source": source });
+    settings.iter().map(object).collect()
 }
 
 /// Prints settings. With `--json`, they are added to `described`.
 fn print(settings: &[Setting], mut described: Value, output: Output) -> Result<(), Failure> {
     if output.json {
-        let to_json =
-            |Setting { name, value, source }: &Setting| json!({ "name": name, "value": value, "source": source });
-        described["settings"] = settings.iter().map(to_json).collect();
+        described["settings"] = as_json(settings);
         return output.json(&described);
     }
     if settings.is_empty() {

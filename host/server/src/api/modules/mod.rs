@@ -17,6 +17,7 @@ use tonic::{Request, Response, Status, Streaming};
 use self::trial_report::{dry_run_report, rehearsal_message};
 use super::{calls::native::CONSISTENCY, front::naming, service::Service};
 use crate::{
+    access::who::Who,
     machines::{first_write::Awaited, named::Named, templates::cluster_module_info},
     modules::requests::{self, module_info},
     refusal::Refusal,
@@ -62,17 +63,17 @@ impl Modules for Service {
     }
 
     async fn dry_run(&self, request: Request<Streaming<TryModule>>) -> Result<Response<DryRunReport>, Status> {
-        let (of, first, stream) = self.begin_trial(request).await?;
-        Ok(Response::new(dry_run_report(of.trials.dry_run(self.candidate(first, stream)).await?)))
+        let (of, who, first, stream) = self.begin_trial(request).await?;
+        Ok(Response::new(dry_run_report(of.trials.dry_run(self.candidate(&who, first, stream)).await?)))
     }
 
     type RehearseStream = ReceiverStream<Result<RehearsalEvent, Status>>;
 
     async fn rehearse(&self, request: Request<Streaming<TryModule>>) -> Result<Response<Self::RehearseStream>, Status> {
-        let (of, first, stream) = self.begin_trial(request).await?;
+        let (of, who, first, stream) = self.begin_trial(request).await?;
         requests::prepare_rehearsal(&of).await?;
         let asked = async {
-            let (last, candidate) = (first.last, self.candidate(first, stream).await?);
+            let (last, candidate) = (first.last, self.candidate(&who, first, stream).await?);
             if last == 0 {
                 let message = "`last`, the number of the newest writes to replay, must be at least 1";
                 return Err(Status::from(Refusal::bad_call(message)));
@@ -115,18 +116,22 @@ impl Service {
     async fn begin_trial(
         &self,
         request: Request<Streaming<TryModule>>,
-    ) -> Result<(Named, TryModule, Streaming<TryModule>), Status> {
+    ) -> Result<(Named, Who, TryModule, Streaming<TryModule>), Status> {
         // Check before the module's bytes are received: there may be many.
         self.machines.trial_room.check_free()?;
         let (by, mut stream) = self.open(request);
         let first = stream.message().await?.unwrap_or_default();
-        Ok((self.named(&by, Permission::Modules, &first.machine).await?, first, stream))
+        Ok((self.named(&by, Permission::Modules, &first.machine).await?, by.who, first, stream))
     }
 
     /// Receives the module of a trial.
-    async fn candidate(&self, first: TryModule, rest: Streaming<TryModule>) -> Result<Candidate, Status> {
+    async fn candidate(&self, who: &Who, first: TryModule, rest: Streaming<TryModule>) -> Result<Candidate, Status> {
         let rest = parts(&first.machine, rest, |part| (part.machine, part.data));
-        Ok(requests::candidate(&self.host, requests::receive(&self.host, first.data, rest).await?, first.reuse))
+        let mut bytes = requests::receive(&self.host, first.data, rest).await?;
+        if !first.digest.is_empty() {
+            bytes = self.machines.trial_room.tried.keep(who, &first.digest, bytes)?;
+        }
+        Ok(requests::candidate(&self.host, bytes, first.reuse))
     }
 }
 

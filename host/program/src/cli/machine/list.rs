@@ -1,0 +1,114 @@
+//! `telegraft machine list`: the machines with their replicas, modules and sizes. Hosts tell the last two from memory, so no
+//! database is opened.
+
+use std::collections::{BTreeMap, HashMap};
+
+use clap::Args;
+use comfy_table::Cell;
+use futures::{StreamExt as _, stream};
+use indicatif::HumanBytes;
+use serde_json::{Value, json};
+use telegraft_cli_base::{
+    connect::{Connection, Target},
+    failure::Failure,
+    machines,
+    modules::info_json,
+    output::{Output, counted, number, short_digest},
+    streams::stderr_line,
+};
+use telegraft_directory::MAIN_NAME;
+use telegraft_proto::v1::{GetReplicas, MachineInfo, ModuleInfo, ReplicaList, monitor_client::MonitorClient};
+
+use super::lifecycle::{HEADINGS, cells, json_of};
+
+/// Number of machines in one request for details: as many as a host allows.
+const BATCH: usize = 100;
+/// Number of such requests at once.
+const AT_ONCE: usize = 16;
+
+/// `telegraft machine list`
+#[derive(Args, Debug)]
+pub struct ListArgs {
+    /// List only machines whose names begin with this text, like --machine 'PREFIX*'
+    #[arg(default_value = "", hide_default_value = true)]
+    prefix: String,
+}
+
+/// What a replica says about its machine.
+struct Details {
+    module: Option<ModuleInfo>,
+    /// The logical size of the data, which counts for the limit `database_bytes`.
+    bytes: u64,
+}
+
+/// Lists the machines. One that does not answer is listed without its module and size.
+///
+/// # Errors
+///
+/// Returns the cluster's refusal.
+pub async fn run(target: &Target, args: &ListArgs, output: Output) -> Result<(), Failure> {
+    let asked = if args.prefix.is_empty() { &target.machine } else { &args.prefix };
+    let is_name = args.prefix.is_empty() && !asked.is_empty() && !asked.ends_with('*');
+    let connection = Connection::to_any(&target.hosts, target.timeout).await?;
+    let mut listed = machines::all(&connection, asked.strip_suffix('*').unwrap_or(asked)).await?;
+    listed.retain(|machine| !is_name || machine.name == *asked);
+    let details = details(&connection, &listed).await;
+    if output.json {
+        let machines: Vec<Value> =
+            listed.iter().map(|one| with_details(json_of(one), details.get(&one.name))).collect();
+        return output.json(&json!({ "machines": machines }));
+    }
+    let mut table = output.table(&[&HEADINGS[..], &["module", "version", "digest", "schema", "size"]].concat());
+    for machine in &listed {
+        table.add_row(cells(machine).into_iter().chain(detail_cells(details.get(&machine.name), output)));
+    }
+    output.print_table(&table);
+    let unknown = listed.iter().filter(|machine| !details.contains_key(&machine.name)).count() as u64;
+    if unknown > 0 {
+        let machines = counted(unknown, "machine");
+        stderr_line(format_args!("note: {machines} did not answer (?): see `telegraft status --machine NAME`"));
+    }
+    Ok(())
+}
+
+/// Asks for the details of machines. Those with the same voters are asked for together, and the host forwards each request to
+/// one of these voters unless it is one itself.
+async fn details(connection: &Connection, listed: &[MachineInfo]) -> HashMap<String, Details> {
+    let mut by_voters = BTreeMap::<_, Vec<String>>::new();
+    for MachineInfo { name, voters, .. } in listed {
+        // Every host answers for `main`, so it cannot lead a request to the voters of others.
+        by_voters.entry((name == MAIN_NAME, voters)).or_default().push(name.clone());
+    }
+    let ask = async |names: &[String]| {
+        let asked = GetReplicas { machine: names.first().cloned().unwrap_or_default(), machines: names.to_vec() };
+        let reply = MonitorClient::new(connection.channel.clone()).replicas(connection.request(asked)).await;
+        reply.map(tonic::Response::into_inner).unwrap_or_default()
+    };
+    let batches = by_voters.values().flat_map(|names| names.chunks(BATCH));
+    let replies: Vec<ReplicaList> = stream::iter(batches).map(ask).buffer_unordered(AT_ONCE).collect().await;
+    let replicas =
+        replies.into_iter().flat_map(|list| list.status.unwrap_or_default().machines.into_iter().zip(list.activity));
+    // The state of a halted replica may be old.
+    let running = replicas.filter(|(status, _)| status.halted.is_empty());
+    running
+        .map(|(status, load)| (status.machine, Details { module: status.module, bytes: load.database_bytes }))
+        .collect()
+}
+
+fn with_details(mut machine: Value, details: Option<&Details>) -> Value {
+    machine["answered"] = json!(details.is_some());
+    machine["module"] = json!(details.and_then(|details| details.module.as_ref()).map(info_json));
+    machine["database_bytes"] = json!(details.map(|details| details.bytes));
+    machine
+}
+
+fn detail_cells(details: Option<&Details>, output: Output) -> Vec<Cell> {
+    let Some(Details { module, bytes }) = details else { return vec![output.bad("?")] };
+    let size = number(HumanBytes(*bytes));
+    match module {
+        Some(ModuleInfo { name, version, digest, schema, .. }) => {
+            vec![Cell::new(name), Cell::new(version), Cell::new(short_digest(digest)), number(schema), size]
+        }
+        None => vec!["none".into(), "".into(), "".into(), "".into(), size],
+    }
+}

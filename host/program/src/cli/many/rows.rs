@@ -1,0 +1,92 @@
+//! One statement that reads, in many machines. Owns how their results become one, with the machine's name in the first column.
+
+use std::{cell::Cell, collections::BTreeMap};
+
+use prost::Message as _;
+use telegraft_cli_base::{
+    connect::{Connection, Target},
+    failure::Failure,
+    output::counted,
+    shown::one_line,
+};
+use telegraft_proto::v1::{SelectedRows, SqlValue, sql_value::Value};
+
+use super::{Outcomes, Selection};
+
+/// Number of machines that are read at once. A host runs one statement at a time, and the others wait within their deadlines.
+const AT_ONCE: usize = 2;
+/// Size of all results, in bytes, from which on no further machine is read. They are kept in memory until all have come.
+const BYTES_MAX: usize = 256 << 20;
+
+/// What one machine has added to the result.
+pub struct Part {
+    /// The log index at which it was read.
+    pub index: u64,
+    /// Its number of rows.
+    pub rows: u64,
+}
+
+/// Reads each machine of the target's prefix with `select`. Returns all rows, in the order of the machines' names.
+///
+/// # Errors
+///
+/// Fails if no machine matches.
+pub async fn select_all(
+    target: &Target,
+    select: impl AsyncFn(&Connection) -> Result<SelectedRows, Failure>,
+) -> Result<(SelectedRows, Outcomes<Part>), Failure> {
+    let (selection, bytes) = (Selection::of(target, &target.machine).await?.at_once(AT_ONCE), Cell::new(0));
+    let read = async |own: Connection| {
+        if bytes.get() >= BYTES_MAX {
+            return Err(Failure::refused(format!(
+                "not read, because the other machines' results have {} MiB already\n  what to do: select fewer rows, or use a \
+                 longer prefix",
+                BYTES_MAX >> 20
+            )));
+        }
+        let selected = select(&own).await?;
+        bytes.set(bytes.get() + selected.encoded_len() + size_of_val(selected.values.as_slice()));
+        Ok(selected)
+    };
+    Ok(joined(selection.each("reading", read).await))
+}
+
+/// Joins the results that have the most common columns. The others, and incomplete ones, count as failures.
+fn joined(results: Outcomes<SelectedRows>) -> (SelectedRows, Outcomes<Part>) {
+    let mut counts = BTreeMap::<_, usize>::new();
+    for (_, selected) in &results.done {
+        *counts.entry(&selected.columns).or_default() += 1;
+    }
+    let usual =
+        counts.into_iter().max_by_key(|(_, count)| *count).map(|(columns, _)| columns.clone()).unwrap_or_default();
+    let columns = ["machine".to_owned()].into_iter().chain(usual.clone()).collect();
+    let mut all = SelectedRows { columns, ..SelectedRows::default() };
+    let parts = results.and_then(|name, SelectedRows { columns, values, truncated, index }| {
+        if columns != usual {
+            return Err(Failure::refused(format!(
+                "the rows are left out, because their columns are ({}), not ({})\n  what to do: name the columns in the \
+                 statement; `telegraft machine list` shows each machine's schema version",
+                one_line(&columns.join(", ")),
+                one_line(&usual.join(", "))
+            )));
+        }
+        let (width, mut values) = (columns.len().max(1), values.into_iter());
+        let rows = (values.len() / width) as u64;
+        for _ in 0..rows {
+            all.values.push(SqlValue { value: Some(Value::Text(name.to_owned())) });
+            all.values.extend(values.by_ref().take(width));
+        }
+        all.truncated |= truncated;
+        if truncated { Err(incomplete(rows)) } else { Ok(Part { index, rows }) }
+    });
+    (all, parts)
+}
+
+/// The failure of a machine of whose result only the first `rows` have come.
+pub fn incomplete(rows: u64) -> Failure {
+    Failure::refused(format!(
+        "the result is incomplete: only the first {} fit into a reply\n  what to do: select fewer rows or columns at once, for \
+         example with WHERE and LIMIT",
+        counted(rows, "row")
+    ))
+}

@@ -1,0 +1,115 @@
+//! `telegraft module activate --dry-run` with a prefix. A host keeps the module from one dry run to the next, so it is sent to
+//! each host and compiled there once.
+
+use std::{
+    cell::RefCell,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use telegraft_cli_base::{
+    connect::{Connection, Target},
+    failure::{Failure, code_name},
+    modules::digest_of,
+    output::{Output, counted, elapsed, grouped, short_digest},
+    shown::{marked_lines, one_line},
+};
+use telegraft_proto::v1::{DryRunReport, TryModule};
+use tonic::Code;
+
+use super::trial::{dry_run_json, request_dry_run};
+use crate::cli::many::{Done, Selection};
+
+/// How long to wait for a host that runs another trial, unless `--timeout` sets another time.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// Pause between two such attempts.
+const PAUSE: Duration = Duration::from_millis(250);
+/// Maximum number of the changes of a schema that the text names.
+const CHANGES_SHOWN_MAX: usize = 20;
+
+/// Tries an activation on a copy of each machine of the prefix.
+///
+/// # Errors
+///
+/// Fails if any machine would refuse it, or cannot try it.
+pub async fn run(target: &Target, bytes: Bytes, reuse: bool, output: Output) -> Result<(), Failure> {
+    // A host runs one trial at a time.
+    let selection = Selection::of(target, &target.machine).await?.at_once(1);
+    let module = Module { digest: digest_of(&bytes), bytes, reuse, refusal: RefCell::default() };
+    let tried = selection.each("dry runs", async |own| module.try_on(&own).await).await;
+    if let Some(refusal) = module.refusal.take() {
+        return Err(refusal);
+    }
+    if let Some((name, slowest)) = tried.done.iter().max_by_key(|(_, report)| report.init_us).filter(|_| !output.json) {
+        let DryRunReport { name: module, version, digest, init_us, .. } = slowest;
+        let machines = counted(tried.done.len() as u64, "machine");
+        output.line(&format!(
+            "{module} {version} ({}) was tried on copies of {machines}; nothing was changed",
+            short_digest(digest)
+        ));
+        if slowest.init_runs {
+            output.line(&format!(
+                "the longest init is that of {name}: writes would wait {}",
+                elapsed(init_us.saturating_mul(1_000))
+            ));
+        }
+    }
+    tried.and_then(|_, report| verdict(&report)).report(output)
+}
+
+/// The module that is tried.
+struct Module {
+    bytes: Bytes,
+    digest: String,
+    reuse: bool,
+    /// Why a host has refused the module itself. No other machine is tried then.
+    refusal: RefCell<Option<Failure>>,
+}
+
+impl Module {
+    async fn try_on(&self, own: &Connection) -> Result<DryRunReport, Failure> {
+        let head = TryModule { reuse: self.reuse, digest: self.digest.clone(), ..TryModule::default() };
+        let (begun, mut bytes) = (Instant::now(), Bytes::new());
+        while self.refusal.borrow().is_none() {
+            let failure = match request_dry_run(own, bytes.clone(), head.clone()).await {
+                Ok(report) => return Ok(report),
+                Err(failure) => failure,
+            };
+            match failure.details["reason"].as_str() {
+                // The host does not have the module. One of an earlier version says the same about the missing bytes.
+                Some("BAD_MODULE") if bytes.len() < self.bytes.len() => bytes = self.bytes.clone(),
+                Some("BAD_MODULE") => *self.refusal.borrow_mut() = Some(failure),
+                Some("OVERLOADED") if begun.elapsed() < own.timeout.or(PATIENCE) => tokio::time::sleep(PAUSE).await,
+                _ => return Err(failure),
+            }
+        }
+        Err(Failure::refused("the module is refused"))
+    }
+}
+
+/// What a machine would do. A refusal is a failure, which has the whole report for programs.
+fn verdict(report: &DryRunReport) -> Result<Done, Failure> {
+    if !report.refused.is_empty() {
+        let code = code_name(Code::from_i32(report.refused_code));
+        let mut failure = Failure::refused(format!("would be refused: {code}: {}", marked_lines(&report.refused)));
+        (failure.details["code"], failure.details["dry_run"]) = (code.into(), dry_run_json(report));
+        return Err(failure);
+    }
+    let mut lines = vec![match (report.init_runs, report.from_schema) {
+        (true, None) => format!("would be activated as a new module, with schema version {}", report.schema),
+        (true, Some(from)) => format!("would be activated, from schema version {from} to {}", report.schema),
+        (false, _) => format!("would be activated, and has schema version {} already", report.schema),
+    }];
+    let changes = &report.schema_changes;
+    lines.extend(
+        changes
+            .iter()
+            .take(CHANGES_SHOWN_MAX)
+            .map(|one| format!("{} {} {}", one.change, one.kind, one_line(&one.name))),
+    );
+    if let more @ 1.. = changes.len().saturating_sub(CHANGES_SHOWN_MAX) {
+        lines.push(format!("and {} more changes of the schema", grouped(more as u64)));
+    }
+    lines.extend(report.table_changes.iter().map(|rows| format!("changes rows of {}", one_line(&rows.table))));
+    Ok(Done::new(lines.join("\n"), dry_run_json(report)))
+}
