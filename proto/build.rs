@@ -11,6 +11,7 @@ const PACKAGES: &[(&str, &[&str])] = &[
         &[
             "telegraft/v1/telegraft.proto",
             "telegraft/v1/monitor.proto",
+            "telegraft/v1/rollouts.proto",
             "telegraft/v1/events.proto",
             "telegraft/v1/webhooks.proto",
             "telegraft/v1/settings.proto",

@@ -105,6 +105,21 @@ impl internal::MachineRecord {
     }
 }
 
+impl internal::RolloutRecord {
+    /// Whether the rollout is running, paused or stopped.
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        use internal::rollout_record::State;
+        matches!(self.state(), State::Running | State::Paused | State::Stopped)
+    }
+
+    /// Whether the rollout is running in this turn.
+    #[must_use]
+    pub fn runs_in(&self, turn: u64) -> bool {
+        self.state() == internal::rollout_record::State::Running && self.turn == turn
+    }
+}
+
 impl internal::Limits {
     /// The names and values of all fields, in their order.
     #[must_use]

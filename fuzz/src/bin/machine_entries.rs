@@ -65,12 +65,13 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
         }
         1 | 2 => {
             let limits = if u.arbitrary()? { Some(limits(u)?) } else { None };
-            Body::Activate(Activate { digest: digest(u)?, reuse: u.arbitrary()?, limits, engine: engine(u)?, only_first: u.ratio(1, 8)? })
+            let (digest, reuse, engine, only_first) = (digest(u)?, u.arbitrary()?, engine(u)?, u.ratio(1, 8)?);
+            Body::Activate(Activate { digest, reuse, limits, engine, only_first, step: step(u)? })
         }
         3 => Body::SetLimits(SetLimits { limits: if u.ratio(7, 8)? { Some(limits(u)?) } else { None } }),
         4 | 5 => {
             let way = u.int_in_range(0..=2)?;
-            Body::Rollback(Rollback { digest: digest(u)?, way, engine: engine(u)?, from: digest(u)? })
+            Body::Rollback(Rollback { digest: digest(u)?, way, engine: engine(u)?, from: digest(u)?, step: step(u)? })
         }
         6 => Body::EndReuse(EndReuse { digest: digest(u)?, index: u.int_in_range(0..=20)? }),
         7 => Body::Checkpoint(Checkpoint {
@@ -160,6 +161,13 @@ fn digest(u: &mut Unstructured<'_>) -> Result<Bytes> {
         2..=5 => Bytes::copy_from_slice(&MODULES[0].0),
         _ => Bytes::copy_from_slice(&MODULES[1].0),
     })
+}
+
+fn step(u: &mut Unstructured<'_>) -> Result<Option<telegraft_proto::internal::RolloutStep>> {
+    let mut small = || u.int_in_range(0..=8);
+    let (rollout, turn, origin, activated) = (small()?, small()?, small()? / 8, small()?);
+    let step = telegraft_proto::internal::RolloutStep { rollout, turn, origin, activated, of_all: u.arbitrary()? };
+    Ok(u.arbitrary::<bool>()?.then_some(step))
 }
 
 fn engine(u: &mut Unstructured<'_>) -> Result<String> {

@@ -9,8 +9,8 @@ use telegraft_proto::{
     v1::{
         GetStatus, HostStatus, access_client::AccessClient, cluster_client::ClusterClient,
         destinations_client::DestinationsClient, events_client::EventsClient, machines_client::MachinesClient,
-        modules_client::ModulesClient, secrets_client::SecretsClient, settings_client::SettingsClient,
-        webhooks_client::WebhooksClient,
+        modules_client::ModulesClient, rollouts_client::RolloutsClient, secrets_client::SecretsClient,
+        settings_client::SettingsClient, webhooks_client::WebhooksClient,
     },
 };
 use tonic::{
@@ -195,6 +195,11 @@ impl Connection {
     /// A client for operations on modules.
     pub fn modules(&self) -> ModulesClient<Channel> {
         ModulesClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+    }
+
+    /// A client for rollouts.
+    pub fn rollouts(&self) -> RolloutsClient<Channel> {
+        RolloutsClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
     }
 
     /// A client for operations on machines.

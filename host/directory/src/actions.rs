@@ -5,13 +5,13 @@ use bytes::Bytes;
 use prost::Message as _;
 use telegraft_proto::internal::{
     AccessKind, AccessRecord, AuditRecord, BeginAction, ChangeWebhook, DirectoryCommand, HostRecord, HostState, Limits,
-    directory_command::Body,
+    RolloutRecord, directory_command::Body,
 };
 
 use crate::{
     access::kind_name,
     audit::{DONE, actor_name},
-    resumption, rotation, rules,
+    resumption, rollouts, rotation, rules,
     state::State,
     templates,
 };
@@ -112,7 +112,13 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
         }
         Body::ChangeWebhook(change) => ("webhook.update", change.name.clone(), webhook_detail(&change)),
         Body::DropWebhook(dropped) => ("webhook.remove", dropped.name, String::new()),
+        Body::StartRollout(_) => {
+            return rollouts::describe(before, after, RolloutRecord::decode(reply.clone()).ok()?.number);
+        }
+        Body::ChangeRollout(change) => return rollouts::describe(before, after, change.number),
+        Body::ReportRollout(report) => return rollouts::describe(before, after, report.number),
         Body::StoreModule(_)
+        | Body::NoteUpload(_)
         | Body::RemoveModule(_)
         | Body::ReportWebhooks(_)
         | Body::ReportVoters(_)

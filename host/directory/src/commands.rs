@@ -12,11 +12,11 @@ use telegraft_raft::NodeId;
 
 use crate::{
     certificates::name_to_record,
-    copies,
+    cluster_modules, copies,
     placement::{balance, place_all, place_new, place_one, voters_of},
     resumption,
     roles::Permission,
-    sealing,
+    rollouts, sealing,
     state::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, State, StoredModule},
     templates, webhooks,
 };
@@ -79,6 +79,10 @@ pub(crate) fn apply(state: &mut State, command: DirectoryCommand) -> Option<Outc
         Body::ResumeMachine(order) => resumption::resume(state, order),
         Body::StoreModule(chunk) => store_module(state, &chunk),
         Body::RemoveModule(remove) => remove_module(state, &remove),
+        Body::NoteUpload(upload) => cluster_modules::note_upload(state, upload),
+        Body::StartRollout(rollout) => rollouts::start(state, rollout),
+        Body::ChangeRollout(change) => rollouts::change(state, &change),
+        Body::ReportRollout(report) => Ok(rollouts::report(state, &report)),
         Body::BalanceReplicas(BalanceReplicas {}) => {
             let moved = u32::try_from(balance(state)).unwrap_or(u32::MAX);
             Ok(BalancedReplicas { moved }.encode_to_vec().into())
@@ -373,6 +377,7 @@ fn rename_machine(state: &mut State, rename: RenameMachine) -> Outcome {
         state.drop_machine(old);
     }
     let machine = state.machines.get(&group).map(|machine| MachineRecord::clone(machine)).unwrap_or_default();
+    state.follow_rename(&machine, &to);
     let replicas = if to == MAIN_NAME { DIRECTORY_REPLICAS } else { machine.replicas };
     let limits_after = if state.templates.is_empty() { machine.limits_after } else { state.index };
     let webhooks = webhooks::kept_as(state, &machine, &to);
@@ -420,10 +425,8 @@ fn remove_module(state: &mut State, remove: &RemoveModule) -> Outcome {
     let Ok(digest) = Digest::try_from(&*remove.digest) else {
         return refuse(Code::InvalidArgument, "a module's digest has 32 bytes");
     };
-    let Some(module) = state.modules.get(&digest).copied() else { return Ok(Bytes::new()) };
-    if state.has_template_of(&digest) {
-        return refuse(Code::FailedPrecondition, format!("a template has the module {digest}"));
-    }
+    let unkept = state.modules.get(&digest).filter(|_| !state.keeps_module(&digest));
+    let Some(module) = unkept.copied() else { return Ok(Bytes::new()) };
     match remove.retired {
         0 if module.retired == 0 => {
             state.modules.insert(digest, StoredModule { retired: state.index, ..module });
@@ -431,6 +434,7 @@ fn remove_module(state: &mut State, remove: &RemoveModule) -> Outcome {
         0 => {}
         retired if retired == module.retired => {
             state.modules.remove(&digest);
+            state.uploads.retain(|upload| upload.digest != remove.digest);
         }
         _ => return refuse(Code::FailedPrecondition, format!("module {digest} has been stored again")),
     }

@@ -17,6 +17,9 @@
 //! | `templates` | the module, the limits and the quota of the machines with a prefix |
 //! | `rotation` | the new secret of a token, and its overlap with the former one |
 //! | `webhooks` | webhooks, and how their positions move |
+//! | `cluster_modules` | the modules of prefixes, which the cluster keeps apart from any machine |
+//! | `rollouts`, `rollout_outcomes` | how a rollout starts, stops and ends; what has become of its machines |
+//! | `rollout_templates` | how a rollout changes the modules of templates, and back |
 //! | `resumption` | the orders by which a halted machine continues |
 //! | `sealing` | the intent to take a name away from a machine, and the epochs of names |
 //! | `copies` | the voters that a restored machine has so far |
@@ -37,6 +40,7 @@ mod actions;
 mod audit;
 mod certificates;
 mod checksum;
+mod cluster_modules;
 mod commands;
 mod copies;
 mod hosts;
@@ -46,6 +50,9 @@ mod modules;
 mod placement;
 mod resumption;
 mod roles;
+mod rollout_outcomes;
+mod rollout_templates;
+mod rollouts;
 mod rotation;
 mod rules;
 mod sealing;
@@ -56,6 +63,7 @@ mod webhooks;
 pub use access::{Access, GRANTS_MAX, kind_name};
 pub use actions::limits_detail;
 pub use audit::{AUDIT_RECORDS_MAX, AuditLog, DONE};
+pub use cluster_modules::{check_prefix, prefix_covers};
 pub use commands::{CALLS_LEVEL, FEATURE_LEVEL, MACHINES_MAX, REPLICAS_DEFAULT, VACANCY_LEVEL, VOTERS_LEVEL, bad_name};
 pub use copies::after_report;
 pub use hosts::{Duty, GroupMembers, NotMember, RefusedChange, Stored};
@@ -64,6 +72,8 @@ pub use members::{Leader, Members, Step, first_leader};
 pub use modules::ModuleFiles;
 pub use resumption::RESUMPTION_LEVEL;
 pub use roles::{ADMIN_ROLE, BUILT_IN_ROLES, Grant, Permission, check_machines};
+pub use rollout_outcomes::{Reached, Tally};
+pub use rollouts::{ROLLOUTS_LEVEL, prefixes_overlap, standing_name, unknown_rollout};
 pub use rotation::{ROTATION_LEVEL, token_life_us};
 pub use rules::{RULES_LEVEL, Rules};
 pub use sealing::SEALING_LEVEL;

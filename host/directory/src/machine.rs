@@ -47,6 +47,7 @@ const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS writer (id INTEGER PRIMARY KEY CHECK (id = 0), applied INTEGER NOT NULL) STRICT;
     CREATE TABLE IF NOT EXISTS access (id TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
     CREATE TABLE IF NOT EXISTS audit (id INTEGER PRIMARY KEY, record BLOB NOT NULL) STRICT;
+    CREATE TABLE IF NOT EXISTS rollouts (id INTEGER PRIMARY KEY, record BLOB NOT NULL) STRICT;
     CREATE TABLE IF NOT EXISTS webhooks (id INTEGER PRIMARY KEY, record BLOB NOT NULL) STRICT;
     CREATE TABLE IF NOT EXISTS rules (id TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
     CREATE TABLE IF NOT EXISTS templates (id TEXT PRIMARY KEY, record BLOB NOT NULL) STRICT, WITHOUT ROWID;
@@ -186,6 +187,7 @@ impl Directory {
             let mut rows = Rows { file: &transaction, checksum: self.checksum };
             save_hosts(&mut rows, old, &next)?;
             save_records(&mut rows, "machines", [&old.machines, &next.machines], by_number)?;
+            save_records(&mut rows, "rollouts", [&old.rollouts, &next.rollouts], by_number)?;
             save_records(&mut rows, "audit", [&old.audit.records, &next.audit.records], by_number)?;
             save_records(&mut rows, "access", [&old.access.records, &next.access.records], String::clone)?;
             save_records(&mut rows, "webhooks", [&old.webhooks, &next.webhooks], by_number)?;
@@ -197,6 +199,7 @@ impl Directory {
                 name: next.name.clone(),
                 level: next.level,
                 last_group: next.last_group,
+                uploads: next.uploads.iter().cloned().collect(),
                 default_limits: next.default_limits,
                 settings_version: next.rules.settings_version,
                 ..DirectoryState::default()
@@ -492,6 +495,7 @@ fn load(file: &Connection) -> rusqlite::Result<(Index, State, Option<SnapshotMet
     state.hosts = records::<HostRecord>(file, "hosts")?;
     state.machines = records::<MachineRecord>(file, "machines")?;
     state.access = records(file, "access")?;
+    state.rollouts = records(file, "rollouts")?;
     state.audit = records(file, "audit")?;
     state.rules = records(file, "rules")?;
     state.templates = records(file, "templates")?;

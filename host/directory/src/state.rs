@@ -2,10 +2,11 @@
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
-use imbl::OrdMap;
+use imbl::{OrdMap, Vector};
 use telegraft_ports::Digest;
 use telegraft_proto::internal::{
-    self, AccessRecord, DirectoryState, HostRecord, HostState, MachineRecord, Rule, TemplateRecord, WebhookRecord,
+    self, AccessRecord, DirectoryState, HostRecord, HostState, MachineRecord, PrefixUpload, RolloutRecord, Rule,
+    TemplateRecord, WebhookRecord,
 };
 use telegraft_raft::{Index, NodeId};
 
@@ -38,6 +39,10 @@ pub struct State {
     pub machines: OrdMap<u64, Arc<MachineRecord>>,
     /// The modules that all machines can use, complete or being stored.
     pub modules: OrdMap<Digest, StoredModule>,
+    /// The newest uploads for prefixes, the oldest first.
+    pub uploads: Vector<PrefixUpload>,
+    /// The open rollouts and the newest others, by number.
+    pub rollouts: OrdMap<u64, Arc<RolloutRecord>>,
     /// Tokens, the grants of certificates, custom roles, and signers.
     pub access: Access,
     /// Destinations, secrets, and the settings of prefixes.
@@ -201,6 +206,8 @@ impl From<DirectoryState> for State {
             hosts,
             machines,
             modules,
+            uploads,
+            rollouts,
             access,
             audit,
             webhooks,
@@ -213,6 +220,8 @@ impl From<DirectoryState> for State {
         hosts.into_iter().for_each(|host| state.put_host(host));
         machines.into_iter().for_each(|machine| state.put_machine(machine));
         state.modules = modules.iter().filter_map(stored_module).collect();
+        state.uploads = uploads.into();
+        state.rollouts = rollouts.into_iter().map(|rollout| (rollout.number, Arc::new(rollout))).collect();
         state.access = access.into_iter().collect();
         state.rules = Rules::new(rules, settings_version);
         state.templates = templates.into_iter().map(|one| (one.machines.clone(), Arc::new(one))).collect();
@@ -233,6 +242,8 @@ impl From<&State> for DirectoryState {
             hosts: state.hosts.values().map(|host| HostRecord::clone(host)).collect(),
             machines: state.machines.values().map(|machine| MachineRecord::clone(machine)).collect(),
             modules: state.modules.iter().map(|(digest, module)| module_record(digest, module)).collect(),
+            uploads: state.uploads.iter().cloned().collect(),
+            rollouts: state.rollouts.values().map(|rollout| RolloutRecord::clone(rollout)).collect(),
             access: state.access.records.values().map(|record| AccessRecord::clone(record)).collect(),
             rules: state.rules.records.values().map(|rule| Rule::clone(rule)).collect(),
             settings_version: state.rules.settings_version,

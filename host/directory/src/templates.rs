@@ -72,12 +72,6 @@ impl State {
         refuse(Code::ResourceExhausted, message)
     }
 
-    /// Whether a template has this module, so that its bytes must stay.
-    #[must_use]
-    pub fn has_template_of(&self, digest: &Digest) -> bool {
-        self.templates.values().filter_map(|template| template.module.as_ref()).any(|module| *module.digest == digest.0)
-    }
-
     /// Number of machines that have a template's prefix.
     #[must_use]
     pub fn machine_count(&self, template: &TemplateRecord) -> u32 {
@@ -120,8 +114,9 @@ pub(crate) fn change(state: &mut State, change: ChangeTemplate) -> Outcome {
         replicas: if replicas == 0 { old.replicas } else { replicas },
         ..old
     });
-    if module.is_some() {
-        state.set_template_module(&machines, module);
+    if let Some(module) = module {
+        state.claim_module(&module.digest)?;
+        state.set_template_module(&machines, Some(module));
     }
     if unset != Limits::default() {
         keep_limits(state, &machines);
@@ -140,7 +135,7 @@ fn check(state: &State, change: &ChangeTemplate) -> Result<(), Rejection> {
         return refuse(Code::InvalidArgument, format!("a machine has 1, 3 or 5 replicas, not {replicas}"));
     }
     let is_stored =
-        |module: &ClusterModule| Digest::try_from(&*module.digest).is_ok_and(|digest| state.offers_module(&digest));
+        |module: &ClusterModule| Digest::try_from(&*module.digest).is_ok_and(|digest| state.has_module(&digest));
     if module.as_ref().is_some_and(|module| !is_stored(module)) {
         return refuse(Code::FailedPrecondition, "the cluster no longer has the module: upload it again");
     }

@@ -29,6 +29,7 @@
 //! | `outgoing` | sends the calls that modules make of servers and other machines |
 //! | `outside` | the HTTP client; destinations, secrets, and the grants of machines |
 //! | `modules` | stored modules, their changes, signatures and trials |
+//! | `rollouts` | activations and rollbacks for all machines of a prefix |
 //! | `telemetry` | metrics, health checks, logs and traces |
 //! | `host` | this host's identity, data folder and condition |
 //! | `process` | faults, signals, systemd, priorities, crashes |
@@ -52,6 +53,7 @@ mod outside;
 mod process;
 mod refusal;
 mod replica;
+mod rollouts;
 mod routing;
 mod snapshots;
 mod telemetry;

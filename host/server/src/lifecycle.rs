@@ -51,6 +51,7 @@ use crate::{
         systemd,
     },
     replica::{Shared, groups::Groups, log::LogThread, start, tasks::Pools},
+    rollouts::{driver::drive_rollouts, tasks::Worker},
     routing::forward::Forward,
     snapshots::{fetch::Fetches, take},
     telemetry::{guests, http, slow, traces},
@@ -254,6 +255,8 @@ impl Host {
         spawn_task("damaged table", faults.clone(), machines.clone().check_logs_after_damage());
         spawn_task("backups", faults.clone(), schedule::write_at_intervals(machines.clone(), backups));
         spawn_task("directory's log", faults.clone(), directory_log::keep_short(machines.clone()));
+        let worker = Worker { machines: machines.clone(), compiler: compiler.clone() };
+        spawn_task("rollouts", faults.clone(), drive_rollouts(worker));
         spawn_task("unneeded modules", faults.clone(), unneeded::remove_from_directory(machines.clone()));
         spawn_task("webhooks", faults.clone(), webhooks::deliver(machines.clone(), directory.clone()));
         spawn_task("callers", faults.clone(), sending::follow_callers(machines.clone()));

@@ -59,6 +59,7 @@ async fn no_method_serves_a_stranger_or_the_admin_of_another_machine() -> Result
         "Cluster/Status",
         "Cluster/Hosts",
         "Machines/List",
+        "Rollouts/List",
         "Telegraft/ClientStream",
         "Access/WhoAmI",
         "Monitor/Replicas",

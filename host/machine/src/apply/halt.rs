@@ -52,6 +52,7 @@ impl Core {
     /// Why this host cannot apply an entry that other hosts can; `None` if it can.
     fn cannot_carry_out(&self, now: &Volatile, body: &Body) -> Result<Option<Halt>, MachineFault> {
         match body {
+            _ if self.is_idle_step(now, body)? => Ok(self.lacks_engine(now)),
             Body::Activate(activate) => match self.has_another_engine(now, &activate.engine) {
                 Some(halt) => Ok(Some(halt)),
                 // The machine waits for it.

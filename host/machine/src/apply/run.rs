@@ -7,7 +7,7 @@ use prost::Message as _;
 use telegraft_ports::{Cause, Ended, MachineFault, Outcome, Rejection};
 use telegraft_proto::{
     ON_RESULT,
-    internal::{Call, Command, Delivery, command::Body},
+    internal::{Activate, Call, Command, Delivery, Rollback, command::Body},
 };
 use telegraft_raft::Entry;
 use telegraft_sqlite::fault;
@@ -175,6 +175,9 @@ impl SqliteMachine {
     fn run_other(&mut self, batch: &mut Batch, command: &Command, body: &Body) -> Result<Bytes, Ended> {
         let index = batch.meta().applied;
         match body {
+            Body::Activate(Activate { step: Some(step), .. }) | Body::Rollback(Rollback { step: Some(step), .. }) => {
+                self.core.take_step(batch, step, body)
+            }
             Body::ModuleChunk(chunk) => self.core.take_chunk(batch, index, chunk),
             Body::Activate(activate) => self.core.activate(batch, index, activate),
             Body::SetLimits(set) => self.core.set_limits(batch, set),

@@ -66,7 +66,8 @@ impl Core {
         } else {
             push_activation(conn, record, last, keep, batch.meta().data_bytes, batch.meta().commands)?;
         }
-        history::add(conn, batch.meta(), Happened::Activated, Some(record), init_said(last, init))?;
+        let by = activate.step.map(|step| format!(", by rollout {}", step.rollout)).unwrap_or_default();
+        history::add(conn, batch.meta(), Happened::Activated, Some(record), init_said(last, init) + &by)?;
         batch.set_limits(limits);
         self.switch_to(batch, index, active)?;
         Ok(Bytes::new())

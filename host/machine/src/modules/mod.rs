@@ -7,3 +7,4 @@ pub(crate) mod engine;
 pub(crate) mod kept;
 pub(crate) mod remove;
 pub(crate) mod rollback;
+pub(crate) mod steps;

@@ -66,6 +66,7 @@ impl Core {
         if commands_lost > 0 {
             detail.extend([words(", writes discarded: "), Part::Count(commands_lost)]);
         }
+        detail.extend(rollback.step.map(|step| words(format!(", by rollout {}", step.rollout))));
         history::add(conn, batch.meta(), Happened::RolledBack, Some(&active.record), Detail(detail))?;
         self.switch_to(batch, index, active)?;
         let reply = RolledBack {

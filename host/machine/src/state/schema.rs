@@ -12,6 +12,7 @@
 //! | `_telegraft_active` | the active module (one row, or none) |
 //! | `_telegraft_limits` | the limits (one row; none before the first activation) ([`super::limits`]) |
 //! | `_telegraft_activations` | the activations that can be rolled back, the newest on top ([`crate::modules::activations`]) |
+//! | `_telegraft_rollouts` | the last step of a rollout; created by the first one ([`crate::modules::steps`]) |
 //! | `_telegraft_history` | a line of the machine's history, by the index of its entry ([`super::history`]) |
 //! | `_telegraft_checkpoints` | a checkpoint, with its voters and the effect digest of this replica there; it is not part of the state digest ([`crate::agree::checkpoints`]) |
 //! | `_telegraft_reports` | a replica's report of a checkpoint |
@@ -297,6 +298,23 @@ pub(crate) fn has_call_tables(conn: &Connection) -> rusqlite::Result<bool> {
     conn.prepare_cached(sql)?.query_row([], |row| row.get(0))
 }
 
+/// The table for the steps of rollouts.
+pub(crate) const ROLLOUTS_TABLE: &str = "
+CREATE TABLE _telegraft_rollouts(
+    rollout INTEGER PRIMARY KEY,
+    origin INTEGER NOT NULL,
+    turn INTEGER NOT NULL,
+    outcome INTEGER NOT NULL,
+    at INTEGER NOT NULL
+) STRICT;
+";
+
+/// Whether the database has the [`ROLLOUTS_TABLE`].
+pub(crate) fn has_rollouts_table(conn: &Connection) -> rusqlite::Result<bool> {
+    let sql = "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE name = '_telegraft_rollouts')";
+    conn.prepare_cached(sql)?.query_row([], |row| row.get(0))
+}
+
 /// The table for the fence.
 pub(crate) const FENCE_TABLE: &str =
     "CREATE TABLE _telegraft_fence(id INTEGER PRIMARY KEY CHECK (id = 1), epoch INTEGER NOT NULL) STRICT";
@@ -484,6 +502,9 @@ pub(crate) fn has_own_tables(conn: &Connection) -> rusqlite::Result<bool> {
     }
     if has_live_tables(conn)? {
         new.execute_batch(LIVE_TABLES)?;
+    }
+    if has_rollouts_table(conn)? {
+        new.execute_batch(ROLLOUTS_TABLE)?;
     }
     if has_call_tables(conn)? {
         new.execute_batch(CALL_TABLES)?;

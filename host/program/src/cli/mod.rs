@@ -11,6 +11,7 @@ mod manual;
 mod many;
 mod module;
 mod monitor;
+mod rollout;
 mod rules;
 mod serve;
 mod sql;
@@ -125,6 +126,9 @@ enum Command {
     /// Create, build, test, rehearse, activate, roll back, list and remove modules
     #[command(subcommand)]
     Module(module::ModuleCommand),
+    /// Watch, pause, resume and roll back the activation of a module on many machines
+    #[command(subcommand, after_help = "`telegraft module activate FILE --machine 'PREFIX*'` starts a rollout.")]
+    Rollout(rollout::RolloutCommand),
     /// Create, list and drop machines, take their snapshots, set their limits, show their history, and explain entries
     #[command(subcommand)]
     Machine(machine::MachineCommand),
@@ -277,6 +281,7 @@ pub fn run() -> ExitCode {
         Command::Cluster(command) => block_on(cluster::run(target, command, output)),
         Command::Host(command) => block_on(repair::run(target, command, output)),
         Command::Module(command) => block_on(module::run(target, command, output)),
+        Command::Rollout(command) => block_on(rollout::run(target, command, output)),
         Command::Machine(command) => block_on(machine::run(target, command, output)),
         Command::Backup(args) => block_on(backup::backup(target, args, output)),
         Command::Restore(args) => block_on(backup::restore(target, args, output)),

@@ -14,6 +14,7 @@
 //! | `rules` | settings of machines, destinations and secrets |
 //! | `templates` | the templates of prefixes |
 //! | `modules` | upload, activation, rollback, trials |
+//! | `rollouts` | activations and rollbacks for a prefix |
 //! | `cluster` | status, hosts and leadership; tokens, roles and the audit log; monitoring |
 //! | `standard` | gRPC's standard services |
 //! | `peer` | calls from other hosts |
@@ -33,6 +34,7 @@ mod outgoing;
 mod peer;
 mod relay;
 mod request;
+mod rollouts;
 mod rules;
 mod service;
 pub mod standard;
@@ -49,8 +51,8 @@ use telegraft_proto::{
         access_server::AccessServer, alarms_server::AlarmsServer, calls_server::CallsServer,
         cluster_server::ClusterServer, destinations_server::DestinationsServer, events_server::EventsServer,
         machines_server::MachinesServer, modules_server::ModulesServer, monitor_server::MonitorServer,
-        secrets_server::SecretsServer, settings_server::SettingsServer, telegraft_server::TelegraftServer,
-        templates_server::TemplatesServer, webhooks_server::WebhooksServer,
+        rollouts_server::RolloutsServer, secrets_server::SecretsServer, settings_server::SettingsServer,
+        telegraft_server::TelegraftServer, templates_server::TemplatesServer, webhooks_server::WebhooksServer,
     },
 };
 use telegraft_wasm::Compiler;
@@ -133,6 +135,7 @@ impl Services {
         .add_service(taking_compressed!(AlarmsServer::new(service.clone())))
         .add_service(taking_compressed!(CallsServer::new(service.clone())))
         .add_service(taking_compressed!(ModulesServer::new(service.clone())))
+        .add_service(taking_compressed!(RolloutsServer::new(service.clone())))
         .add_service(taking_compressed!(MachinesServer::new(service.clone())))
         .add_service(taking_compressed!(EventsServer::new(service.clone())))
         .add_service(taking_compressed!(SettingsServer::new(service.clone())))

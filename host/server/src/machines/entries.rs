@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 use telegraft_proto::{
-    internal::{Command, Delivery, EndCalls, command::Body},
+    internal::{Activate, Command, Delivery, EndCalls, Rollback, command::Body},
     v1::{CallError, CallResult, LogEntries, LogEntry, call_result::Outcome},
 };
 use telegraft_raft::{Entry, EntryKind, Index, StorageError};
@@ -107,6 +107,12 @@ fn describe(body: &Body) -> (&'static str, String) {
     match body {
         Body::Call(_) => ("write", String::new()),
         Body::ModuleChunk(chunk) => ("module", format!("{} {} ({})", chunk.name, chunk.version, short(&chunk.digest))),
+        Body::Activate(Activate { digest, step: Some(step), .. }) => {
+            ("activation", format!("{}, for rollout {}", short(digest), step.rollout))
+        }
+        Body::Rollback(Rollback { from, step: Some(step), .. }) => {
+            ("rollback", format!("from {}, for rollout {}", short(from), step.rollout))
+        }
         Body::Activate(activate) => ("activation", short(&activate.digest)),
         Body::Rollback(rollback) => ("rollback", format!("to {}", short(&rollback.digest))),
         Body::Remove(remove) => ("removal", short(&remove.digest)),

@@ -25,6 +25,7 @@ use crate::{
     modules::requests::module_info,
     outgoing::backlog::{Backlog, Backlogs},
     refusal::Refusal,
+    rollouts,
     telemetry::{histogram::micros, http::process, meters::METERS},
 };
 
@@ -288,13 +289,15 @@ impl Machines {
         hosts.collect()
     }
 
-    /// Describes the tokens that expire soon or have expired. All hosts know them, so only the directory's leader does.
-    fn due_tokens(&self) -> Vec<String> {
+    /// Describes the tokens that expire soon or have expired, and the rollouts that have stopped. All hosts know them, so only
+    /// the directory's leader does.
+    fn of_directory(&self) -> Vec<String> {
         let host = &self.shared.host;
         if !self.replica(DIRECTORY_GROUP).is_some_and(|directory| directory.group.leads()) {
             return Vec::new();
         }
-        Due::of(&host.directory.current().access, host.settings.access.expiry_alarm).alarms()
+        let state = host.directory.current();
+        [Due::of(&state.access, host.settings.access.expiry_alarm).alarms(), rollouts::shown::warnings(&state)].concat()
     }
 
     /// The status of this host, as `who` may see it.
@@ -319,7 +322,7 @@ impl Machines {
                     .into_iter()
                     .chain(not_started)
                     .chain(self.out_of_reach())
-                    .chain(self.due_tokens())
+                    .chain(self.of_directory())
                     .collect(),
                 false => Vec::new(),
             },

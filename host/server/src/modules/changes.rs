@@ -133,6 +133,17 @@ pub async fn store_again(
     store_in_directory(host, directory, &digest, bytes, timeout).await
 }
 
+/// The entry that activates a module. A machine without limits gets `limits`.
+pub fn activation(digest: Digest, reuse: bool, limits: Limits) -> Activate {
+    Activate {
+        digest: Bytes::copy_from_slice(&digest.0),
+        reuse,
+        limits: Some(limits.into()),
+        engine: engine_name().to_owned(),
+        ..Activate::default()
+    }
+}
+
 impl Named {
     /// Adds a module to the machine, which has `limits`; `head` describes it. Its bytes are written to the directory, unless they are there.
     /// Returns the index at which the machine has the module.
@@ -170,13 +181,7 @@ impl Named {
         // A migration may read them.
         until_inherited(&self.host, &self.group, &self.reader, self.writes.deadline(timeout)).await?;
         self.readiness.wait(digest, timeout).await;
-        let activate = Activate {
-            digest: Bytes::copy_from_slice(&digest.0),
-            reuse,
-            limits: Some(limits.into()),
-            engine: engine_name().to_owned(),
-            ..Activate::default()
-        };
+        let activate = activation(digest, reuse, limits);
         Ok(self.change(Body::Activate(activate), self.writes.deadline(timeout)).await?.0)
     }
 
@@ -210,6 +215,7 @@ impl Named {
             way: way.into(),
             engine: engine_name().to_owned(),
             from: from.map(|from| Bytes::copy_from_slice(&from.0)).unwrap_or_default(),
+            step: None,
         };
         Ok((to, Body::Rollback(rollback)))
     }

@@ -175,6 +175,7 @@ mod tests {
                 "telegraft.v1.Events",
                 "telegraft.v1.Alarms",
                 "telegraft.v1.Monitor",
+                "telegraft.v1.Rollouts",
                 "telegraft.v1.Webhooks",
                 "telegraft.v1.Settings",
                 "telegraft.v1.Destinations",

@@ -5,6 +5,7 @@
 //! | `signature` | the format of signed modules |
 //! | `changes`, `names` | upload, activation, rollback and removal; how people name a module |
 //! | `stored`, `unneeded` | the modules in the directory, and their removal |
+//! | `cluster` | modules apart from any machine: uploads for a prefix, and how a machine gets one |
 //! | `trials`, `readiness` | dry runs and rehearsals; the wait for all compilers before an activation |
 //! | `tried` | the module that is kept between dry runs on many machines |
 //! | `instances` | the compiler, and the end of idle instances |
@@ -14,6 +15,7 @@
 //! | `requests` | the steps of operators' requests |
 
 pub mod changes;
+pub mod cluster;
 pub mod descriptors;
 pub mod fields;
 pub mod instances;

@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// Minimum number of hexadecimal digits by which a module can be chosen.
-const PREFIX_DIGITS_MIN: usize = 8;
+pub const PREFIX_DIGITS_MIN: usize = 8;
 /// Maximum number of modules that a refusal lists.
 const LISTED_MAX: usize = 8;
 /// Maximum length, in bytes, of a module's name that a refusal repeats. No module has a longer name.

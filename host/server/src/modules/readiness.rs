@@ -74,8 +74,8 @@ mod tests {
     use telegraft_proto::internal::{
         AttemptsReply, AttemptsRequest, ConditionReply, DeliverReply, DeliverRequest, ForwardReply, ForwardRequest,
         JoinReply, JoinRequest, MembersReply, MembersRequest, NeededModulesReply, NeededModulesRequest, RaftEnd,
-        RaftFrames, ReadReply, ReadRequest, ServicesReply, ServicesRequest, SnapshotChunk, SnapshotInfo,
-        SnapshotRequest, StateForRequest, TransferReply, TransferRequest,
+        RaftFrames, ReadReply, ReadRequest, RolloutTask, RolloutTaskReply, ServicesReply, ServicesRequest,
+        SnapshotChunk, SnapshotInfo, SnapshotRequest, StateForRequest, TransferReply, TransferRequest,
         peer_server::{Peer, PeerServer},
     };
     use telegraft_wasm::CompilerOptions;
@@ -198,6 +198,10 @@ mod tests {
             &self,
             _: Request<NeededModulesRequest>,
         ) -> Result<Response<NeededModulesReply>, Status> {
+            Err(Status::unimplemented("not asked for"))
+        }
+
+        async fn rollout(&self, _: Request<RolloutTask>) -> Result<Response<RolloutTaskReply>, Status> {
             Err(Status::unimplemented("not asked for"))
         }
 

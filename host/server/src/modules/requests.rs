@@ -22,12 +22,13 @@ use tokio::{sync::SemaphorePermit, task::block_in_place};
 
 use super::{
     changes::{check_imports, check_signature, inspect, store_again},
+    cluster,
     names::{NAME_BYTES_SHOWN_MAX, label},
 };
 use crate::{
     access::{requester::Requester, who::Who},
     host::state::HostState,
-    machines::{beginning, named::Named},
+    machines::{Machines, beginning, named::Named},
     refusal::{Cause, Refusal},
     routing::reads::read_blocking,
 };
@@ -82,10 +83,32 @@ pub async fn upload(
     Ok(UploadedModule { digest: digest.to_string(), size, name, version, schema, existed: known.is_some(), index })
 }
 
-/// Activates a module. Returns which, and the activation's index.
-pub async fn activate(of: &Named, by: &Requester<'_>, asked: ActivateModule) -> Result<(Digest, Index), Refusal> {
+/// Activates a module of the machine, or else one of the cluster. Returns which, and the activation's index.
+pub async fn activate(
+    (machines, compiler): (&Machines, &Compiler),
+    of: &Named,
+    by: &Requester<'_>,
+    asked: ActivateModule,
+) -> Result<(Digest, Index), Refusal> {
     of.check_not_halted()?;
-    let digest = of.find(by.timeout, || of.module_by_digest(&asked.digest, "digest")).await?;
+    let own = of.find(by.timeout, || of.module_by_digest(&asked.digest, "digest")).await;
+    let lacks = match &own {
+        Ok(digest) => of.module(*digest)?.is_none(),
+        Err(refusal) => refusal.cause == Cause::NoSuchModule,
+    };
+    let name = by.host.machine_name(of.group.id);
+    let shared = if lacks { Some(cluster::find(machines, compiler, by, (&asked.digest, &name)).await) } else { None };
+    let digest = match shared {
+        None | Some(Err(Refusal { cause: Cause::NoSuchModule, .. })) => own?,
+        Some(module) => {
+            let module = module?;
+            let detail = label(&module.name, &module.version, &cluster::digest_of(&module)?);
+            let given = of.give_module(by.directory, (&module, beginning::limits_of(of)?.1), by.timeout);
+            let digest = by.audited("module.upload", &asked.machine, &detail, given).await?;
+            // The wait for the compilers begins when this host has applied that.
+            of.until_current(by.deadline()).await.map(|()| digest)?
+        }
+    };
     let activated = of.activate_module(digest, asked.reuse, by.host.initial_limits(), by.timeout);
     Ok((digest, by.audited("module.activate", &asked.machine, &of.module_label(digest)?, activated).await?))
 }

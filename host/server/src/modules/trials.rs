@@ -19,6 +19,7 @@ use std::{
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
+use telegraft_directory::State;
 use telegraft_machine::{
     MachineReader, free_bytes,
     trial::{self, Candidate, DryRun, Explained, Rehearsal, RehearsalEvent, Trial, TrialError, TrialFolder},
@@ -31,6 +32,7 @@ use tokio::{
     sync::{
         OwnedSemaphorePermit, Semaphore,
         mpsc::{self, error::SendTimeoutError},
+        watch,
     },
     task::JoinError,
 };
@@ -77,6 +79,8 @@ pub struct Trials {
 /// The host's only slot for trials, with the folder that they use. All machines share it.
 pub struct TrialRoom {
     compiler: Compiler,
+    /// The directory's newest state. The compiled forms of the modules that it keeps stay too.
+    directory: watch::Receiver<Arc<State>>,
     folder: PathBuf,
     slot: Arc<Semaphore>,
     /// All machines, by group. The compiled forms of their modules are kept when a trial cleans up.
@@ -96,6 +100,7 @@ impl TrialRoom {
         let slot = Arc::new(Semaphore::new(1));
         Ok(Self {
             compiler,
+            directory: host.directory.subscribe(),
             folder,
             slot,
             machines: Mutex::default(),
@@ -147,6 +152,8 @@ impl TrialRoom {
         let machines: Vec<MachineReader> = self.machines.lock().values().cloned().collect();
         let mut modules: Vec<_> = machines.iter().flat_map(|machine| machine.module_digests().to_vec()).collect();
         modules.extend(self.tried.digest());
+        let directory = self.directory.borrow().clone();
+        modules.extend(directory.modules.keys().filter(|digest| directory.keeps_module(digest)));
         self.compiler.keep_only(&modules);
     }
 }

@@ -1,4 +1,4 @@
-//! Removes modules from the directory when no machine needs them any more.
+//! Removes modules from the directory when no machine, rollout or template needs them any more.
 //!
 //! The directory does not know which machines have a module. So its leader asks all hosts, and removes a module in two
 //! steps. First it retires the module: who needs it from then on stores it again. Machines may still get it by writes that
@@ -56,8 +56,7 @@ pub async fn remove_from_directory(machines: Arc<Machines>) {
 
 async fn remove(machines: &Machines, known: &mut Known, in_flight: Duration) -> anyhow::Result<()> {
     let (state, directory) = (machines.shared().host.directory.current(), &machines.directory().writes);
-    let mut unneeded: BTreeSet<Digest> = state.modules.keys().copied().collect();
-    unneeded.retain(|digest| !state.has_template_of(digest));
+    let mut unneeded: BTreeSet<Digest> = state.modules.keys().copied().filter(|one| !state.keeps_module(one)).collect();
     for machine in machines.all() {
         unneeded.retain(|digest| !machine.reader.module_digests().contains(digest));
     }

@@ -9,10 +9,7 @@ pub mod remove;
 mod test;
 mod trial;
 
-use std::{
-    io::{BufRead, IsTerminal, Write},
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use clap::{Args, Subcommand};
@@ -23,7 +20,6 @@ use telegraft_cli_base::{
     files,
     modules::{info_json, list, read, upload},
     output::{Output, counted, grouped, number, short_digest},
-    shown::Shown,
     switch::{activate, roll_back},
 };
 use telegraft_ports::chain;
@@ -34,7 +30,7 @@ use self::{
     remove::{PruneArgs, RemoveArgs},
     trial::RehearseArgs,
 };
-use crate::cli::{access::signer, many};
+use crate::cli::{access::signer, many, rollout};
 
 /// `telegraft module`
 #[derive(Subcommand, Debug)]
@@ -59,13 +55,18 @@ beside it, with the ending .old.")]
         file: PathBuf,
     },
     /// Switch the machine to a module, on every host at the same log index
+    #[command(after_help = "\
+With --machine 'PREFIX*', the cluster carries out a rollout: it tries the module on a few machines first, among them the largest, \
+and stops at the first refusal. Ctrl-C leaves it running, and the same command joins or continues it. See `telegraft rollout`.")]
     Activate(ActivateArgs),
     /// Roll back to the previously active module, on every host at the same log index
     #[command(after_help = "\
 If both modules have the same schema version, the data is unchanged. If the active module raised it, its own downgrade migrates \
 the data back, if it has one; otherwise the rollback is refused, and the error says how many writes would be lost by restoring \
 the state kept at the activation. --discard-since-activation restores that state, even if a lossless rollback exists: try \
-without it first.")]
+without it first.
+
+With --machine 'PREFIX*', the cluster rolls back each machine that has the module of the newest rollout active, or that of --from.")]
     Rollback(RollbackArgs),
     /// Replay the log's newest writes on two copies, with the original modules and with another
     /// one, and show the differences
@@ -114,37 +115,19 @@ pub struct ActivateArgs {
     /// Needs a file
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    rollout: rollout::Options,
 }
 
 /// `telegraft module rollback`
 #[derive(Args, Debug)]
 pub struct RollbackArgs {
-    /// Restore the state kept at the activation; everything written since is lost. For data that
-    /// cannot be migrated back
-    #[arg(long)]
-    discard_since_activation: bool,
+    #[command(flatten)]
+    way: rollout::WayBack,
     /// Digest of the module to roll back from (at least 8 digits). Refused if another module is
     /// active, so a rollback with an unknown outcome is safe to repeat
     #[arg(long, value_name = "DIGEST")]
     from: Option<String>,
-    /// Do not ask for confirmation before data is lost; required without a terminal and with --json
-    #[arg(long, short = 'y')]
-    yes: bool,
-}
-
-impl RollbackArgs {
-    /// Ensures that a loss of data is confirmed: on the terminal, or in advance with `--yes`.
-    fn check(&self, output: Output) -> Result<(), Failure> {
-        let can_be_asked = !output.json && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
-        if !self.discard_since_activation || self.yes || can_be_asked {
-            return Ok(());
-        }
-        Err(Failure::usage(
-            "--discard-since-activation loses everything written since the activation, and there is no terminal to confirm it \
-             (or --json is set)\n  what to do: first roll back without --discard-since-activation, which loses nothing; if that \
-             is refused, the error says how many writes would be lost, and --yes confirms the loss",
-        ))
-    }
 }
 
 /// Runs a `module` command.
@@ -162,9 +145,15 @@ pub async fn run(target: &Target, command: &ModuleCommand, output: Output) -> Re
             let bytes = read(file)?;
             let connection = target.connect().await?;
             let uploaded = upload(&connection, bytes, !output.json).await?;
-            print_uploaded(&uploaded, output)
+            print_uploaded(&uploaded, &target.machine, output)
         }
         ModuleCommand::Activate(args) => {
+            if args.rollout != rollout::Options::default() && (args.dry_run || !many::is_prefix(&target.machine)) {
+                return Err(Failure::usage(
+                    "--max-failures, --at-once, --pause-after-first and --detach are for a rollout: use --machine 'PREFIX*', \
+                     without --dry-run",
+                ));
+            }
             let wanted = Wanted::new(&args.module)?;
             if args.dry_run {
                 let Wanted::File(bytes) = wanted else {
@@ -181,11 +170,20 @@ pub async fn run(target: &Target, command: &ModuleCommand, output: Output) -> Re
                 Wanted::Digest(digest) => digest,
                 Wanted::File(bytes) => upload(&connection, bytes, !output.json).await?.digest,
             };
+            if many::is_prefix(&target.machine) {
+                return rollout::activate(target, (&digest, args.reuse), &args.rollout, output).await;
+            }
             let activated = activate(&connection, &digest, args.reuse).await?;
             print_activated(&activated, output)
         }
         ModuleCommand::Rollback(args) => {
-            args.check(output)?;
+            args.way.check(output)?;
+            if many::is_prefix(&target.machine) {
+                return rollout::revert(target, args.from.as_deref(), &args.way, output).await;
+            }
+            if args.way.detach {
+                return Err(Failure::usage("--detach is for many machines: use --machine 'PREFIX*'"));
+            }
             let connection = target.connect().await?;
             let before = list(&connection).await?;
             print_rolled_back(&before, &rollback(&connection, &before, args).await?, output)
@@ -228,37 +226,17 @@ impl Wanted {
 
 /// Rolls back to the previously active module, without or with a loss of data as requested.
 async fn rollback(connection: &Connection, modules: &[ModuleInfo], args: &RollbackArgs) -> Result<RolledBack, Failure> {
-    let discard_since_activation = args.discard_since_activation;
-    if discard_since_activation && !args.yes {
-        let active = modules.iter().find(|module| module.active);
-        let name =
-            active.map_or("the active module".to_owned(), |module| format!("{} {}", module.name, module.version));
-        confirm(&format!(
-            "This restores the data as it was when {name} was activated; everything written since is lost. (Without \
-             --discard-since-activation nothing can be lost: if a rollback needs it, the error says how many writes are lost.)"
-        ))?;
-    }
-    let from_digest = match (&args.from, modules.iter().find(|module| module.active)) {
+    let active = modules.iter().find(|module| module.active);
+    let name = active.map_or("the active module".to_owned(), |module| format!("{} {}", module.name, module.version));
+    args.way.confirm("the data", &name)?;
+    let from_digest = match (&args.from, active) {
         (Some(digest), _) => digest.clone(),
         (None, active) => active.map(|module| module.digest.clone()).unwrap_or_default(),
     };
-    roll_back(connection, &from_digest, discard_since_activation).await
+    roll_back(connection, &from_digest, args.way.discard_since_activation).await
 }
 
-/// Asks on the terminal whether to continue. Fails if the answer is no.
-fn confirm(what: &str) -> Result<(), Failure> {
-    let (input, mut prompt) = (std::io::stdin(), std::io::stderr());
-    let _ = write!(prompt, "{}\nRoll back and lose that data? [y/N] ", Shown::new(what));
-    let _ = prompt.flush();
-    let mut answer = String::new();
-    let _ = input.lock().read_line(&mut answer);
-    if matches!(answer.trim(), "y" | "Y" | "yes") {
-        return Ok(());
-    }
-    Err(Failure::refused("nothing was changed"))
-}
-
-fn print_uploaded(uploaded: &UploadedModule, output: Output) -> Result<(), Failure> {
+fn print_uploaded(uploaded: &UploadedModule, machines: &str, output: Output) -> Result<(), Failure> {
     if output.json {
         return output.json(&json!({
             "digest": uploaded.digest, "size": uploaded.size, "name": uploaded.name, "version": uploaded.version,
@@ -268,7 +246,8 @@ fn print_uploaded(uploaded: &UploadedModule, output: Output) -> Result<(), Failu
     let what = if uploaded.existed { "was already uploaded" } else { "uploaded" };
     output.line(&format!("{} {} {what} ({} bytes)", uploaded.name, uploaded.version, grouped(uploaded.size)));
     output.line(&format!("digest {}", uploaded.digest));
-    output.line(&format!("activate it with: telegraft module activate {}", short_digest(&uploaded.digest)));
+    let prefix = if many::is_prefix(machines) { format!(" --machine '{machines}'") } else { String::new() };
+    output.line(&format!("activate it with: telegraft module activate {}{prefix}", short_digest(&uploaded.digest)));
     Ok(())
 }
 

@@ -62,6 +62,9 @@ fn need_of_own(method: &str) -> Option<Need> {
         }
         ("Machines", "Create" | "Drop" | "Rename" | "SetLimits" | "Snapshot" | "Rebuild" | "Resume")
         | ("Cluster", "TransferLeader") => OfMachine(Machines),
+        ("Rollouts", "Start" | "Revert" | "Change") => OfMachine(Modules),
+        // They show the rollouts for which the caller has `Inspect` or `Modules`.
+        ("Rollouts", "Get" | "List") => OfMachine(Describe),
         ("Machines", "DefaultLimits") => OfCluster(Inspect),
         ("Machines", "SetDefaultLimits") => OfCluster(Machines),
         ("Alarms" | "Calls", "List") => OfMachine(Inspect),

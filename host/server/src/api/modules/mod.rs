@@ -19,7 +19,10 @@ use super::{calls::native::CONSISTENCY, front::naming, service::Service};
 use crate::{
     access::who::Who,
     machines::{first_write::Awaited, named::Named, templates::cluster_module_info},
-    modules::requests::{self, module_info},
+    modules::{
+        cluster,
+        requests::{self, module_info},
+    },
     refusal::Refusal,
     routing::reads::read_blocking,
 };
@@ -30,16 +33,20 @@ impl Modules for Service {
         let (by, mut stream) = self.open(request);
         let _upload = requests::begin_upload(&by)?;
         let UploadModule { machine, data } = stream.message().await?.unwrap_or_default();
+        let bytes = requests::receive(by.host, data, parts(&machine, stream, |part| (part.machine, part.data)));
+        if machine.ends_with('*') {
+            cluster::permit_prefix(&by, &machine).await?;
+            return Ok(Response::new(cluster::upload(&by, &machine, bytes.await?, self.compiler.clone()).await?));
+        }
         let of = self.named(&by, Permission::Modules, &machine).await?;
         of.check_not_halted()?;
-        let bytes = requests::receive(by.host, data, parts(&machine, stream, |part| (part.machine, part.data))).await?;
-        Ok(Response::new(requests::upload(&of, &by, &machine, bytes, self.compiler.clone()).await?))
+        Ok(Response::new(requests::upload(&of, &by, &machine, bytes.await?, self.compiler.clone()).await?))
     }
 
     async fn activate(&self, request: Request<ActivateModule>) -> Result<Response<ActivatedModule>, Status> {
         let (by, asked) = self.open(request);
         let of = self.named(&by, Permission::Modules, &asked.machine).await?;
-        let (digest, index) = requests::activate(&of, &by, asked).await?;
+        let (digest, index) = requests::activate((&self.machines, &self.compiler), &of, &by, asked).await?;
         Ok(Response::new(ActivatedModule { module: of.module(digest)?.map(|record| info(&of, &record)), index }))
     }
 

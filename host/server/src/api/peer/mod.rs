@@ -14,8 +14,8 @@ use prost::Message as _;
 use telegraft_proto::internal::{
     AttemptsReply, AttemptsRequest, ConditionReply, ConditionRequest, DeliverReply, DeliverRequest, ForwardRequest,
     JoinReply, JoinRequest, MembersReply, MembersRequest, NeededModulesReply, NeededModulesRequest, RaftEnd,
-    RaftFrames, ReadReply, ReadRequest, ServicesReply, ServicesRequest, SnapshotInfo, SnapshotRequest, StateForRequest,
-    TransferReply, TransferRequest, peer_server::Peer,
+    RaftFrames, ReadReply, ReadRequest, RolloutTask, RolloutTaskReply, ServicesReply, ServicesRequest, SnapshotInfo,
+    SnapshotRequest, StateForRequest, TransferReply, TransferRequest, peer_server::Peer,
 };
 use tonic::{Request, Response, Status, Streaming};
 
@@ -26,6 +26,7 @@ use crate::{
     machines::{engines, for_peers},
     modules::{services, unneeded},
     outgoing::{receiving, requests::PAGE_MAX},
+    rollouts::tasks::Worker,
     routing::{deadline::deadline_in, from_peers::FromPeer},
     snapshots::send,
     transport::peers::{
@@ -96,6 +97,12 @@ impl Peer for Services {
     ) -> Result<Response<NeededModulesReply>, Status> {
         identify(request.metadata(), &self.host)?;
         Ok(Response::new(unneeded::needed_here(&self.machines, request.into_inner()).await?))
+    }
+
+    async fn rollout(&self, request: Request<RolloutTask>) -> Result<Response<RolloutTaskReply>, Status> {
+        identify(request.metadata(), &self.host)?;
+        let worker = Worker { machines: self.machines.clone(), compiler: self.compiler.clone() };
+        Ok(Response::new(worker.carry_out(request.into_inner()).await?))
     }
 
     async fn services(&self, request: Request<ServicesRequest>) -> Result<Response<ServicesReply>, Status> {

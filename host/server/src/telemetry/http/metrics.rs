@@ -9,7 +9,7 @@ use telegraft_raft::Role;
 use super::{
     access, bounds, meters,
     page::{Page, Row, labels},
-    process, tls, webhooks,
+    process, rollouts, tls, webhooks,
 };
 use crate::{
     host::{clock, state::HostState},
@@ -53,6 +53,7 @@ pub fn render(all: &Machines) -> String {
     }
     render_connections(host, &mut page);
     webhooks::render(host, &mut page);
+    rollouts::render(host, &mut page);
     access::render(host, &mut page);
     tls::render(&host.ports, &mut page);
     bounds::render(&host.ports.bounds, &mut page);

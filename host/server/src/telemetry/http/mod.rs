@@ -8,6 +8,7 @@ pub mod metrics;
 mod page;
 pub mod process;
 pub mod ready;
+mod rollouts;
 pub mod samples;
 mod tls;
 mod webhooks;

@@ -1,0 +1,143 @@
+//! Which machines belong to a rollout, and what has become of each. They are known by their groups, so a rollout follows them
+//! through renames, and forgets those that are dropped.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use telegraft_ports::cut;
+use telegraft_proto::internal::{FailedMachines, MachineRecord, RolloutOutcomes, RolloutRecord};
+
+use crate::{cluster_modules::prefix_covers, state::State};
+
+/// Maximum length of a reason, in bytes.
+pub const REASON_BYTES_MAX: usize = 1 << 10;
+/// Maximum number of different reasons in a record. Further machines share [`OTHER_REASON`].
+const REASONS_MAX: usize = 64;
+const OTHER_REASON: &str = "the rollout has too many reasons to keep this one: see `telegraft machine history`";
+
+/// What has become of one machine of a rollout.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reached<'r> {
+    /// The rollout has activated the module, or has rolled it back.
+    Changed,
+    /// There was nothing to do.
+    Unchanged,
+    /// It has refused, for this reason.
+    Refused(&'r str),
+    /// It did not answer, for this reason.
+    Unavailable(&'r str),
+    /// Nothing is recorded yet.
+    Pending,
+}
+
+impl<'r> Reached<'r> {
+    fn of(outcomes: Option<&'r RolloutOutcomes>, group: u64) -> Self {
+        let has = |groups: &[u64]| groups.binary_search(&group).is_ok();
+        match outcomes {
+            Some(outcomes) if has(&outcomes.changed) => Self::Changed,
+            Some(outcomes) if has(&outcomes.unchanged) => Self::Unchanged,
+            _ => outcomes.and_then(|all| all.failed.iter().find(|one| has(&one.groups))).map_or(Self::Pending, failure),
+        }
+    }
+
+    /// Records this as the outcome of a machine that has none.
+    pub fn add_to(self, outcomes: &mut RolloutOutcomes, group: u64) {
+        let groups = match self {
+            Self::Changed => &mut outcomes.changed,
+            Self::Unchanged => &mut outcomes.unchanged,
+            Self::Refused(reason) => failed(&mut outcomes.failed, reason, false),
+            Self::Unavailable(reason) => failed(&mut outcomes.failed, reason, true),
+            Self::Pending => return,
+        };
+        if let Err(position) = groups.binary_search(&group) {
+            groups.insert(position, group);
+        }
+    }
+}
+
+fn failure(machines: &FailedMachines) -> Reached<'_> {
+    if machines.are_unavailable { Reached::Unavailable(&machines.reason) } else { Reached::Refused(&machines.reason) }
+}
+
+/// The groups that have failed in this way.
+fn failed<'a>(all: &'a mut Vec<FailedMachines>, reason: &str, are_unavailable: bool) -> &'a mut Vec<u64> {
+    let find = |reason: &str| all.iter().position(|one| one.reason == reason && one.are_unavailable == are_unavailable);
+    let reason = cut(reason, REASON_BYTES_MAX);
+    let reason = if find(reason).is_some() || all.len() < REASONS_MAX { reason } else { OTHER_REASON };
+    let position = find(reason).unwrap_or(all.len());
+    if position == all.len() {
+        all.push(FailedMachines { groups: Vec::new(), reason: reason.to_owned(), are_unavailable });
+    }
+    &mut all[position].groups
+}
+
+/// The numbers of a rollout's machines.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Tally {
+    /// All of them. The other fields count those with each [`Reached`].
+    pub total: u32,
+    /// See [`Reached::Changed`].
+    pub changed: u32,
+    /// See [`Reached::Unchanged`].
+    pub unchanged: u32,
+    /// See [`Reached::Refused`].
+    pub refused: u32,
+    /// See [`Reached::Unavailable`].
+    pub unavailable: u32,
+    /// See [`Reached::Pending`].
+    pub pending: u32,
+}
+
+impl State {
+    /// The machines of a rollout with their outcomes: those that have its prefix, by name, and then those that had it.
+    pub fn reached<'s>(
+        &'s self,
+        rollout: &'s RolloutRecord,
+    ) -> impl Iterator<Item = (&'s Arc<MachineRecord>, Reached<'s>)> {
+        let renamed = rollout.renamed.iter().filter_map(|group| self.machines.get(group));
+        let outside = renamed.filter(|machine| !prefix_covers(&rollout.machines, &machine.name));
+        let all = self.named(rollout.machines.trim_end_matches('*'), None).chain(outside);
+        all.map(|machine| (machine, Reached::of(rollout.outcomes.as_ref(), machine.group)))
+    }
+
+    /// Counts the machines of a rollout.
+    #[must_use]
+    pub fn tally(&self, rollout: &RolloutRecord) -> Tally {
+        let mut tally = Tally::default();
+        for (_, reached) in self.reached(rollout) {
+            tally.total += 1;
+            *match reached {
+                Reached::Changed => &mut tally.changed,
+                Reached::Unchanged => &mut tally.unchanged,
+                Reached::Refused(_) => &mut tally.refused,
+                Reached::Unavailable(_) => &mut tally.unavailable,
+                Reached::Pending => &mut tally.pending,
+            } += 1;
+        }
+        tally
+    }
+
+    /// Adds the reported outcomes of a rollout's pending machines.
+    pub(crate) fn add_outcomes(&self, rollout: &mut RolloutRecord, reported: &RolloutOutcomes) {
+        let pending = self.reached(rollout).filter(|(_, reached)| *reached == Reached::Pending);
+        let mut pending: BTreeSet<u64> = pending.map(|(machine, _)| machine.group).collect();
+        let lists = [(&reported.changed, Reached::Changed), (&reported.unchanged, Reached::Unchanged)];
+        for (groups, reached) in lists.into_iter().chain(reported.failed.iter().map(|one| (&one.groups, failure(one))))
+        {
+            for group in groups.iter().filter(|group| pending.remove(group)) {
+                reached.add_to(rollout.outcomes.get_or_insert_default(), *group);
+            }
+        }
+    }
+
+    /// Has the rollouts of a machine follow it, before it gets the name `to`.
+    pub(crate) fn follow_rename(&mut self, machine: &MachineRecord, to: &str) {
+        for (number, rollout) in &self.rollouts.clone() {
+            if prefix_covers(&rollout.machines, &machine.name) && !prefix_covers(&rollout.machines, to) {
+                let mut rollout = RolloutRecord::clone(rollout);
+                rollout.renamed.retain(|group| *group != machine.group && self.machines.contains_key(group));
+                rollout.renamed.push(machine.group);
+                self.rollouts.insert(*number, Arc::new(rollout));
+            }
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! How a rollout changes the modules of templates, so that new machines match the present ones, and how its rollback changes
+//! them back.
+
+use telegraft_proto::internal::{ClusterModule, ReplacedModule, RolloutRecord, TemplateRecord};
+
+use crate::{cluster_modules::prefix_covers, state::State};
+
+/// The templates that follow a rollout: that of its prefix, and those of longer ones that have a module of their own.
+pub(crate) fn following<'s>(state: &'s State, rollout: &'s RolloutRecord) -> impl Iterator<Item = &'s TemplateRecord> {
+    let covered = state.templates.values().filter(|template| prefix_covers(&rollout.machines, &template.machines));
+    covered.filter(|template| template.module.is_some() || template.machines == rollout.machines).map(|one| &**one)
+}
+
+/// Gives a rollout's module to its templates, and notes what they had.
+pub(crate) fn hand_over(state: &mut State, rollout: &mut RolloutRecord) {
+    let differing = following(state, rollout).filter(|template| template.module != rollout.module);
+    let replaced = differing.map(|one| ReplacedModule { machines: one.machines.clone(), module: one.module.clone() });
+    for replaced in replaced.collect::<Vec<_>>() {
+        state.set_template_module(&replaced.machines, rollout.module.clone());
+        rollout.templates.retain(|known| known.machines != replaced.machines);
+        rollout.templates.push(replaced);
+    }
+}
+
+/// Returns the templates that still have a rollout's module to their earlier ones. If all machines with that module are rolled
+/// back, this includes templates that got it from another rollout.
+pub(crate) fn take_back(state: &mut State, rollout: &mut RolloutRecord) {
+    let digest = |module: &Option<ClusterModule>| module.as_ref().map(|module| module.digest.clone());
+    let (own, of_all) = (digest(&rollout.module), rollout.back.is_some_and(|back| back.of_all));
+    let others = state.rollouts.values().rev().filter(|other| of_all && digest(&other.module) == own);
+    let mut replaced = std::mem::take(&mut rollout.templates);
+    replaced.extend(others.flat_map(|other| other.templates.iter().cloned()));
+    for ReplacedModule { machines, module } in replaced {
+        let has_own = state.templates.get(&machines).is_some_and(|template| digest(&template.module) == own);
+        if has_own && prefix_covers(&rollout.machines, &machines) {
+            state.set_template_module(&machines, module);
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! The steps of rollouts: activations and rollbacks that are safe to repeat, and harmless if they come late.
+//!
+//! The machine has a row for each recent rollout that has reached it. The highest turn of these rows is a fence: a driver that
+//! was deposed cannot undo what a rollback or a later rollout has done. A row also names the rollout's activation, so that
+//! exactly this one is rolled back, whether the directory has learned of it or not.
+
+use bytes::Bytes;
+use prost::Message as _;
+use rusqlite::{Connection, OptionalExtension as _, params};
+use telegraft_ports::{Ended, MachineFault};
+use telegraft_proto::internal::{RolloutStep, TakenStep, command::Body, taken_step::Outcome};
+use telegraft_raft::Index;
+
+use crate::{
+    core::{
+        Core,
+        batch::{Batch, Volatile},
+    },
+    state::schema::{ROLLOUTS_TABLE, has_rollouts_table, sql},
+};
+
+/// Number of rollouts whose rows are kept: more than the directory keeps of one prefix.
+const ROWS_MAX: i64 = 64;
+
+/// What the machine knows of one rollout.
+#[derive(Clone, Copy, Default)]
+struct Row {
+    /// The turn of its last step, and that step's outcome.
+    turn: u64,
+    outcome: Outcome,
+    /// Index of its activation; 0 if it has made none.
+    activation: Index,
+}
+
+/// What a step is to do.
+#[derive(Clone, Copy)]
+enum Plan {
+    /// Nothing but answer.
+    Answer(Outcome),
+    /// Only raise the fence.
+    Note(Row),
+    /// Activate or roll back, and then note this.
+    Switch(Row),
+}
+
+/// The rollout's step that an entry is, if it is one.
+fn step_of(body: &Body) -> Option<&RolloutStep> {
+    match body {
+        Body::Activate(activate) => activate.step.as_ref(),
+        Body::Rollback(rollback) => rollback.step.as_ref(),
+        _ => None,
+    }
+}
+
+impl Core {
+    /// Whether the next entry is a step that leaves the active module alone.
+    pub(crate) fn is_idle_step(&self, now: &Volatile, body: &Body) -> Result<bool, MachineFault> {
+        let Some(step) = step_of(body) else { return Ok(false) };
+        Ok(!matches!(self.plan(now, now.meta.applied + 1, step, body)?, Plan::Switch(_)))
+    }
+
+    /// Applies an activation or a rollback that is a `step`.
+    pub(crate) fn take_step(&mut self, batch: &mut Batch, step: &RolloutStep, body: &Body) -> Result<Bytes, Ended> {
+        let index = batch.meta().applied;
+        let (row, reply) = match (self.plan(batch.now(), index, step, body)?, body) {
+            (Plan::Answer(outcome), _) => return Ok(answer(outcome, &[])),
+            (Plan::Switch(row), Body::Activate(activate)) => (row, self.activate(batch, index, activate)?),
+            (Plan::Switch(row), Body::Rollback(rollback)) => (row, self.roll_back(batch, index, rollback)?),
+            (Plan::Note(row) | Plan::Switch(row), _) => (row, Bytes::new()),
+        };
+        write(self.conn()?, step, row)?;
+        Ok(answer(row.outcome, &reply))
+    }
+
+    fn plan(&self, now: &Volatile, index: Index, step: &RolloutStep, body: &Body) -> Result<Plan, MachineFault> {
+        let (fence, known) = read(self.conn()?, step)?;
+        let active = now.active.as_ref().map(|active| &active.record);
+        if step.turn < fence {
+            return Ok(Plan::Answer(Outcome::Late));
+        }
+        if step.turn == known.turn {
+            return Ok(Plan::Answer(known.outcome));
+        }
+        if step.activated != active.map_or(0, |record| record.activated_index) {
+            return Ok(Plan::Answer(Outcome::Outdated));
+        }
+        let is_active = |digest: &[u8]| active.is_some_and(|record| record.digest.0 == digest);
+        // How many activations have followed the rollout's, unless that was rolled back.
+        let depth = self.activations()?.iter().position(|activation| activation.at == known.activation);
+        let row = |outcome| Row { turn: step.turn, outcome, ..known };
+        Ok(match body {
+            Body::Activate(activate) if !is_active(&activate.digest) => {
+                Plan::Switch(Row { activation: index, ..row(Outcome::Activated) })
+            }
+            Body::Activate(activate) if active.is_some_and(|record| record.reuse != activate.reuse) => {
+                Plan::Switch(row(Outcome::Activated))
+            }
+            Body::Activate(_) if depth == Some(0) => Plan::Note(row(Outcome::Activated)),
+            Body::Rollback(rollback) if depth == Some(0) || (step.of_all && is_active(&rollback.from)) => {
+                Plan::Switch(row(Outcome::RolledBack))
+            }
+            Body::Rollback(_) if depth.is_some() => Plan::Note(row(Outcome::Covered)),
+            Body::Rollback(_) if known.outcome == Outcome::RolledBack => Plan::Note(row(Outcome::RolledBack)),
+            _ => Plan::Note(row(Outcome::Unchanged)),
+        })
+    }
+}
+
+/// The reply to a step. It begins with the `reply` of the activation or the rollback, whose fields have other numbers.
+fn answer(outcome: Outcome, reply: &[u8]) -> Bytes {
+    [reply, &TakenStep { outcome: outcome.into() }.encode_to_vec()].concat().into()
+}
+
+/// The fence for a step, and the row of its rollout.
+fn read(conn: &Connection, step: &RolloutStep) -> Result<(u64, Row), MachineFault> {
+    sql("the rollouts", || {
+        if !has_rollouts_table(conn)? {
+            return Ok((0, Row::default()));
+        }
+        let (rollout, origin) = (step.rollout.cast_signed(), step.origin.cast_signed());
+        let fence: i64 = conn
+            .prepare_cached("SELECT coalesce(max(turn), 0) FROM _telegraft_rollouts WHERE origin = ?1")?
+            .query_row([origin], |row| row.get(0))?;
+        let known = conn
+            .prepare_cached("SELECT turn, outcome, at FROM _telegraft_rollouts WHERE rollout = ?1 AND origin = ?2")?
+            .query_row([rollout, origin], |row| {
+                Ok(Row {
+                    turn: row.get::<_, i64>(0)?.cast_unsigned(),
+                    outcome: Outcome::try_from(row.get::<_, i64>(1)? as i32).unwrap_or_default(),
+                    activation: row.get::<_, i64>(2)?.cast_unsigned(),
+                })
+            })
+            .optional()?;
+        Ok((fence.cast_unsigned(), known.unwrap_or_default()))
+    })
+}
+
+/// Writes the row of a step's rollout, and removes old ones. Those of another origin came with a backup.
+fn write(conn: &Connection, step: &RolloutStep, row: Row) -> Result<(), MachineFault> {
+    sql("the rollouts", || {
+        if !has_rollouts_table(conn)? {
+            conn.execute_batch(ROLLOUTS_TABLE)?;
+        }
+        let [rollout, origin, turn, at] = [step.rollout, step.origin, row.turn, row.activation].map(u64::cast_signed);
+        conn.prepare_cached("INSERT OR REPLACE INTO _telegraft_rollouts VALUES (?1, ?2, ?3, ?4, ?5)")?
+            .execute(params![rollout, origin, turn, i32::from(row.outcome), at])?;
+        conn.prepare_cached(
+            "DELETE FROM _telegraft_rollouts WHERE origin <> ?1 OR turn <= \
+             (SELECT turn FROM _telegraft_rollouts WHERE origin = ?1 ORDER BY turn DESC LIMIT 1 OFFSET ?2)",
+        )?
+        .execute([origin, ROWS_MAX])
+        .map(drop)
+    })
+}

@@ -1,0 +1,264 @@
+//! `telegraft rollout`, and the rollouts that `module activate` and `module rollback` start for a prefix. The cluster carries
+//! them out: `watch` only follows one, and `shown` prints it.
+
+mod shown;
+mod watch;
+
+use std::{
+    io::{BufRead as _, IsTerminal as _, Write as _},
+    time::Duration,
+};
+
+use clap::{Args, Subcommand, value_parser};
+use serde_json::json;
+use telegraft_cli_base::{
+    connect::{Connection, Target},
+    failure::Failure,
+    operation::Operation,
+    output::Output,
+    shown::Shown,
+};
+use telegraft_directory::{prefix_covers, prefixes_overlap};
+use telegraft_proto::v1::{
+    ChangeRollout, ListRollouts, RevertMachines, Rollout, StartRollout, change_rollout::Change, rollout::State,
+};
+
+/// Default time limit for starting a rollout. The host may have to compile the module first.
+const START_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// `telegraft rollout`
+#[derive(Subcommand, Debug)]
+pub enum RolloutCommand {
+    /// List the open rollouts and the newest others; with --machine, only those for these machines
+    List,
+    /// Show a rollout, and what has become of its machines
+    Show {
+        /// The rollout's number [default: the newest one]
+        number: Option<u64>,
+    },
+    /// Follow a rollout until it no longer runs. Exit code 1 unless all machines have succeeded
+    Watch {
+        /// The rollout's number [default: the newest one]
+        number: Option<u64>,
+    },
+    /// Let a rollout begin no further machines
+    Pause {
+        /// The rollout's number
+        number: u64,
+    },
+    /// Continue a rollout that is paused or has stopped. Machines that have failed are tried again
+    Resume {
+        /// The rollout's number
+        number: u64,
+        /// Number of machines that may refuse the module without stopping the rollout [default: as before]
+        #[arg(long, value_name = "N")]
+        max_failures: Option<u32>,
+        /// Do not wait for the end
+        #[arg(long)]
+        detach: bool,
+    },
+    /// Return the machines that a rollout has changed to their previous modules
+    Rollback {
+        /// The rollout's number
+        number: u64,
+        #[command(flatten)]
+        way: WayBack,
+    },
+    /// End a rollout, and leave its machines as they are
+    Cancel {
+        /// The rollout's number
+        number: u64,
+    },
+}
+
+/// How a rollout proceeds.
+#[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
+pub struct Options {
+    /// For many machines: number of machines that may refuse the module without stopping the rollout [default: 0]
+    #[arg(long, value_name = "N")]
+    max_failures: Option<u32>,
+    /// For many machines: number of machines that are changed at a time [default: 8]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=64))]
+    at_once: Option<u32>,
+    /// For many machines: pause when the first few machines have the module, until `telegraft rollout resume`
+    #[arg(long)]
+    pause_after_first: bool,
+    /// For many machines: start the rollout, and do not wait for its end
+    #[arg(long)]
+    detach: bool,
+}
+
+/// How machines are rolled back.
+#[derive(Args, Debug)]
+pub struct WayBack {
+    /// Restore the state kept at the activation; everything written since is lost. For data that
+    /// cannot be migrated back
+    #[arg(long)]
+    pub discard_since_activation: bool,
+    /// Do not ask for confirmation before data is lost; required without a terminal and with --json
+    #[arg(long, short = 'y')]
+    pub yes: bool,
+    /// For many machines: start the rollback, and do not wait for its end
+    #[arg(long)]
+    pub detach: bool,
+}
+
+impl WayBack {
+    /// Ensures that a loss of data can be confirmed: on the terminal, or in advance with `--yes`.
+    pub fn check(&self, output: Output) -> Result<(), Failure> {
+        let can_be_asked = !output.json && std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
+        if !self.discard_since_activation || self.yes || can_be_asked {
+            return Ok(());
+        }
+        Err(Failure::usage(
+            "--discard-since-activation loses everything written since the activation, and there is no terminal to confirm it \
+             (or --json is set)\n  what to do: first roll back without --discard-since-activation, which loses nothing; if that \
+             is refused, the error says how many writes would be lost, and --yes confirms the loss",
+        ))
+    }
+
+    /// If data would be lost, asks on the terminal whether to restore `data` as it was when `module` was activated. Fails if the
+    /// answer is no.
+    pub fn confirm(&self, data: &str, module: &str) -> Result<(), Failure> {
+        if !self.discard_since_activation || self.yes {
+            return Ok(());
+        }
+        let what = format!(
+            "This restores {data} as it was when {module} was activated; everything written since is lost. (Without \
+             --discard-since-activation nothing can be lost: if a rollback needs it, the error says how many writes are lost.)"
+        );
+        let (input, mut prompt) = (std::io::stdin(), std::io::stderr());
+        let _ = write!(prompt, "{}\nRoll back and lose that data? [y/N] ", Shown::new(what));
+        let _ = prompt.flush();
+        let mut answer = String::new();
+        let _ = input.lock().read_line(&mut answer);
+        if matches!(answer.trim(), "y" | "Y" | "yes") {
+            return Ok(());
+        }
+        Err(Failure::refused("nothing was changed"))
+    }
+}
+
+/// Runs a `rollout` command.
+pub async fn run(target: &Target, command: &RolloutCommand, output: Output) -> Result<(), Failure> {
+    if let RolloutCommand::Rollback { way, .. } = command {
+        way.check(output)?;
+    }
+    let connection = target.connect().await?;
+    let change = async |doing: &str, asked: ChangeRollout| {
+        let operation = Operation::new(doing, &format!("rollout show {}", asked.number));
+        operation.run(connection.rollouts().change(connection.request(asked))).await
+    };
+    let asked =
+        |number: &u64, change: Change| ChangeRollout { number: *number, change: change.into(), ..Default::default() };
+    match command {
+        RolloutCommand::List => {
+            let all = list(&connection).await?;
+            if output.json {
+                return output.json(&json!({ "rollouts": all.iter().map(shown::summary_json).collect::<Vec<_>>() }));
+            }
+            shown::print_list(&all, output);
+            Ok(())
+        }
+        RolloutCommand::Show { number } => shown::print(&find(&connection, *number).await?, output),
+        RolloutCommand::Watch { number } => {
+            let rollout = find(&connection, *number).await?;
+            conclude(&watch::until_over(target, rollout).await?, &[State::Done, State::RolledBack], output)
+        }
+        RolloutCommand::Pause { number } => {
+            shown::print(&change("pausing the rollout", asked(number, Change::Pause)).await?, output)
+        }
+        RolloutCommand::Cancel { number } => {
+            shown::print(&change("canceling the rollout", asked(number, Change::Cancel)).await?, output)
+        }
+        RolloutCommand::Resume { number, max_failures, detach } => {
+            let asked = ChangeRollout { max_failures: *max_failures, ..asked(number, Change::Resume) };
+            let rollout = change("resuming the rollout", asked).await?;
+            let aim = if rollout.rolls_back { State::RolledBack } else { State::Done };
+            follow(target, rollout, (*detach, &[aim]), output).await
+        }
+        RolloutCommand::Rollback { number, way } => {
+            way.confirm(&format!("the data of each machine that rollout {number} has changed"), "its module")?;
+            let discard_since_activation = way.discard_since_activation;
+            let asked = ChangeRollout { discard_since_activation, ..asked(number, Change::RollBack) };
+            follow(target, change("starting the rollback", asked).await?, (way.detach, &[State::RolledBack]), output)
+                .await
+        }
+    }
+}
+
+/// Rolls a module that the cluster has out to the target's prefix, or joins the open rollout that does. Prints the report.
+pub async fn activate(
+    target: &Target,
+    (digest, reuse): (&str, bool),
+    options: &Options,
+    output: Output,
+) -> Result<(), Failure> {
+    let connection = target.connect().await?;
+    let asked = StartRollout {
+        machines: target.machine.clone(),
+        digest: digest.to_owned(),
+        reuse,
+        max_failures: options.max_failures.unwrap_or(0),
+        at_once: options.at_once.unwrap_or(0),
+        pause_after_first: options.pause_after_first,
+    };
+    let request = connection.request_within(asked, START_TIMEOUT);
+    let rollout = Operation::repeatable("starting the rollout").run(connection.rollouts().start(request)).await?;
+    let aims: &[State] = if options.pause_after_first { &[State::Done, State::Paused] } else { &[State::Done] };
+    follow(target, rollout, (options.detach, aims), output).await
+}
+
+/// Rolls back the machines of the target's prefix, from the module with the digest `from` if there is one. Prints the report.
+pub async fn revert(target: &Target, from: Option<&str>, way: &WayBack, output: Output) -> Result<(), Failure> {
+    let connection = target.connect().await?;
+    way.confirm(&format!("the data of each machine of {}", target.machine), "its module")?;
+    let asked = RevertMachines {
+        machines: target.machine.clone(),
+        from_digest: from.unwrap_or_default().to_owned(),
+        discard_since_activation: way.discard_since_activation,
+    };
+    let request = connection.request_within(asked, START_TIMEOUT);
+    let rollout = Operation::repeatable("starting the rollback").run(connection.rollouts().revert(request)).await?;
+    follow(target, rollout, (way.detach, &[State::RolledBack]), output).await
+}
+
+/// Waits for a rollout unless the command `detaches`, and prints it. Fails unless it ends in one of the `aims`.
+async fn follow(
+    target: &Target,
+    rollout: Rollout,
+    (detaches, aims): (bool, &[State]),
+    output: Output,
+) -> Result<(), Failure> {
+    if detaches {
+        shown::print(&rollout, output)
+    } else {
+        conclude(&watch::until_over(target, rollout).await?, aims, output)
+    }
+}
+
+fn conclude(rollout: &Rollout, aims: &[State], output: Output) -> Result<(), Failure> {
+    shown::print(rollout, output)?;
+    if aims.contains(&rollout.state()) { Ok(()) } else { Err(shown::failure(rollout)) }
+}
+
+/// The rollouts for the connection's machine or prefix, or all if it has none. The newest comes first.
+async fn list(connection: &Connection) -> Result<Vec<Rollout>, Failure> {
+    let listed = connection.rollouts().list(connection.request(ListRollouts {})).await;
+    let mut all = listed.map_err(|status| Failure::of_read("listing the rollouts", &status))?.into_inner().rollouts;
+    all.retain(|rollout| match &*connection.machine {
+        "" => true,
+        prefix if prefix.ends_with('*') => prefixes_overlap(&rollout.machines, prefix),
+        name => prefix_covers(&rollout.machines, name),
+    });
+    Ok(all)
+}
+
+/// The rollout with a number, or the newest one, with its outcomes.
+async fn find(connection: &Connection, number: Option<u64>) -> Result<Rollout, Failure> {
+    let number = match number {
+        Some(number) => number,
+        None => list(connection).await?.first().ok_or_else(|| Failure::refused(shown::NONE))?.number,
+    };
+    watch::get(connection, number, true).await.map_err(|status| Failure::of_read("reading the rollout", &status))
+}

@@ -1,0 +1,172 @@
+//! Prints rollouts, for people and as JSON.
+
+use serde_json::{Value, json};
+use telegraft_cli_base::{
+    failure::Failure,
+    output::{Output, counted, grouped, number, short_digest, time},
+    shown::{marked_lines, one_line},
+};
+use telegraft_proto::v1::{
+    Rollout, RolloutOutcome,
+    rollout::{Stage, State},
+    rollout_outcome::Kind,
+};
+
+use crate::cli::many::some_of;
+
+/// What is said if there are no rollouts.
+pub const NONE: &str = "there is no rollout; start one with: telegraft module activate FILE --machine 'PREFIX*'";
+
+/// What a running rollout is doing.
+pub fn doing(rollout: &Rollout) -> &'static str {
+    match rollout.stage() {
+        _ if rollout.rolls_back => "rolling back",
+        Stage::Unspecified | Stage::Compiling => "compiling",
+        Stage::Trying => "making dry runs",
+        Stage::First => "activating on the first machines",
+        Stage::Rest => "activating",
+    }
+}
+
+/// The name of a protobuf enum's value in JSON, such as `rolled-back`.
+fn key(name: &str) -> String {
+    name.split_once('_').map_or(name, |(_, rest)| rest).to_lowercase().replace('_', "-")
+}
+
+fn state(rollout: &Rollout) -> String {
+    let name = key(rollout.state().as_str_name()).replace('-', " ");
+    match rollout.state() {
+        State::Running => format!("running ({})", doing(rollout)),
+        State::Paused | State::Stopped | State::Canceled if rollout.rolls_back => {
+            format!("{name} (while rolling back)")
+        }
+        _ => name,
+    }
+}
+
+fn module(rollout: &Rollout) -> String {
+    format!("{} {} ({})", one_line(&rollout.name), one_line(&rollout.version), short_digest(&rollout.digest))
+}
+
+/// A rollout without its machines. The counts have the keys of other reports about many machines.
+pub fn summary_json(rollout: &Rollout) -> Value {
+    let (succeeded, failed) = (rollout.changed + rollout.unchanged, rollout.refused + rollout.unavailable);
+    json!({
+        "rollout": rollout.number, "selector": rollout.machines,
+        "module": { "digest": rollout.digest, "name": rollout.name, "version": rollout.version, "schema": rollout.schema },
+        "state": key(rollout.state().as_str_name()), "stage": key(rollout.stage().as_str_name()),
+        "rolls_back": rollout.rolls_back, "why": rollout.why, "started_by": rollout.started_by,
+        "started_us": rollout.started_us, "changed_us": rollout.changed_us, "max_failures": rollout.max_failures,
+        "first": rollout.first, "total": rollout.total, "succeeded": succeeded, "failed": failed,
+        "changed": rollout.changed, "pending": rollout.total.saturating_sub(succeeded + failed),
+    })
+}
+
+fn machines_json(outcomes: &[RolloutOutcome]) -> Vec<Value> {
+    let mut all: Vec<_> = outcomes.iter().flat_map(|one| one.machines.iter().map(move |name| (name, one))).collect();
+    all.sort_by_key(|(name, _)| *name);
+    let object = |(name, outcome): (&String, &RolloutOutcome)| {
+        let is_ok = matches!(outcome.kind(), Kind::Changed | Kind::Unchanged);
+        let mut object = json!({ "machine": name, "ok": is_ok, "outcome": key(outcome.kind().as_str_name()) });
+        if has_failed(outcome) {
+            object["error"] = json!({ "message": outcome.reason });
+        }
+        object
+    };
+    all.into_iter().map(object).collect()
+}
+
+fn has_failed(outcome: &RolloutOutcome) -> bool {
+    matches!(outcome.kind(), Kind::Refused | Kind::Unavailable)
+}
+
+/// Prints a rollout with the outcomes that it has, and what can be done next. Names every machine that has failed.
+pub fn print(rollout: &Rollout, output: Output) -> Result<(), Failure> {
+    if output.json {
+        let mut report = summary_json(rollout);
+        if !rollout.outcomes.is_empty() {
+            report["machines"] = machines_json(&rollout.outcomes).into();
+        }
+        return output.json(&report);
+    }
+    let why = if rollout.why.is_empty() { String::new() } else { format!(": {}", one_line(&rollout.why)) };
+    output.line(&format!(
+        "rollout {} of {} for {} is {}{why}",
+        rollout.number,
+        module(rollout),
+        rollout.machines,
+        state(rollout)
+    ));
+    if !rollout.first.is_empty() && !rollout.rolls_back {
+        output.line(&format!("tried first on {}", rollout.first.join(", ")));
+    }
+    for outcome in &rollout.outcomes {
+        let what = match (outcome.kind(), rollout.rolls_back) {
+            (Kind::Changed, false) => "activated",
+            (Kind::Changed, true) => "rolled back",
+            (Kind::Unchanged, false) => "had the module already",
+            (Kind::Unchanged, true) => "had nothing to roll back",
+            (Kind::Refused, _) => "refused",
+            (Kind::Unavailable, _) => "did not answer",
+            (Kind::Pending | Kind::Unspecified, _) => "not reached",
+        };
+        let machines = match has_failed(outcome) {
+            true => format!("{}\n  {}", outcome.machines.join(", "), marked_lines(&outcome.reason)),
+            false => some_of(outcome.machines.iter().map(String::as_str)),
+        };
+        output.line(&format!("{} {what}: {machines}", counted(outcome.machines.len() as u64, "machine")));
+    }
+    if let Some(advice) = advice(rollout) {
+        output.line(&advice);
+    }
+    Ok(())
+}
+
+fn advice(rollout: &Rollout) -> Option<String> {
+    let command = |verb: &str| format!("`telegraft rollout {verb} {}`", rollout.number);
+    let (resume, rollback, cancel) = (command("resume"), command("rollback"), command("cancel"));
+    Some(match rollout.state() {
+        State::Running => format!("{} follows it", command("watch")),
+        State::Paused if rollout.rolls_back => format!("{resume} continues it"),
+        State::Paused => format!("{resume} continues it, and {rollback} undoes it"),
+        State::Stopped if rollout.rolls_back => {
+            format!("what to do: remove the cause and run {resume}, or leave the machines as they are with {cancel}")
+        }
+        State::Stopped => format!(
+            "what to do: remove the cause and run {resume}, or activate a corrected module. {rollback} undoes it, and {cancel} \
+             leaves the machines as they are"
+        ),
+        State::Unspecified | State::Done | State::RolledBack | State::Canceled => return None,
+    })
+}
+
+/// The failure of a command whose rollout has not come to its aim.
+pub fn failure(rollout: &Rollout) -> Failure {
+    let mut failure = Failure::refused(format!("rollout {} is {}", rollout.number, state(rollout)));
+    let failed = rollout.outcomes.iter().filter(|outcome| has_failed(outcome)).flat_map(|outcome| &outcome.machines);
+    failure.details["failed"] = failed.map(String::as_str).collect();
+    failure.details["rollout"] = rollout.number.into();
+    failure
+}
+
+/// Prints a table of rollouts.
+pub fn print_list(all: &[Rollout], output: Output) {
+    if all.is_empty() {
+        return output.line(NONE);
+    }
+    let mut table = output.table(&["rollout", "machines", "module", "state", "done", "failed", "of", "started", "by"]);
+    for rollout in all {
+        table.add_row(vec![
+            number(rollout.number),
+            rollout.machines.as_str().into(),
+            module(rollout).into(),
+            if rollout.state() == State::Stopped { output.bad(state(rollout)) } else { state(rollout).into() },
+            number(grouped((rollout.changed + rollout.unchanged).into())),
+            number(grouped((rollout.refused + rollout.unavailable).into())),
+            number(grouped(rollout.total.into())),
+            time(rollout.started_us).into(),
+            rollout.started_by.as_str().into(),
+        ]);
+    }
+    output.print_table(&table);
+}

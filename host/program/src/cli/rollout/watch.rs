@@ -1,0 +1,94 @@
+//! Follows a rollout with a progress bar, also through other hosts when one fails.
+
+use std::time::{Duration, Instant};
+
+use indicatif::ProgressBar;
+use telegraft_cli_base::{
+    cluster,
+    connect::{Connection, Target},
+    failure::Failure,
+    operation::Operation,
+    signals::StopSignals,
+};
+use telegraft_proto::v1::{GetRollout, Rollout, rollout::State};
+use tonic::{Code, Status};
+
+use super::shown::doing;
+use crate::cli::many;
+
+/// Pause between two questions.
+const INTERVAL: Duration = Duration::from_millis(200);
+/// Time without news after which the next host is asked: this one may be cut off from the others.
+const STALL_TIME: Duration = Duration::from_secs(10);
+/// Time without any answer after which the command gives up.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+
+/// Asks a host for a rollout.
+pub async fn get(connection: &Connection, number: u64, with_outcomes: bool) -> Result<Rollout, Status> {
+    Ok(connection.rollouts().get(connection.request(GetRollout { number, with_outcomes })).await?.into_inner())
+}
+
+/// Waits until a rollout no longer runs, and returns it with its outcomes.
+pub async fn until_over(target: &Target, rollout: Rollout) -> Result<Rollout, Failure> {
+    let (number, mut signals) = (rollout.number, StopSignals::new()?);
+    let goes_on = format!(
+        "the cluster goes on with rollout {number}: `telegraft rollout watch {number}` follows it, and `telegraft rollout pause \
+         {number}` pauses it"
+    );
+    let bar = many::bar(doing(&rollout), rollout.total.into());
+    let operation = Operation::repeatable(&format!("rollout {number}")).with_bar(bar.clone()).counting("machines");
+    let watched = async {
+        tokio::select! {
+            ended = poll(target, rollout, &bar) => ended.map_err(|failure| failure.after(&goes_on)),
+            () = signals.wait() => Err(Failure::refused(format!("stopped by a signal; {goes_on}"))),
+        }
+    };
+    operation.wait(watched).await
+}
+
+async fn poll(target: &Target, mut known: Rollout, bar: &ProgressBar) -> Result<Rollout, Failure> {
+    let mut hosts = connections(target).await?;
+    let (mut answered, mut progressed) = (Instant::now(), Instant::now());
+    loop {
+        let is_over = known.state() != State::Running;
+        match get(&hosts[0], known.number, is_over).await {
+            // A host that is behind may still have the end of an earlier turn.
+            Ok(now) if now.turn >= known.turn => {
+                if is_over && now.state() != State::Running {
+                    return Ok(now);
+                }
+                bar.set_length(now.total.into());
+                bar.set_position((now.changed + now.unchanged + now.refused + now.unavailable).into());
+                bar.set_message(doing(&now));
+                answered = Instant::now();
+                progressed = if now == known { progressed } else { answered };
+                known = now;
+            }
+            Ok(_) => hosts.rotate_left(1),
+            Err(status) if is_final(&status) || answered.elapsed() > SILENCE_MAX => {
+                return Err(Failure::of_read("watching the rollout", &status));
+            }
+            Err(_) => hosts.rotate_left(1),
+        }
+        if progressed.elapsed() > STALL_TIME {
+            progressed = Instant::now();
+            hosts.rotate_left(1);
+        }
+        if is_over || known.state() == State::Running {
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+}
+
+/// Whether another host would say the same.
+fn is_final(status: &Status) -> bool {
+    matches!(status.code(), Code::NotFound | Code::PermissionDenied | Code::Unauthenticated)
+}
+
+/// Connections to the target's hosts, and then to the cluster's others if the caller may list them. There is at least one.
+async fn connections(target: &Target) -> Result<Vec<Connection>, Failure> {
+    let first = target.connect().await?;
+    let others = cluster::hosts(&first).await.unwrap_or_default().into_iter().map(|host| host.client_address);
+    let addresses = target.hosts.iter().cloned().chain(others.filter(|address| !target.hosts.contains(address)));
+    Ok([first].into_iter().chain(addresses.filter_map(|address| Connection::lasting(&address, target).ok())).collect())
+}

@@ -1,0 +1,43 @@
+//! Chooses the machines on which a rollout tries its module first: those that are most likely to refuse it.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use telegraft_proto::internal::SurveyedMachine;
+
+/// Number of machines that are tried at least, if there are so many, and at most. Dry runs are made one at a time.
+const FIRST: (usize, usize) = (3, 8);
+
+/// Chooses among the `pending` groups that lack the module with this digest: the largest ones, and the largest one with each
+/// other module, because its migration differs. The largest comes first, and one that no host has described last.
+pub fn choose(pending: &[u64], surveyed: &BTreeMap<u64, SurveyedMachine>, digest: &[u8]) -> Vec<u64> {
+    let active = |group: &u64| Some(&*surveyed.get(group)?.module.as_ref()?.digest);
+    let mut lacking: Vec<u64> = pending.iter().copied().filter(|group| active(group) != Some(digest)).collect();
+    lacking.sort_by_key(|group| Reverse(surveyed.get(group).map(|machine| machine.data_bytes)));
+    let mut seen = BTreeSet::new();
+    let is_chosen =
+        |(rank, group): &(usize, u64)| (surveyed.contains_key(group) && seen.insert(active(group))) || *rank < FIRST.0;
+    lacking.into_iter().enumerate().filter(is_chosen).map(|(_, group)| group).take(FIRST.1).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use telegraft_proto::internal::ClusterModule;
+
+    use super::*;
+
+    #[test]
+    fn the_largest_machines_and_one_with_each_other_module_are_tried() {
+        let machine = |(group, data_bytes, digest): (u64, u64, &'static str)| {
+            let module = Some(ClusterModule { digest: digest.into(), ..ClusterModule::default() });
+            (group, SurveyedMachine { group, data_bytes, module, applied_index: 1 })
+        };
+        let all = [(1, 10, "a"), (2, 50, "a"), (3, 99, "new"), (4, 2, "b"), (5, 30, "a"), (6, 40, "a"), (7, 1, "b")];
+        let surveyed = all.map(machine).into();
+        assert_eq!(choose(&[1, 2, 3, 4, 5, 6, 7, 8], &surveyed, b"new"), [2, 6, 5, 4]);
+        assert_eq!(choose(&[8, 3, 7], &surveyed, b"new"), [7, 8]);
+        assert!(choose(&[3], &surveyed, b"new").is_empty());
+    }
+}

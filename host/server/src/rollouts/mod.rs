@@ -1,0 +1,19 @@
+//! Rollouts: activations and rollbacks for all machines of a prefix. The directory has their records and decides when they stop
+//! or end, and each machine makes its own steps safe to repeat. This module does the work in between, and keeps no state that a
+//! new leader of the directory would need.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `driver` | the order of a rollout's work, on the directory's leader |
+//! | `batches` | many machines at a time: retries, and the reports of their outcomes |
+//! | `first` | the machines on which a module is tried first |
+//! | `tasks`, `peers` | what a host does for a driver; how a driver asks it |
+//! | `requests`, `shown` | what operators ask for, and what they see |
+
+mod batches;
+pub mod driver;
+mod first;
+mod peers;
+pub mod requests;
+pub mod shown;
+pub mod tasks;
