@@ -16,6 +16,7 @@ const PACKAGES: &[(&str, &[&str])] = &[
             "telegraft/v1/webhooks.proto",
             "telegraft/v1/settings.proto",
             "telegraft/v1/templates.proto",
+            "telegraft/v1/data.proto",
             "telegraft/v1/destinations.proto",
             "telegraft/v1/calls.proto",
         ],

@@ -45,6 +45,12 @@ impl internal::command::Body {
         )
     }
 
+    /// Whether this changes the machine's data like a write: it is for the module, or has an operator's SQL.
+    #[must_use]
+    pub fn is_of_data(&self) -> bool {
+        self.is_for_module() || matches!(self, Self::RunSql(_))
+    }
+
     /// Whether this can make, cancel or release calls, so that it needs [`internal::Command::origin`].
     #[must_use]
     pub fn needs_origin(&self) -> bool {
@@ -61,6 +67,7 @@ impl internal::command::Body {
             | Self::Activate(_)
             | Self::SetLimits(_)
             | Self::ChangeSettings(_)
+            | Self::RunSql(_)
             | Self::Rollback(_)
             | Self::Remove(_)
             | Self::ChangeAlarms(_)

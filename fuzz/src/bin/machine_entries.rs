@@ -13,8 +13,8 @@ use telegraft_machine::engine_name;
 use telegraft_ports::{Digest, Machine as _, Outcome};
 use telegraft_proto::internal::{
     Activate, AmendCalls, Call, Caller, ChangeAlarms, Checkpoint, Command, Delivery, DigestReport, EndCalls, EndReuse,
-    EndedCall, FireAlarm, HandleResult, Limits, ModuleChunk, Release, Remove, Rollback, SetEngine, SetEvents,
-    SetLimits, SetRoute, command::Body,
+    EndedCall, FireAlarm, HandleResult, Limits, ModuleChunk, MoveMark, Release, Remove, Rollback, RunSql, SetEngine,
+    SetEvents, SetLimits, SetRoute, command::Body,
 };
 use telegraft_raft::{Entry, EntryKind, Index};
 
@@ -54,7 +54,7 @@ fn caller(u: &mut Unstructured<'_>) -> Result<Caller> {
 }
 
 fn body(u: &mut Unstructured<'_>) -> Result<Body> {
-    Ok(match u.int_in_range(0..=20)? {
+    Ok(match u.int_in_range(0..=21)? {
         0 => {
             let data: Bytes = u.arbitrary::<Vec<u8>>()?.into();
             let digest = if u.ratio(7, 8)? { Bytes::copy_from_slice(&Digest::of(&data).0) } else { digest(u)? };
@@ -96,8 +96,18 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
             remove_tables: vec![text(u, &["t", "u"])?],
         }),
         14..=16 => of_calls(u)?,
+        17 => Body::RunSql(run_sql(u)?),
         _ => Body::Call(call(u, &["e", "q", "i", "f", "t", "s", "2", "d", "m"])?),
     })
+}
+
+fn run_sql(u: &mut Unstructured<'_>) -> Result<RunSql> {
+    let sql =
+        text(u, &["INSERT INTO t(v) VALUES (?)", "DELETE FROM t", "UPDATE OR ROLLBACK t SET k = 1", "DROP TABLE t"])?;
+    // Mostly no value, one NULL, or two texts.
+    let values = text(u, &["", "\n\0", "\n\x03\x1a\x01a\n\x03\x1a\x01b"])?.into();
+    let mark = MoveMark { id: text(u, &["a", "b"])?, from: number(u)?, to: number(u)?, ..MoveMark::default() };
+    Ok(RunSql { sql, rows: number(u)?, values, mark: u.arbitrary::<bool>()?.then_some(mark) })
 }
 
 fn call(u: &mut Unstructured<'_>, methods: &[&str]) -> Result<Call> {

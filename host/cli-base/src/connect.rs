@@ -7,7 +7,7 @@ use telegraft_config::tls::dial::HandshakeError;
 use telegraft_proto::{
     MACHINE_METADATA,
     v1::{
-        GetStatus, HostStatus, access_client::AccessClient, cluster_client::ClusterClient,
+        GetStatus, HostStatus, access_client::AccessClient, cluster_client::ClusterClient, data_client::DataClient,
         destinations_client::DestinationsClient, events_client::EventsClient, machines_client::MachinesClient,
         modules_client::ModulesClient, rollouts_client::RolloutsClient, secrets_client::SecretsClient,
         settings_client::SettingsClient, webhooks_client::WebhooksClient,
@@ -220,6 +220,11 @@ impl Connection {
     /// A client for the settings of machines.
     pub fn settings(&self) -> SettingsClient<Channel> {
         SettingsClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+    }
+
+    /// A client for statements that write, and for imports of rows.
+    pub fn data(&self) -> DataClient<Channel> {
+        DataClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
     }
 
     /// A client for destinations.

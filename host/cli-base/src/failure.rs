@@ -330,7 +330,7 @@ fn advice(code: Code, reason: &str, applied: &str, cause: &str) -> Option<&'stat
         _ if cause == "STATEMENT_INVALID" => Some("`telegraft sql --schema` lists the tables and their columns"),
         _ if cause == "STATEMENT_DENIED" => Some(
             "use a statement that reads the machine's own tables (docs/modules/sql.md; `telegraft sql --schema` lists them). To change \
-             data, call a method of the module: telegraft call METHOD",
+             data, call a method of the module: telegraft call METHOD. To repair it, use --write",
         ),
         // The message says what to do.
         ("DISK_FULL" | "CLOCK_OFF", _) if applied == "no" => None,

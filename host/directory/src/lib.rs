@@ -71,7 +71,7 @@ pub use machine::{Directory, command, command_by};
 pub use members::{Leader, Members, Step, first_leader};
 pub use modules::ModuleFiles;
 pub use resumption::RESUMPTION_LEVEL;
-pub use roles::{ADMIN_ROLE, BUILT_IN_ROLES, Grant, Permission, check_machines};
+pub use roles::{ADMIN_ROLE, BUILT_IN_ROLES, Grant, Permission, REPAIR_LEVEL, check_machines};
 pub use rollout_outcomes::{Reached, Tally};
 pub use rollouts::{ROLLOUTS_LEVEL, prefixes_overlap, standing_name, unknown_rollout};
 pub use rotation::{ROTATION_LEVEL, token_life_us};

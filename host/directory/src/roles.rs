@@ -15,6 +15,8 @@ pub enum Permission {
     Create,
     /// Read all of a machine's data with SQL.
     Sql,
+    /// Change a machine's rows without its module: with SQL, and by imports.
+    Repair,
     /// See status, modules, limits, history and logs.
     Inspect,
     /// Upload, try, activate, roll back and remove modules.
@@ -34,8 +36,11 @@ pub enum Permission {
 }
 
 use Permission::{
-    Access, Audit, Backup, Create, Describe, Hosts, Inspect, Machines, Modules, Read, Restore, Sql, Write,
+    Access, Audit, Backup, Create, Describe, Hosts, Inspect, Machines, Modules, Read, Repair, Restore, Sql, Write,
 };
+
+/// The feature level from which rows can be changed without the module, and roles can have that permission.
+pub const REPAIR_LEVEL: u32 = 10;
 
 /// The name of the role that has all permissions.
 pub const ADMIN_ROLE: &str = "admin";
@@ -57,8 +62,8 @@ const MACHINES_BYTES_MAX: usize = 129;
 
 impl Permission {
     /// The permissions that a role may list.
-    pub const LISTED: [Self; 12] =
-        [Read, Write, Create, Sql, Inspect, Modules, Machines, Backup, Restore, Hosts, Audit, Access];
+    pub const LISTED: [Self; 13] =
+        [Read, Write, Create, Sql, Repair, Inspect, Modules, Machines, Backup, Restore, Hosts, Audit, Access];
 
     /// The permission's name in roles and messages.
     #[must_use]
@@ -69,6 +74,7 @@ impl Permission {
             Write => "write",
             Create => "create",
             Sql => "sql",
+            Repair => "repair",
             Inspect => "inspect",
             Modules => "modules",
             Machines => "machines",

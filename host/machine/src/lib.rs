@@ -27,6 +27,7 @@
 //! | `measure` | the cost of calls, for trials and benchmarks |
 //! | `core` | the machine in this process, divided by lifetime: the process, the open transaction |
 //! | `call` | calls of the module for an entry |
+//! | `statement` | an operator's SQL, which needs no module |
 //! | `modules` | upload, activation, rollback and removal of modules |
 //! | `sending` | what the leader does next with the machine's calls of servers and other machines, without I/O |
 //! | `read`, `load` | reads, which run concurrently with apply; loading a machine's state at its start |
@@ -111,6 +112,7 @@ mod read;
 mod sending;
 mod snapshots;
 mod state;
+mod statement;
 pub mod trial;
 
 pub use self::{
@@ -170,6 +172,6 @@ pub use self::{
     },
 };
 pub use telegraft_sqlite::{
-    CHANGES_PREFIX, CHECKPOINT_BYTES, Output, Rows, THREAD_STACK_BYTES, TracedStatement, Value, files::free_bytes,
-    keep_less_memory, return_free_memory, stop_counting_memory,
+    CHANGES_PREFIX, CHECKPOINT_BYTES, Output, Rows, SQL_BYTES_MAX, THREAD_STACK_BYTES, TracedStatement, Value,
+    files::free_bytes, keep_less_memory, quote, return_free_memory, stop_counting_memory,
 };

@@ -365,6 +365,13 @@ pub enum Cause {
     RouteClosed,
     #[error("the receiver has had this call before, and does not have its outcome any more")]
     OutcomeNotKept,
+
+    /// An operator's statement cannot run. `why` is not a result: a machine without a module has no engine.
+    #[error("{why}")]
+    BadStatement { why: String },
+    /// An operator's statement has failed for this row of its parameters, counted from 0. `why` is not a result.
+    #[error("{why}")]
+    RowRefused { row: u64, why: String },
 }
 
 fn activations(number: u64) -> &'static str {
@@ -401,6 +408,7 @@ impl Cause {
             | Self::ClientIdTooLong { .. }
             | Self::RequestReused { .. }
             | Self::BadModuleDigest
+            | Self::BadStatement { .. }
             | Self::UploadSize { .. }
             | Self::UploadEmptyPart
             | Self::UploadBeyondSize { .. }
@@ -454,6 +462,7 @@ impl Cause {
             | Self::ReferenceUnusable { .. }
             | Self::RemoveActive { .. }
             | Self::RemoveNeeded { .. }
+            | Self::RowRefused { .. }
             | Self::ColumnNotComputable { .. } => Code::FailedPrecondition,
         }
     }
@@ -517,6 +526,8 @@ impl Cause {
             Self::OutOfTurn => "OUT_OF_TURN",
             Self::RouteClosed => "ROUTE_CLOSED",
             Self::OutcomeNotKept => "OUTCOME_NOT_KEPT",
+            Self::BadStatement { .. } => "BAD_STATEMENT",
+            Self::RowRefused { .. } => "ROW_REFUSED",
         }
     }
 
@@ -559,6 +570,8 @@ impl Cause {
         match self.clone() {
             Self::ModuleUnusable { digest, flaw, .. } => Self::ModuleUnusable { digest, flaw, details: nothing() },
             Self::KeptStateRefused { .. } => Self::KeptStateRefused { details: nothing() },
+            Self::BadStatement { .. } => Self::BadStatement { why: nothing() },
+            Self::RowRefused { row, .. } => Self::RowRefused { row, why: nothing() },
             Self::MigrationFailed { migration, label, cause } => {
                 Self::MigrationFailed { migration, label, cause: Box::new(cause.result()) }
             }

@@ -182,7 +182,9 @@ fn examples_after(cause: &Cause) -> Vec<Cause> {
         Cause::NotAWrite { .. } => vec![Cause::OutOfTurn],
         Cause::OutOfTurn => vec![Cause::RouteClosed],
         Cause::RouteClosed => vec![Cause::OutcomeNotKept],
-        Cause::OutcomeNotKept => Vec::new(),
+        Cause::OutcomeNotKept => vec![Cause::BadStatement { why: text("no such table: t") }],
+        Cause::BadStatement { .. } => vec![Cause::RowRefused { row: 7, why: text("UNIQUE constraint failed: t.k") }],
+        Cause::RowRefused { .. } => Vec::new(),
     }
 }
 

@@ -31,6 +31,9 @@ pub const CAUSE_KEY: &str = "cause";
 /// [`Cause::WriteExpired`] and [`Cause::OtherOrigin`] the leader's commit index.
 pub const INDEX_KEY: &str = "index";
 
+/// Key of the row for which an operator's statement has failed, counted from 0, in the metadata of an `ErrorInfo`.
+pub const ROW_KEY: &str = "row";
+
 /// Key of the machine's origin in the metadata of an `ErrorInfo`, for [`Cause::OtherOrigin`].
 pub const ORIGIN_KEY: &str = "origin";
 
@@ -393,6 +396,9 @@ impl Refusal {
         let mut refusal = refusal.because(rejection.cause.name());
         if let Some(limit) = rejection.cause.limit() {
             refusal.metadata.insert(LIMIT_KEY.to_owned(), limit.name().to_owned());
+        }
+        if let telegraft_ports::Cause::RowRefused { row, .. } = rejection.cause {
+            refusal.metadata.insert(ROW_KEY.to_owned(), row.to_string());
         }
         refusal
     }

@@ -78,7 +78,7 @@ pub use background::Background;
 pub use bounds::SQL_BYTES_MAX;
 pub use connection::{CallEnd, Database};
 pub use copy::{CopyOptions, copy};
-pub use cost::{offsets::copy_offsets, temporary::keep_in as keep_temporary_files_in};
+pub use cost::{keys::KEY_BYTES_MAX, offsets::copy_offsets, temporary::keep_in as keep_temporary_files_in};
 pub use effects::{Effects, TableChanges};
 pub use errors::{REBUILD, SqlEnd, database_lost, fault, is_guests};
 pub use heap::{keep_less_memory, return_free_memory, stop_counting_memory};

@@ -36,3 +36,13 @@ pub enum StoreError {
     /// A value, a row or the statement is too large.
     TooLarge(String),
 }
+
+impl StoreError {
+    /// The error's text.
+    #[must_use]
+    pub fn into_message(self) -> String {
+        match self {
+            Self::Constraint(why) | Self::Invalid(why) | Self::Denied(why) | Self::TooLarge(why) => why,
+        }
+    }
+}

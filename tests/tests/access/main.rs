@@ -4,6 +4,7 @@ mod alarms;
 mod calls;
 mod closed;
 mod issuers;
+mod repair;
 mod revocation;
 mod rotation;
 mod rules;

@@ -1,7 +1,9 @@
 //! Whole-cluster tests of `telegraft sql`: what people see of a machine's data, and what they are told if they cannot.
-//! `explain` has those of `telegraft machine explain`.
+//! `explain` has those of `telegraft machine explain`, `write` those of `--write`, and `import` those of SQLite files.
 
 mod explain;
+mod import;
+mod write;
 
 use std::{
     io::Write as _,

@@ -10,7 +10,8 @@
 //!    id, by row id, or by primary key where a table has no row ids;
 //! 4. the sessions that are remembered at this index, by index;
 //! 5. uploads with their chunks, complete modules, schema versions, the active module, limits, activations, history;
-//! 6. if the machine has their tables: the settings of events, the events, the alarms, the settings, the calls, the rollouts, the fence.
+//! 6. if the machine has their tables: the settings of events, the events, the alarms, the settings, the calls, the rollouts,
+//!    the marks of imports, the fence.
 //!
 //! Not included: the applied index itself (entries that change nothing leave the digest unchanged), the newest entropy,
 //! the effect digest, the texts of the history and of handlers' failures, checkpoints and their reports, the offsets of tables.
@@ -21,7 +22,7 @@ use telegraft_ports::MachineFault;
 use telegraft_sqlite::{fault, has_settings, is_without_rowid, quote};
 
 use crate::state::{
-    schema::{Meta, has_call_tables, has_fence_table, has_live_tables, has_rollouts_table},
+    schema::{Meta, has_call_tables, has_fence_table, has_live_tables, has_marks_table, has_rollouts_table},
     sessions::REMEMBERED,
 };
 
@@ -92,6 +93,9 @@ fn walk(conn: &Connection, meta: &Meta) -> rusqlite::Result<String> {
     }
     if has_rollouts_table(conn)? {
         rows(conn, &mut hasher, "SELECT * FROM _telegraft_rollouts ORDER BY rollout")?;
+    }
+    if has_marks_table(conn)? {
+        rows(conn, &mut hasher, "SELECT * FROM _telegraft_marks ORDER BY at")?;
     }
     if has_fence_table(conn)? {
         rows(conn, &mut hasher, "SELECT epoch FROM _telegraft_fence")?;

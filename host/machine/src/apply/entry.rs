@@ -67,6 +67,7 @@ fn body_hash(body: &Body) -> CallHash {
         }
         Body::SetLimits(set) => call_hash(&[b"limits", &set.encode_to_vec()]),
         Body::ChangeSettings(change) => call_hash(&[b"settings", &change.encode_to_vec()]),
+        Body::RunSql(entry) => call_hash(&[b"sql", &entry.encode_to_vec()]),
         Body::InheritSettings(entry) => call_hash(&[b"inherit", &entry.encode_to_vec()]),
         Body::Rollback(rollback) => {
             call_hash(&[b"rollback", &Rollback { engine: String::new(), ..rollback.clone() }.encode_to_vec()])

@@ -70,6 +70,7 @@ impl Core {
             | Body::ModuleChunk(_)
             | Body::SetLimits(_)
             | Body::ChangeSettings(_)
+            | Body::RunSql(_)
             | Body::InheritSettings(_)
             | Body::Remove(_)
             | Body::EndReuse(_)

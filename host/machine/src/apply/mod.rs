@@ -25,6 +25,7 @@ mod open;
 pub(crate) mod outputs;
 pub(crate) mod policy;
 mod reuse;
+mod rows;
 mod run;
 mod settings;
 

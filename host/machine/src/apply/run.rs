@@ -182,6 +182,7 @@ impl SqliteMachine {
             Body::Activate(activate) => self.core.activate(batch, index, activate),
             Body::SetLimits(set) => self.core.set_limits(batch, set),
             Body::ChangeSettings(change) => self.core.change_settings(batch, change),
+            Body::RunSql(entry) => self.core.run_sql(batch, entry),
             Body::InheritSettings(entry) => self.core.inherit_settings(batch, entry),
             Body::Rollback(rollback) => self.core.roll_back(batch, index, rollback),
             Body::Remove(remove) => self.core.remove(batch, remove),
@@ -303,6 +304,7 @@ impl Core {
             Body::Call(_) | Body::Delivery(_) => "a write",
             Body::EndCalls(_) | Body::HandleResult(_) => "a result",
             Body::FireAlarm(_) => "an alarm",
+            Body::RunSql(_) => "a statement",
             _ => "a change of the machine",
         };
         let (module, detail) = (batch.active().map(|active| &active.record), format!("{what} that crashed the hosts"));

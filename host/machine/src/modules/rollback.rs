@@ -24,6 +24,7 @@ use crate::{
         active::ActiveModule,
         detail::{Detail, Part, words},
         history::{self, Happened},
+        marks,
         published::CallChange,
         record::ModuleRecord,
         schema::sql,
@@ -125,7 +126,8 @@ impl Core {
         Ok(catalog::set_schema_version(self.conn()?, &to.name, to.schema)?)
     }
 
-    /// Restores the state kept at the newest activation: the guest's data, alarms and calls, and all schema versions.
+    /// Restores the state kept at the newest activation: the guest's data, alarms and calls, the marks of imports, and all
+    /// schema versions.
     fn put_back(&mut self, batch: &mut Batch, top: &Activation) -> Result<(), Ended> {
         let path = kept::path(self.dir(), top.at);
         let database = self.database_mut()?;
@@ -136,6 +138,7 @@ impl Core {
         let kept = Database::open_reader(&path)?;
         batch.live_mut().replace_alarms(self.conn()?, kept.host())?;
         let received_bytes = batch.calls_mut().replace_calls(self.conn()?, kept.host())?;
+        marks::put_back(self.conn()?, kept.host())?;
         kept.close()?;
         // They tell of writes that are discarded, and a subscription that resumed would follow the topics of that state.
         let index = batch.meta().applied;

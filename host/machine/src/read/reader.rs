@@ -284,7 +284,7 @@ impl MachineReader {
 }
 
 /// Checks that a machine with this compiler and these modules could continue with the state in the folder of a backup. Compiles
-/// its active module. Returns whether the state has settings or calls, which hosts below feature level 10 do not know.
+/// its active module. Returns whether the state has settings, calls or imports, which hosts below feature level 10 do not know.
 ///
 /// # Errors
 ///
@@ -293,8 +293,9 @@ pub fn check_folder(compiler: &Compiler, modules: &dyn ModuleStore, folder: &Pat
     let database = Database::open_reader(&folder.join(DATABASE_FILE))?;
     load(compiler, Some(modules), &database)?;
     let conn = database.host();
-    let is_newer =
-        schema::sql("the tables", || Ok(telegraft_sqlite::has_settings(conn)? || schema::has_call_tables(conn)?))?;
+    let is_newer = schema::sql("the tables", || {
+        Ok(telegraft_sqlite::has_settings(conn)? || schema::has_call_tables(conn)? || schema::has_marks_table(conn)?)
+    })?;
     database.close().map(|()| is_newer)
 }
 

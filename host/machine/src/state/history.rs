@@ -1,5 +1,6 @@
 //! The history of a machine, for operators: one line for each entry that changed its module or limits, was refused such
-//! a change, or raised a warning. It is replicated, and keeps the newest [`KEPT`] lines.
+//! a change, changed rows without the module, or raised a warning.
+//! It is replicated, and keeps the newest [`KEPT`] lines.
 
 use rusqlite::{Connection, params};
 use telegraft_ports::{Digest, MachineFault, cut};
@@ -42,6 +43,10 @@ pub enum Happened {
     ReuseEnded,
     /// Replicas reported different effects.
     ReplicasDiffer,
+    /// An operator's statement has run.
+    RowsChanged,
+    /// An import has begun, or has made the machine.
+    Imported,
 }
 
 impl Happened {
@@ -60,6 +65,8 @@ impl Happened {
             Happened::SettingsChanged => "settings-changed",
             Happened::ReuseEnded => "reuse-ended",
             Happened::ReplicasDiffer => "replicas-differ",
+            Happened::RowsChanged => "rows-changed",
+            Happened::Imported => "imported",
         }
     }
 }

@@ -9,6 +9,7 @@ pub(crate) mod fence;
 pub(crate) mod history;
 pub(crate) mod limits;
 pub(crate) mod live;
+pub(crate) mod marks;
 pub(crate) mod published;
 pub(crate) mod record;
 pub(crate) mod schema;

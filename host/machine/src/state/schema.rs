@@ -20,6 +20,7 @@
 //! | `_telegraft_restored` | the snapshot that this state was restored from (one row, or none): a host's own matter, so not part of the digest ([`crate::load`]) |
 //! | `_telegraft_settings` | a value of a setting, by its name and source; like the next one, created with the first setting ([`super::settings`]) |
 //! | `_telegraft_inherited` | which settings of prefixes the machine has (one row, or none) |
+//! | `_telegraft_marks` | how far an import has come; created by the first one ([`super::marks`]) |
 //! | `_telegraft_fence` | the lowest epoch of calls (one row); created by the first seal ([`super::fence`]) |
 //! | `_telegraft_live` | the one row with the settings of events, and the totals of events and alarms; like the next two, created when it is first needed ([`super::live`]) |
 //! | `_telegraft_events` | the events of an entry, by its index |
@@ -315,6 +316,26 @@ pub(crate) fn has_rollouts_table(conn: &Connection) -> rusqlite::Result<bool> {
     conn.prepare_cached(sql)?.query_row([], |row| row.get(0))
 }
 
+/// The table for the marks of imports.
+pub(crate) const MARKS_TABLE: &str = "
+CREATE TABLE _telegraft_marks(
+    at INTEGER PRIMARY KEY,
+    target TEXT NOT NULL,
+    id TEXT NOT NULL,
+    position INTEGER NOT NULL,
+    state BLOB NOT NULL,
+    changed INTEGER NOT NULL,
+    time_us INTEGER NOT NULL,
+    UNIQUE (target, id)
+) STRICT;
+";
+
+/// Whether the database has the [`MARKS_TABLE`].
+pub(crate) fn has_marks_table(conn: &Connection) -> rusqlite::Result<bool> {
+    let sql = "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE name = '_telegraft_marks')";
+    conn.prepare_cached(sql)?.query_row([], |row| row.get(0))
+}
+
 /// The table for the fence.
 pub(crate) const FENCE_TABLE: &str =
     "CREATE TABLE _telegraft_fence(id INTEGER PRIMARY KEY CHECK (id = 1), epoch INTEGER NOT NULL) STRICT";
@@ -508,6 +529,9 @@ pub(crate) fn has_own_tables(conn: &Connection) -> rusqlite::Result<bool> {
     }
     if has_call_tables(conn)? {
         new.execute_batch(CALL_TABLES)?;
+    }
+    if has_marks_table(conn)? {
+        new.execute_batch(MARKS_TABLE)?;
     }
     if has_fence_table(conn)? {
         new.execute_batch(FENCE_TABLE)?;

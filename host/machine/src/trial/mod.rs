@@ -3,12 +3,14 @@
 //! upload, the activation) at the indexes that they would have. Nothing is simulated, and nothing is replicated.
 //!
 //! - [`Trial::dry_run`]: the activation on a copy of the live state.
+//! - [`Trial::change`]: an operator's statement on such a copy.
 //! - [`Trial::rehearse`]: the newest writes of the log, replayed by the modules that were active and by the new one, on
 //!   two copies of the state before them.
 //! - [`Trial::at`]: reads of an older state, which is rebuilt like that of a rehearsal.
 //! - [`Trial::explain`]: one entry, applied again to such a state, with a trace.
 //! - [`Trial::salvage`]: a backup with the whole log, also the entries that are not known to be committed.
 //! - [`RollForward`]: an older state from a backup and the archived log, without a live machine.
+//! - [`SqliteImport`]: a new machine from an ordinary SQLite file, also without one.
 //!
 //! The live machine is only read. It is copied in one read transaction ([`copy`]), while apply continues. During that
 //! time frames of the write-ahead log cannot be reused, so the file grows. A failure in a trial, including a fault of
@@ -18,10 +20,12 @@
 //! [`TrialFolder`].
 
 mod candidate;
+mod changes;
 mod copy;
 mod dry_run;
 mod explain;
 mod forward;
+mod import;
 mod past;
 mod rehearse;
 mod replay;
@@ -34,6 +38,7 @@ pub use self::{
     dry_run::DryRun,
     explain::Explained,
     forward::{RollForward, Stopped, Unconfirmed},
+    import::{ImportError, ImportProblem, ImportReport, Remedy, SqliteImport, TakenSchema},
     rehearse::{Rehearsal, RehearsalEvent, RehearsalStage},
     replay::{Answer, Difference, ReplayCost},
     schema_changes::{Change, SchemaChange},

@@ -187,7 +187,7 @@ impl SideBySide {
         let is_of_effects =
             matches!(body, Some(Body::ChangeAlarms(_) | Body::SetRoute(_) | Body::AmendCalls(_) | Body::Release(_)));
         if is_of_effects
-            || body.as_ref().is_some_and(Body::is_for_module)
+            || body.as_ref().is_some_and(Body::is_of_data)
             || matches!(body, Some(Body::SetLimits(_) | Body::EndReuse(_) | Body::Seal(_)))
         {
             return entry.clone();

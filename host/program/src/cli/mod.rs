@@ -6,6 +6,7 @@ mod call;
 mod cluster;
 mod dev;
 mod events;
+mod import;
 mod machine;
 mod manual;
 mod many;
@@ -15,6 +16,7 @@ mod rollout;
 mod rules;
 mod serve;
 mod sql;
+mod sql_write;
 mod webhook;
 
 use std::{ffi::OsString, future::Future, path::PathBuf, process::ExitCode, time::Duration};
@@ -173,7 +175,7 @@ alarms wait for that too.")]
     Call(call::CallArgs),
     /// Show a machine's events as they are committed
     Watch(events::WatchArgs),
-    /// Read a machine's data with SQL
+    /// Read a machine's data with SQL, or repair it
     #[command(after_help = "\
 Examples:
   telegraft sql --schema
@@ -182,10 +184,20 @@ Examples:
   telegraft sql --json - < report.sql | jq '.rows[].name'
   telegraft sql --machine 'venue/*' \"SELECT count(*) FROM orders\"
   telegraft sql --at-index 5000 \"SELECT count(*) FROM messages\"
+  telegraft sql --write --dry-run \"DELETE FROM messages WHERE id = 7\"
 
-The statement may use the SQL of a module's reads (docs/modules/sql.md), and changes nothing. It has 60 s, unless --timeout sets \
+Without --write, the statement may use the SQL of a module's reads (docs/modules/sql.md), and changes nothing. It has 60 s, unless --timeout sets \
 less. If a result has more than 100,000 rows or 16 MiB, the first ones are printed, and the exit code is 1.")]
-    Sql(sql::SqlArgs),
+    Sql(sql_write::SqlCommand),
+    /// Create a machine from a SQLite file
+    #[command(after_help = "\
+Examples:
+  telegraft import app.db --dry-run                        names all that a module's SQL would not allow
+  telegraft import app.db --machine shop --module shop.wasm
+  telegraft import app.db --machine main --replace --leave-out posts_fts
+
+docs/operating/import.md explains it.")]
+    Import(Box<import::ImportArgs>),
     /// Send a machine's events to HTTP endpoints
     #[command(subcommand)]
     Webhook(webhook::WebhookCommand),
@@ -289,7 +301,8 @@ pub fn run() -> ExitCode {
         Command::Query(args) => block_on(call::query(target, args, output)),
         Command::Call(args) => block_on(call::call(target, args, output)),
         Command::Watch(args) => block_on(events::run(target, args, output)),
-        Command::Sql(args) => block_on(sql::run(target, args, output)),
+        Command::Sql(args) => block_on(sql_write::run(target, args, output)),
+        Command::Import(args) => block_on(import::run(target, args, output)),
         Command::Token(command) => block_on(access::token(target, command, output)),
         Command::Grant(command) => block_on(access::grant(target, command, output)),
         Command::Role(command) => block_on(access::role(target, command, output)),

@@ -41,7 +41,7 @@ const MOMENTS: &str = "the machines were read at different moments";
 /// `telegraft sql`
 #[derive(Args, Debug)]
 pub struct SqlArgs {
-    /// One statement that reads; -, or none: standard input
+    /// One statement; -, or none: standard input
     #[arg(value_name = "SELECT …", conflicts_with = "schema")]
     statement: Option<String>,
     /// List the tables and views with their columns
@@ -138,7 +138,7 @@ async fn run_for_prefix(target: &Target, args: &SqlArgs, asked: &SelectRows, out
 
 impl SqlArgs {
     /// The statement, from the command line or from standard input.
-    fn text(&self) -> Result<String, Failure> {
+    pub fn text(&self) -> Result<String, Failure> {
         let text = match self.statement.as_deref() {
             Some(statement) if statement != "-" => statement.to_owned(),
             None if io::stdin().is_terminal() => String::new(),

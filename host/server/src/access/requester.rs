@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use prost::Message as _;
 use telegraft_directory::{
-    DONE, MAIN_NAME, Permission, ROTATION_LEVEL, RULES_LEVEL, TEMPLATES_LEVEL, command, command_by,
+    DONE, MAIN_NAME, Permission, REPAIR_LEVEL, ROTATION_LEVEL, RULES_LEVEL, TEMPLATES_LEVEL, command, command_by,
 };
 use telegraft_ports::{chain, cut};
 use telegraft_proto::{
@@ -73,21 +73,22 @@ impl Requester<'_> {
 
     /// Refuses what hosts of an earlier release would halt at, or decide differently.
     pub async fn check_rules_level(&self) -> Result<(), Refusal> {
-        let has_level = || self.host.directory.current().level >= RULES_LEVEL;
+        self.check_level(RULES_LEVEL, "settings, destinations, secrets and grants of machines").await
+    }
+
+    /// Refuses `things` in a cluster below a feature level.
+    pub async fn check_level(&self, level: u32, things: &str) -> Result<(), Refusal> {
+        let has_level = || self.host.directory.current().level >= level;
         if has_level() || (self.host.confirmations.confirm().await.is_some() && has_level()) {
             return Ok(());
         }
-        let message = "settings, destinations, secrets and grants of machines need all hosts of the cluster to run this version: \
-                       finish the upgrade first";
+        let message = format!("{things} need all hosts of the cluster to run this version: finish the upgrade first");
         Err(Refusal::new(Cause::NotChanged, message))
     }
 
     /// The same for templates, and for webhooks of prefixes.
     pub async fn check_templates_level(&self) -> Result<(), Refusal> {
-        let message = "templates and webhooks of prefixes need all hosts of the cluster to run this version: finish the upgrade first";
-        // Both came with one level.
-        const { assert!(TEMPLATES_LEVEL == RULES_LEVEL) };
-        self.check_rules_level().await.map_err(|refusal| Refusal::new(refusal.cause, message))
+        self.check_level(TEMPLATES_LEVEL, "templates and webhooks of prefixes").await
     }
 
     /// Creates a token. Returns its text, and its record, which has only the hash.
@@ -125,6 +126,9 @@ impl Requester<'_> {
         if record.kind() == AccessKind::Machine {
             self.check_rules_level().await?;
         }
+        if record.permissions.iter().any(|name| name == Permission::Repair.name()) {
+            self.check_level(REPAIR_LEVEL, "roles with the permission `repair`").await?;
+        }
         self.change_directory(Body::PutAccess(record)).await.map(drop)
     }
 
@@ -149,6 +153,29 @@ impl Requester<'_> {
         // The audit log is bounded, and this line outlasts a caller that floods it.
         let Actor { principal, address, .. } = actor.clone().unwrap_or_default();
         tracing::info!(principal, address, action, machine, detail, "audit");
+        self.recorded(actor, (action, machine, detail), work).await
+    }
+
+    /// Like [`Self::audited`], for an action whose `detail` may have a machine's data. The machine's history and the host's own
+    /// log do not get that, so anonymous callers are recorded too.
+    pub async fn always_audited<T>(
+        &self,
+        action: &'static str,
+        machine: &str,
+        detail: &str,
+        work: impl Future<Output = Result<T, Refusal>>,
+    ) -> Result<T, Refusal> {
+        let Actor { principal, address, .. } = self.who.actor().unwrap_or_default();
+        tracing::info!(principal, address, action, machine, "audit");
+        self.recorded(self.who.actor(), (action, machine, detail), work).await
+    }
+
+    async fn recorded<T>(
+        &self,
+        actor: Option<Actor>,
+        (action, machine, detail): (&str, &str, &str),
+        work: impl Future<Output = Result<T, Refusal>>,
+    ) -> Result<T, Refusal> {
         let target = if machine.is_empty() { MAIN_NAME } else { machine }.to_owned();
         let detail = cut(detail, DETAIL_BYTES_MAX).to_owned();
         let begin = command_by(actor, Body::BeginAction(BeginAction { action: action.to_owned(), target, detail }));

@@ -11,6 +11,7 @@
 //! | `events` | subscriptions, webhooks and alarms |
 //! | `outgoing` | the calls that modules make |
 //! | `machines` | machines, their limits, history, backups and data |
+//! | `data` | operators' statements that write, and imports of rows |
 //! | `rules` | settings of machines, destinations and secrets |
 //! | `templates` | the templates of prefixes |
 //! | `modules` | upload, activation, rollback, trials |
@@ -26,6 +27,7 @@
 mod calls;
 mod cluster;
 mod codec;
+mod data;
 mod events;
 mod front;
 mod machines;
@@ -49,10 +51,11 @@ use telegraft_proto::{
     internal::peer_server::PeerServer,
     v1::{
         access_server::AccessServer, alarms_server::AlarmsServer, calls_server::CallsServer,
-        cluster_server::ClusterServer, destinations_server::DestinationsServer, events_server::EventsServer,
-        machines_server::MachinesServer, modules_server::ModulesServer, monitor_server::MonitorServer,
-        rollouts_server::RolloutsServer, secrets_server::SecretsServer, settings_server::SettingsServer,
-        telegraft_server::TelegraftServer, templates_server::TemplatesServer, webhooks_server::WebhooksServer,
+        cluster_server::ClusterServer, data_server::DataServer, destinations_server::DestinationsServer,
+        events_server::EventsServer, machines_server::MachinesServer, modules_server::ModulesServer,
+        monitor_server::MonitorServer, rollouts_server::RolloutsServer, secrets_server::SecretsServer,
+        settings_server::SettingsServer, telegraft_server::TelegraftServer, templates_server::TemplatesServer,
+        webhooks_server::WebhooksServer,
     },
 };
 use telegraft_wasm::Compiler;
@@ -140,6 +143,7 @@ impl Services {
         .add_service(taking_compressed!(EventsServer::new(service.clone())))
         .add_service(taking_compressed!(SettingsServer::new(service.clone())))
         .add_service(templates.max_decoding_message_size(access::REQUEST_BYTES_MAX))
+        .add_service(taking_compressed!(DataServer::new(service.clone())))
         .add_service(destinations.max_decoding_message_size(access::REQUEST_BYTES_MAX))
         .add_service(secrets.max_decoding_message_size(access::REQUEST_BYTES_MAX))
         .add_service(taking_compressed!(ClusterServer::new(service.clone())))

@@ -38,7 +38,7 @@ impl Named {
         let deadline = self.writes.deadline(timeout);
         self.check((&call.machine, &call.origin), &call.method, call.payload.len(), deadline).await?;
         self.check_unary(&call.method)?;
-        check_session(&call)?;
+        check_session(&call.client_id, call.request_id)?;
         let admitted = self.group.write_queue.admit(&self.host.ports.bounds, weight, deadline)?;
         let recording = Recording::begin(&self.host, self.group.id, Kind::Write, &call.method);
         let command = Command {
@@ -233,14 +233,14 @@ pub fn check_form(host: &HostState, method: &str, payload_bytes: usize) -> Resul
 }
 
 /// Refuses a write with a malformed session.
-pub fn check_session(call: &WriteCall) -> Result<(), Refusal> {
-    if call.client_id.len() > CLIENT_ID_BYTES_MAX {
+pub fn check_session(client_id: &str, request_id: u64) -> Result<(), Refusal> {
+    if client_id.len() > CLIENT_ID_BYTES_MAX {
         return Err(Refusal::bad_call(format!(
             "`client_id` is {} bytes long, at most {CLIENT_ID_BYTES_MAX} are allowed",
-            call.client_id.len()
+            client_id.len()
         )));
     }
-    if call.client_id.is_empty() != (call.request_id == 0) {
+    if client_id.is_empty() != (request_id == 0) {
         return Err(Refusal::bad_call(
             "a session needs a `client_id` and a `request_id` that is greater than 0 and new for each write: set both, or neither",
         ));

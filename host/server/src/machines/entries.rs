@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
+use telegraft_ports::cut;
 use telegraft_proto::{
-    internal::{Activate, Command, Delivery, EndCalls, Rollback, command::Body},
+    internal::{Activate, Command, Delivery, EndCalls, Rollback, RunSql, command::Body},
     v1::{CallError, CallResult, LogEntries, LogEntry, call_result::Outcome},
 };
 use telegraft_raft::{Entry, EntryKind, Index, StorageError};
@@ -121,6 +122,8 @@ fn describe(body: &Body) -> (&'static str, String) {
             let names = change.set.iter().map(|setting| &*setting.name).chain(change.unset.iter().map(|name| &**name));
             ("settings", names.collect::<Vec<_>>().join(", "))
         }
+        Body::RunSql(RunSql { mark: Some(mark), rows, .. }) => ("import", format!("into {}, rows: {rows}", mark.table)),
+        Body::RunSql(RunSql { sql, .. }) => ("statement", cut(sql, PAYLOAD_BYTES_MAX / 4).to_owned()),
         Body::InheritSettings(entry) if entry.limits.is_some() => ("settings", "of prefixes, with limits".to_owned()),
         Body::InheritSettings(_) => ("settings", "of prefixes".to_owned()),
         Body::SetEngine(set) => ("engine", set.engine.clone()),

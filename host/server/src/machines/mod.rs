@@ -6,6 +6,7 @@
 //! | `follow`, `elsewhere` | starts and stops as the directory changes; machines that have no replica here |
 //! | `named`, `sealing` | a machine that a call has found by its name; how a machine loses its name |
 //! | `calls`, `select` | the checks that every write and read passes; SQL statements of people |
+//! | `rows` | operators' statements that write, and the batches of imports |
 //! | `operation` | how a machine is created, restored, renamed and dropped |
 //! | `first_write`, `setup`, `templates` | a machine that a write creates; how it gets its template's module; operators' changes of templates |
 //! | `beginning`, `limits`, `replacing` | what a new machine begins with; limits; whether a machine can replace another |
@@ -47,6 +48,7 @@ pub mod rebuild;
 mod replacing;
 pub mod requests;
 pub mod resume;
+pub mod rows;
 pub mod sealing;
 pub mod select;
 pub mod settings;

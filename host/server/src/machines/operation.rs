@@ -150,7 +150,7 @@ impl Operation {
         if checked.map_err(|e| Refusal::bad_call("this host cannot run the machine in the backup").caused_by(e))? {
             // Hosts of an earlier release would have other digests, and halt at a change of these tables.
             let level = self.machines.current_directory(self.deadline()).await?.level;
-            check_level(level, "a backup of a machine with settings or calls")?;
+            check_level(level, "a backup of a machine with settings, calls or imports")?;
         }
         let (founder, down) = (host.id(), host.suspects());
         let create = CreateMachine {

@@ -178,6 +178,8 @@ mod tests {
                 "telegraft.v1.Rollouts",
                 "telegraft.v1.Webhooks",
                 "telegraft.v1.Settings",
+                "telegraft.v1.Templates",
+                "telegraft.v1.Data",
                 "telegraft.v1.Destinations",
                 "telegraft.v1.Secrets",
                 "telegraft.v1.Calls",

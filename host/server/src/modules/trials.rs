@@ -24,7 +24,8 @@ use telegraft_machine::{
     MachineReader, free_bytes,
     trial::{self, Candidate, DryRun, Explained, Rehearsal, RehearsalEvent, Trial, TrialError, TrialFolder},
 };
-use telegraft_ports::{Cancellation, MachineFault};
+use telegraft_ports::{Cancellation, MachineFault, Rejection};
+use telegraft_proto::v1::TriedRows;
 use telegraft_raft::{Index, Storage};
 use telegraft_wasm::Compiler;
 use tokio::{
@@ -179,6 +180,17 @@ impl Trials {
         let (slot, candidate) = (self.admit(DRY_RUN_COPIES).await?, receive(candidate).await?);
         let run = move |trials: &Self, gone: &Cancellation| trials.trial(&|| gone.is_canceled()).dry_run(&candidate);
         Ok(self.run(slot, run).await?)
+    }
+
+    /// Tries an operator's statement. It waits for the slot, since a command may try one on many machines.
+    pub async fn change(self: &Arc<Self>, sql: String) -> Result<Result<TriedRows, Rejection>, Refusal> {
+        let (slot, trials) = (self.room.slot.clone().acquire_owned().await.map_err(|_| busy())?, self.clone());
+        tokio::task::spawn_blocking(move || trials.check_space(DRY_RUN_COPIES)).await.map_err(panicked)??;
+        let (time_us, entropy) = (self.host.clock.now_us(), rand::random());
+        let run = move |trials: &Self, gone: &Cancellation| {
+            trials.trial(&|| gone.is_canceled()).change(&sql, time_us, entropy)
+        };
+        self.run(slot, run).await
     }
 
     /// Calls `read` with the state after the entry at `index`, which is rebuilt. The cancellation is that of the caller.

@@ -123,7 +123,7 @@ fn adds_calls(message: &Message) -> bool {
     let is_call = |entry: &Entry| {
         let command = Command::decode(entry.data.clone());
         entry.kind == EntryKind::Normal
-            && command.is_ok_and(|command| command.body.as_ref().is_some_and(Body::is_for_module))
+            && command.is_ok_and(|command| command.body.as_ref().is_some_and(Body::is_of_data))
     };
     message.kind == MessageKind::Append && message.entries.iter().any(is_call)
 }

@@ -100,6 +100,7 @@ fn command_of(host: &HostState, from: NodeId, request: ForwardRequest) -> Result
             | Body::Activate(_)
             | Body::SetLimits(_)
             | Body::ChangeSettings(_)
+            | Body::RunSql(_)
             | Body::Rollback(_)
             | Body::EndReuse(_)
             | Body::Remove(_)
@@ -127,6 +128,7 @@ fn command_of(host: &HostState, from: NodeId, request: ForwardRequest) -> Result
     }
     let payload = match &command.body {
         Some(Body::Call(call)) if !is_of_directory => call.payload.len() as u64,
+        Some(Body::RunSql(entry)) => entry.values.len() as u64,
         _ => 0,
     };
     let payload_max = host.settings.requests.payload_bytes_max;

@@ -226,8 +226,8 @@ impl Writes {
             ReplicaStatus::Waits(..) => return Attempt::NotApplied,
         };
         let Some(_inside) = self.group.gate.enter() else { return Attempt::NotApplied };
-        // Only entries for the module are refused: the hosts' own reports resolve the difference.
-        if let Some(why) = unsettled.filter(|_| command.body.as_ref().is_some_and(Body::is_for_module)) {
+        // Only entries that change data are refused: the hosts' own reports resolve the difference.
+        if let Some(why) = unsettled.filter(|_| command.body.as_ref().is_some_and(Body::is_of_data)) {
             return Attempt::Halted(self.led(Refusal::new(Cause::Unsettled, why.to_string())));
         }
         if let Some(why) = condition::lacks_space(&self.host, &self.group)
@@ -435,7 +435,7 @@ fn takes_space(group: u64, command: &Command) -> bool {
             matches!(change, Some(Change::CreateMachine(_) | Change::StoreModule(_)))
         }
         Some(Body::ModuleChunk(_) | Body::Activate(_)) => true,
-        other => other.as_ref().is_some_and(Body::is_for_module),
+        other => other.as_ref().is_some_and(Body::is_of_data),
     }
 }
 

@@ -13,7 +13,7 @@ use telegraft_ports::cause::LongKey;
 use crate::tables::is_without_rowid;
 
 /// Maximum length of a key, in bytes. One of the reaches. Decides results.
-pub(crate) const KEY_BYTES_MAX: i32 = 8 << 10;
+pub const KEY_BYTES_MAX: i32 = 8 << 10;
 
 /// Bytes of a key that are compared for one step. A search compares the key with about ten others. Decides results.
 const KEY_BYTES_PER_STEP: u64 = 256;

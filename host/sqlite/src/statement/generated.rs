@@ -4,7 +4,7 @@
 use rusqlite::OptionalExtension;
 use telegraft_ports::Cause;
 
-use super::{rows::SteppedOver, violations::words};
+use super::rows::SteppedOver;
 use crate::{
     connection::Database,
     errors::{SqlEnd, ends, fault},
@@ -28,7 +28,7 @@ impl Database {
         let sql = format!("SELECT count(typeof({})) FROM {}", quote(&column), quote(table));
         match self.run(&sql, &[], &mut SteppedOver) {
             Err(SqlEnd::Guest(error)) => {
-                let (table, sqlite) = (table.to_owned(), words(error));
+                let (table, sqlite) = (table.to_owned(), error.into_message());
                 Err(ends(Cause::ColumnNotComputable { table, column, sqlite }))
             }
             ended => ended.map(drop),

@@ -27,8 +27,10 @@
 //! All of them share `context`, the parts of the [`Database`] that they use; `classify` converts SQLite's errors.
 //! Guards clean up after a statement: they discard its compiled form unless it may be cached, and restore the host's
 //! limit on the length of values. After a call that dropped a table without foreign keys, `violations` checks all keys.
+//! `change` compiles a statement that must change rows, without running it.
 
 mod bind;
+mod change;
 mod classify;
 mod context;
 mod created;

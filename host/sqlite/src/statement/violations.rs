@@ -8,7 +8,6 @@ use crate::{
     connection::Database,
     errors::{SqlEnd, fault},
     names::quote,
-    value::StoreError,
 };
 
 /// Receives violated foreign keys. The first one is an error.
@@ -45,20 +44,10 @@ impl Database {
             match self.run(&sql, &[], &mut NoViolation) {
                 Ok(_) => Ok(()),
                 Err(SqlEnd::Ended(ended)) => Err(ended),
-                Err(SqlEnd::Guest(error)) => Err(Cause::ReferenceUnusable { sqlite: words(error) }.into()),
+                Err(SqlEnd::Guest(error)) => Err(Cause::ReferenceUnusable { sqlite: error.into_message() }.into()),
             }
         });
         self.policy.check_keys(false);
         checked
-    }
-}
-
-/// The text of an error that a guest could have got.
-pub(super) fn words(error: StoreError) -> String {
-    match error {
-        StoreError::Constraint(why)
-        | StoreError::Invalid(why)
-        | StoreError::Denied(why)
-        | StoreError::TooLarge(why) => why,
     }
 }

@@ -143,7 +143,7 @@ Examples:
     Set {
         /// The role's name
         name: String,
-        /// Of read, write, sql, inspect, modules, machines, backup, restore, hosts, audit, access
+        /// Of read, write, create, sql, repair, inspect, modules, machines, backup, restore, hosts, audit, access
         #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
         permissions: Vec<String>,
     },

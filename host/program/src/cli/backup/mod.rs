@@ -420,6 +420,23 @@ async fn create(
     .await
 }
 
+/// Creates or replaces the machine `name` from a backup that this command has built.
+///
+/// # Errors
+///
+/// Returns the cluster's refusal.
+pub async fn restore_built(
+    connection: &Connection,
+    file: &std::path::Path,
+    name: &str,
+    replicas: Option<u32>,
+    replaces: bool,
+) -> Result<MachineInfo, Failure> {
+    let content = Backup::open(file, false).await?.content_of(None).await?;
+    let wanted = Wanted { name, replicas: replicas.unwrap_or(REPLICAS), hold: AlarmHold::default() };
+    put(connection, content, wanted, replaces.then_some(Continues::AfterReplaced), false).await
+}
+
 /// Creates a machine from its backup. One that replaces another has a name of its own until it is complete.
 async fn put(
     connection: &Connection,

@@ -154,7 +154,7 @@ pub async fn create(target: &Target, args: &CreateArgs, output: Output) -> Resul
 }
 
 /// Reads a module, with the checks that need no compiler, so that a wrong file does not leave a machine without a module.
-fn checked(file: &Path) -> Result<Bytes, Failure> {
+pub fn checked(file: &Path) -> Result<Bytes, Failure> {
     let bytes = read(file)?;
     let refused = |bad| Failure::usage(format!("no machine was created: {}: {}", file.display(), chain(&bad)));
     check_preamble(&bytes).and_then(|()| check_complexity(&bytes)).map_err(refused)?;

@@ -222,9 +222,16 @@ fn size(bytes: u64) -> String {
 
 /// The argument of `--set`: `NAME=VALUE`.
 #[derive(Clone, Debug)]
-struct Setting {
+pub struct Setting {
     limit: &'static Limit,
     value: u64,
+}
+
+impl Setting {
+    /// Sets its limit among `limits`.
+    pub fn put(&self, limits: &mut Limits) {
+        (self.limit.set)(limits, self.value);
+    }
 }
 
 impl FromStr for Setting {

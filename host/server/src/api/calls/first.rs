@@ -88,7 +88,7 @@ async fn create(
 ) -> Result<MachineRecord, Refusal> {
     machines.permit_first_write(who, &call.machine, unknown)?;
     check_form(&machines.shared().host, &call.method, call.payload.len())?;
-    check_session(call)?;
+    check_session(&call.client_id, call.request_id)?;
     if !call.origin.is_empty() {
         // The dropped machine may have applied this write. A client that knows better starts over, without an origin.
         let message =

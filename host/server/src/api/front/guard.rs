@@ -9,7 +9,7 @@ use axum::{
     response::Response,
 };
 use telegraft_directory::Permission::{
-    self, Access, Audit, Backup, Describe, Hosts, Inspect, Machines, Modules, Read, Restore, Sql, Write,
+    self, Access, Audit, Backup, Describe, Hosts, Inspect, Machines, Modules, Read, Repair, Restore, Sql, Write,
 };
 use telegraft_proto::MACHINE_METADATA;
 
@@ -72,6 +72,7 @@ fn need_of_own(method: &str) -> Option<Need> {
         ("Machines", "Backup" | "Survivor" | "Salvage") => OfMachine(Backup),
         ("Machines", "Restore") => OfMachine(Restore),
         ("Machines", "Select") => OfMachine(Sql),
+        ("Data", "Change" | "DryRun" | "Progress" | "Import") => OfMachine(Repair),
         ("Cluster", "Init" | "ChangeHost" | "Balance") => OfCluster(Hosts),
         ("Events", "Watch") => Need::Watch,
         ("Events", "Settings") => OfMachine(Inspect),

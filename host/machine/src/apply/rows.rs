@@ -1,0 +1,92 @@
+//! Applies the entry with an operator's statement, or with a batch of an import.
+//!
+//! A batch changes its import's mark in the savepoint of its rows, and only if the mark is where the batch expects it. So no row
+//! is added twice, however late or often a batch is repeated.
+
+use bytes::Bytes;
+use prost::Message as _;
+use telegraft_ports::{Cause, Ended, MachineFault};
+use telegraft_proto::{
+    internal::{MoveMark, RunSql},
+    v1::{ImportMark, ImportedRows, SqlValue, SqlValues, sql_value},
+};
+use telegraft_sqlite::Value;
+use telegraft_wasm::Cost;
+
+use crate::{
+    core::{Core, batch::Batch},
+    state::{
+        detail::{Detail, Part, words},
+        history::{self, Happened},
+        marks,
+    },
+    statement::{Ran, Statement},
+};
+
+impl Core {
+    pub(super) fn run_sql(&mut self, batch: &mut Batch, entry: &RunSql) -> Result<Bytes, Ended> {
+        let conn = self.conn()?;
+        let before = entry.mark.as_ref().map(|moved| marks::read(conn, &moved.table, &moved.id)).transpose()?.flatten();
+        let position = before.as_ref().map_or(0, |mark| mark.position);
+        if entry.mark.as_ref().is_some_and(|moved| moved.from != position) {
+            return Ok(ImportedRows { mark: before, ..ImportedRows::default() }.encode_to_vec().into());
+        }
+        let changed = self.run_statement(batch, entry)?;
+        let mark = match &entry.mark {
+            Some(moved) => {
+                let earlier = before.filter(|_| position > 0).map_or(0, |mark| mark.changed);
+                Some(self.move_mark(batch, moved, earlier.saturating_add(changed))?)
+            }
+            None => {
+                // Those who may read the history may not read the data, which a statement can have.
+                let detail = Detail(vec![words("rows that a statement has changed: "), Part::Count(changed)]);
+                history::add(self.conn()?, batch.meta(), Happened::RowsChanged, None, detail)?;
+                None
+            }
+        };
+        Ok(ImportedRows { applied: true, mark, changed, bad_row: None, index: 0 }.encode_to_vec().into())
+    }
+
+    /// Returns the number of rows that it has changed.
+    fn run_statement(&mut self, batch: &mut Batch, entry: &RunSql) -> Result<u64, Ended> {
+        let values = SqlValues::decode(entry.values.clone()).map_err(|_| Cause::MalformedEntry)?.values;
+        let values: Vec<Value> = values.into_iter().map(value_of).collect();
+        if !(values.len() as u64).is_multiple_of(entry.rows) {
+            return Err(Cause::MalformedEntry.into());
+        }
+        let (begun, statement) =
+            (self.costs().begin(), Statement { sql: &entry.sql, rows: entry.rows, values: &values });
+        let Ran { changed, sql_steps } = statement.run(self.database_mut()?, batch.meta(), &batch.limits())?;
+        if let Some(begun) = begun {
+            self.costs().add(batch.meta().applied, Cost { fuel: 0, sql_steps, time: begun.elapsed() });
+        }
+        // A reused instance may remember rows.
+        batch.discard_instance();
+        batch.count_command();
+        changed
+    }
+
+    fn move_mark(&mut self, batch: &Batch, moved: &MoveMark, changed: u64) -> Result<ImportMark, MachineFault> {
+        let meta = batch.meta();
+        let (position, state) = (moved.to, moved.state.clone());
+        let mark = ImportMark { position, state, changed, index: meta.applied, time_us: meta.time_us };
+        if marks::write(self.conn()?, &moved.table, &moved.id, &mark)? {
+            self.database_mut()?.host_schema_changed();
+        }
+        if moved.from == 0 && moved.to > 0 {
+            let detail = format!("into {} from {}", moved.table, moved.source);
+            history::add(self.conn()?, meta, Happened::Imported, None, detail)?;
+        }
+        Ok(mark)
+    }
+}
+
+fn value_of(value: SqlValue) -> Value {
+    match value.value {
+        None => Value::Null,
+        Some(sql_value::Value::Integer(integer)) => Value::Integer(integer),
+        Some(sql_value::Value::Real(real)) => Value::Real(real),
+        Some(sql_value::Value::Text(text)) => Value::Text(text),
+        Some(sql_value::Value::Blob(blob)) => Value::Blob(blob.into()),
+    }
+}

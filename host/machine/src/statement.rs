@@ -1,0 +1,92 @@
+//! Runs an operator's statement under the rules of a module's writes, for an entry or a dry run. Owns its limit of steps.
+
+use telegraft_ports::{Cause, Ended, MachineFault, Rejection, cut};
+use telegraft_sqlite::{Database, SqlEnd, SqlLimits, Value, fault};
+
+use crate::state::{
+    limits::Limits,
+    schema::{Meta, context},
+};
+
+/// SQL steps that a statement gets for each logical byte of the machine's data, in addition to the limit `sql_steps`. They
+/// suffice to change every row of a table with a few indexes. Decides results.
+const STEPS_PER_DATA_BYTE: u64 = 4;
+/// The same for each parameter of each row. Decides results.
+const STEPS_PER_PARAMETER: u64 = 200;
+/// Maximum length of SQLite's message in a rejection, in bytes. A trigger can choose it.
+const MESSAGE_BYTES_MAX: usize = 1 << 10;
+
+/// A statement, and the rows for which it runs.
+pub(crate) struct Statement<'a> {
+    pub sql: &'a str,
+    /// How often it runs.
+    pub rows: u64,
+    /// Its parameters, one row after the other.
+    pub values: &'a [Value],
+}
+
+/// How a statement has ended.
+pub(crate) struct Ran {
+    /// The number of rows that it has changed itself.
+    pub changed: Result<u64, Ended>,
+    pub sql_steps: u64,
+}
+
+impl Statement<'_> {
+    /// Runs it for all rows, as the first thing in the savepoint `_telegraft_entry`. After a failure, that must be undone.
+    pub(crate) fn run(&self, database: &mut Database, meta: &Meta, limits: &Limits) -> Result<Ran, MachineFault> {
+        let more = meta.data_bytes.saturating_mul(STEPS_PER_DATA_BYTE);
+        let more = more.saturating_add((self.values.len() as u64).saturating_mul(STEPS_PER_PARAMETER));
+        let sql_steps = limits.sql_steps.saturating_add(more).min(Limits::MAX.sql_steps);
+        let (limits, mut restart_reach) = (SqlLimits { sql_steps, ..limits.sql() }, None);
+        loop {
+            database.enter_guest(&limits, &context(meta).stamp(), restart_reach);
+            let changed = self.run_rows(database);
+            let end = database.leave_guest();
+            restart_reach = end.restart_reach;
+            if restart_reach.is_none() {
+                return Ok(Ran { changed, sql_steps: end.sql_steps });
+            }
+            database.effects().forget();
+            database.effects().take_tables();
+            let undone = database.host().execute_batch("ROLLBACK TO _telegraft_entry");
+            undone.map_err(|e| fault("cannot undo a statement", e))?;
+            database.after_undo()?;
+        }
+    }
+
+    fn run_rows(&self, database: &mut Database) -> Result<u64, Ended> {
+        let Some(width) = (self.values.len() as u64).checked_div(self.rows) else { return Ok(0) };
+        let width = usize::try_from(width).unwrap_or_default();
+        database.check_change(self.sql, width).map_err(|end| match end {
+            SqlEnd::Guest(error) => Cause::BadStatement { why: shortened(&error.into_message()) }.into(),
+            SqlEnd::Ended(ended) => ended,
+        })?;
+        // A deferred foreign key may be violated until a later row comes.
+        let (mut changed, mut violated_since) = (0, None);
+        let mut rows = self.values.chunks(width.max(1));
+        for row in 0..self.rows {
+            changed += database.execute(self.sql, rows.next().unwrap_or_default()).map_err(|end| of_row(row, end))?;
+            violated_since = violated_since.or(Some(row)).filter(|_| database.violates_foreign_keys());
+        }
+        match violated_since {
+            Some(row) => Err(Cause::RowRefused { row, why: "FOREIGN KEY constraint failed".to_owned() }.into()),
+            None => Ok(changed),
+        }
+    }
+}
+
+/// Blames a row for the end of its statement, unless the cause is a limit of the whole entry.
+fn of_row(row: u64, end: SqlEnd) -> Ended {
+    let why = match end {
+        SqlEnd::Guest(error) => error.into_message(),
+        SqlEnd::Ended(Ended::Rejected(Rejection { cause: Cause::TransactionLost { sqlite } })) => sqlite,
+        SqlEnd::Ended(Ended::Rejected(rejection)) if rejection.cause.limit().is_none() => rejection.message(),
+        SqlEnd::Ended(ended) => return ended,
+    };
+    Cause::RowRefused { row, why: shortened(&why) }.into()
+}
+
+fn shortened(message: &str) -> String {
+    cut(message, MESSAGE_BYTES_MAX).to_owned()
+}

@@ -1,0 +1,80 @@
+//! Dry runs of an operator's statement: it runs on a copy of the live state, with a list of the rows that it changes.
+
+use std::time::Instant;
+
+use telegraft_ports::{MachineFault, Rejection};
+use telegraft_proto::v1::{TriedRow, TriedRows, TriedTable};
+use telegraft_sqlite::{ChangedRow, Database, TableChanges, Value, on_large_stack};
+
+use super::{
+    candidate::nanoseconds,
+    copy,
+    setup::{Trial, TrialError, TrialFolder, give_up_if},
+};
+use crate::{
+    apply::outputs::{columns, values},
+    state::{
+        limits::{self, Limits},
+        schema::{DATABASE_FILE, Meta, read_meta, sql},
+    },
+    statement::Statement,
+};
+
+/// Maximum number of changes that are shown of each table.
+const ROWS_SHOWN_MAX: usize = 20;
+
+impl Trial<'_> {
+    /// Tries a statement as the next entry, with this time and entropy. Returns its changes, or why it would be rejected.
+    ///
+    /// # Errors
+    ///
+    /// If there is no report: see [`TrialError`].
+    pub fn change(
+        &self,
+        sql: &str,
+        time_us: u64,
+        entropy: (u64, u64),
+    ) -> Result<Result<TriedRows, Rejection>, TrialError> {
+        // Declared first, so that it is dropped after the database in it.
+        let folder = TrialFolder::new(self.folder)?;
+        copy::live(self.live, folder.path(), self.stop)?;
+        give_up_if(self.stop)?;
+        Ok(on_large_stack(|| {
+            let mut database = Database::open_writer(&folder.path().join(DATABASE_FILE))?;
+            let meta = read_meta(database.host())?;
+            let next = Meta { applied: meta.applied + 1, time_us: meta.time_us.max(time_us), entropy, ..meta };
+            let tried = try_on(&mut database, sql, &next)?;
+            Ok::<_, MachineFault>(tried.map(|tried| TriedRows { index: meta.applied, ..tried }))
+        })?)
+    }
+}
+
+/// Runs the statement in a transaction that is never committed.
+fn try_on(database: &mut Database, text: &str, meta: &Meta) -> Result<Result<TriedRows, Rejection>, MachineFault> {
+    let limits = limits::read(database.host())?.unwrap_or(Limits::DEFAULT);
+    database.begin()?;
+    let tables: Vec<String> = sql("the tables", || {
+        database.host().execute_batch("SAVEPOINT _telegraft_entry")?;
+        let mut select = database.host().prepare("SELECT name FROM sqlite_schema WHERE type = 'table'")?;
+        select.query_map([], |row| row.get(0))?.collect()
+    })?;
+    let (effects, room) = (database.effects(), limits.database_bytes.saturating_sub(meta.data_bytes));
+    effects.begin(i64::try_from(room).unwrap_or(i64::MAX));
+    effects.watch(tables.into());
+    effects.count_tables(true);
+    let begun = Instant::now();
+    let changed = match (Statement { sql: text, rows: 1, values: &[] }).run(database, meta, &limits)?.changed {
+        Ok(changed) => changed,
+        Err(ended) => return ended.rejected().map(Err),
+    };
+    let time_ns = nanoseconds(begun.elapsed());
+    let rows = database.effects().take_outputs().unwrap_or_default().rows;
+    let mut tables = Vec::new();
+    for (name, TableChanges { inserted, updated, deleted }) in database.effects().take_tables() {
+        let shown = |side: &Option<Vec<Value>>| values(side.clone());
+        let rows = rows.iter().filter(|row| row.table == name).take(ROWS_SHOWN_MAX);
+        let rows = rows.map(|ChangedRow { old, new, .. }| TriedRow { before: shown(old), after: shown(new) }).collect();
+        tables.push(TriedTable { columns: columns(database.host(), &name)?, name, inserted, updated, deleted, rows });
+    }
+    Ok(Ok(TriedRows { changed, index: 0, tables, time_ns }))
+}

@@ -1,0 +1,297 @@
+//! Copies the objects and rows of a file into a new machine's database. Every statement runs as a module's, so whatever a module
+//! could not have made is found, and sizes and offsets are recorded as for its own rows. It continues after each problem.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use rusqlite::{Row, config::DbConfig, params, types::ValueRef};
+use telegraft_ports::{Ended, MachineFault};
+use telegraft_sqlite::{Database, KEY_BYTES_MAX, SqlEnd, SqlLimits, Stamp, StoreError, Value, quote};
+
+use super::{
+    report::{ImportError, ImportReport, Remedy},
+    source::{Object, Source},
+};
+use crate::state::{limits::Limits, schema::sql};
+
+/// SQL steps of each statement: more than any file needs.
+const STEPS: u64 = 1 << 50;
+/// Number of rows between two reports of progress.
+const ROWS_PER_REPORT: u64 = 4_096;
+
+/// Copies one file.
+pub(super) struct Filler<'a> {
+    pub source: &'a Source,
+    /// The new database, in a transaction.
+    pub to: &'a mut Database,
+    pub limits: Limits,
+    pub stamp: Stamp,
+    pub allows_orphans: bool,
+    pub progress: &'a dyn Fn(&str, u64),
+    pub report: &'a mut ImportReport,
+}
+
+/// The rows of a table that are refused for one reason.
+struct Refused {
+    count: u64,
+    /// Says which one is the first, and why.
+    first: String,
+}
+
+impl Filler<'_> {
+    /// Copies everything. Returns the logical bytes of the rows.
+    pub(super) fn fill(&mut self) -> Result<u64, ImportError> {
+        let of_kind = |kind: &'static str| self.source.objects.iter().filter(move |one| one.kind == kind);
+        let (mut tables, views): (Vec<_>, Vec<_>) = (of_kind("table").collect(), of_kind("view").collect());
+        let mut triggers: Vec<_> = of_kind("trigger").collect();
+        // No index can be made once the schema has a longer definition.
+        tables.sort_by_key(|table| i32::try_from(table.sql.len()).map_or(true, |bytes| bytes > KEY_BYTES_MAX));
+        self.to.effects().begin(i64::MAX);
+        self.enforce_constraints(false)?;
+        let mut made = BTreeSet::new();
+        for table in &tables {
+            if self.table(table)? {
+                made.insert(table.name.to_ascii_lowercase());
+            }
+        }
+        self.enforce_constraints(true)?;
+        let is_made = |made: &BTreeSet<String>, name: &str| made.contains(&name.to_ascii_lowercase());
+        let missing: Vec<&str> = tables.iter().map(|table| &*table.name).filter(|name| !is_made(&made, name)).collect();
+        for table in tables.iter().filter(|table| is_made(&made, &table.name)) {
+            self.check_table(table, &missing)?;
+        }
+        for view in &views {
+            if self.create(view)? {
+                made.insert(view.name.to_ascii_lowercase());
+            }
+        }
+        // Other triggers may write to a view, which needs its own for that.
+        triggers.sort_by_key(|trigger| !views.iter().any(|view| view.name.eq_ignore_ascii_case(&trigger.table)));
+        for trigger in triggers.iter().filter(|trigger| is_made(&made, &trigger.table)) {
+            self.trigger(trigger)?;
+        }
+        for view in views.iter().filter(|view| is_made(&made, &view.name)) {
+            if let Err(why) =
+                self.as_guest(|to| to.query(&format!("SELECT 1 FROM {} LIMIT 0", quote(&view.name)), &[]))?
+            {
+                self.report.notes.push(format!("the view {} cannot be used: {}", view.name, why.into_message()));
+            }
+        }
+        Ok(u64::try_from(self.to.effects().grown()).unwrap_or_default())
+    }
+
+    /// Rows come in any order, and a CHECK constraint may depend on the time at which its row was written.
+    fn enforce_constraints(&mut self, on: bool) -> Result<(), MachineFault> {
+        let conn = self.to.host();
+        sql("the settings of the new database", || {
+            conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_FKEY, on)?;
+            conn.pragma_update(None, "ignore_check_constraints", !on)
+        })?;
+        self.to.host_schema_changed();
+        Ok(())
+    }
+
+    /// Runs one statement as a module's call. The inner error says why it is refused.
+    fn as_guest<T>(
+        &mut self,
+        run: impl Fn(&mut Database) -> Result<T, SqlEnd>,
+    ) -> Result<Result<T, StoreError>, MachineFault> {
+        self.with_reach(None, run)
+    }
+
+    /// Like [`Self::as_guest`], with the `restart_reach` of [`Database::enter_guest`].
+    fn with_reach<T>(
+        &mut self,
+        mut restart_reach: Option<i32>,
+        run: impl Fn(&mut Database) -> Result<T, SqlEnd>,
+    ) -> Result<Result<T, StoreError>, MachineFault> {
+        let limits = SqlLimits { sql_steps: STEPS, ..self.limits.sql() };
+        let error = loop {
+            self.to.enter_guest(&limits, &self.stamp, restart_reach);
+            let ended = run(self.to);
+            restart_reach = self.to.leave_guest().restart_reach;
+            match ended {
+                Ok(result) => return Ok(Ok(result)),
+                Err(SqlEnd::Guest(error)) => break error,
+                // SQLite has undone the statement, which was all of the call.
+                Err(SqlEnd::Ended(Ended::Again)) => self.to.after_undo()?,
+                Err(SqlEnd::Ended(ended)) => break StoreError::Denied(ended.rejected()?.message()),
+            }
+        };
+        if self.to.host().is_autocommit() {
+            return Err(MachineFault::new(format!("the copy cannot continue: {}", error.into_message())));
+        }
+        Ok(Err(error))
+    }
+
+    /// Returns whether the object was created.
+    fn create(&mut self, object: &Object) -> Result<bool, MachineFault> {
+        // With the longest reach it never has to begin again, which would need a savepoint.
+        let longest = i32::try_from(self.limits.value_bytes).ok();
+        let Err(error) = self.with_reach(longest, |to| to.execute(&object.sql, &[]))? else { return Ok(true) };
+        self.report.refuse(object.id(), error.into_message(), Remedy::Change);
+        Ok(false)
+    }
+
+    /// Creates a table with its rows, and then its indexes, which is faster. Returns whether the table was created.
+    fn table(&mut self, table: &Object) -> Result<bool, ImportError> {
+        if table.is_virtual() {
+            self.report.refuse(table.id(), "virtual tables are not available to a module".to_owned(), Remedy::Replace);
+            return Ok(false);
+        }
+        if !self.create(table)? {
+            return Ok(false);
+        }
+        (self.progress)(&table.name, 0);
+        let source = self.source;
+        source.check(&table.name)?;
+        self.copy_rows(table)?;
+        self.copy_sequence(table)?;
+        for index in
+            source.objects.iter().filter(|one| one.kind == "index" && one.table.eq_ignore_ascii_case(&table.name))
+        {
+            self.create(index)?;
+        }
+        Ok(true)
+    }
+
+    fn copy_rows(&mut self, table: &Object) -> Result<(), ImportError> {
+        let (source, name) = (self.source, quote(&table.name));
+        let (columns, has_rowid) = source.columns(&table.name)?;
+        let names = columns.join(",");
+        let insertion = |places: &[&str]| format!("INSERT INTO {name}({names}) VALUES ({})", places.join(","));
+        let (mut places, mut values) = (vec!["?"; columns.len()], Vec::with_capacity(columns.len()));
+        let usual = insertion(&places);
+        let mut select = source.conn.prepare(&format!("SELECT {names} FROM {name} NOT INDEXED"))?;
+        let mut rows = select.query([])?;
+        let (mut count, mut unreadable, mut refused) = (0, 0, BTreeMap::<Remedy, Refused>::new());
+        while let Some(row) = rows.next()? {
+            count += 1;
+            let has_bad_text = read_row(row, &mut values, &mut places)?;
+            unreadable += u64::from(has_bad_text);
+            let unusual = has_bad_text.then(|| insertion(&places));
+            if let Err(error) = self.as_guest(|to| to.execute(unusual.as_ref().unwrap_or(&usual), &values))? {
+                let which = match values.first() {
+                    Some(Value::Integer(rowid)) if has_rowid => format!("the row with the rowid {rowid}"),
+                    _ => format!("row {count}"),
+                };
+                let remedy = if matches!(error, StoreError::TooLarge(_)) { Remedy::Limit } else { Remedy::Change };
+                let first = format!("{which}: {}", error.into_message());
+                refused.entry(remedy).or_insert(Refused { count: 0, first }).count += 1;
+            }
+            if count % ROWS_PER_REPORT == 0 {
+                (self.progress)(&table.name, count);
+            }
+        }
+        for (remedy, Refused { count, first }) in refused {
+            let more = if count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
+            self.report.refuse(table.id(), format!("{first}{more}"), remedy);
+        }
+        if unreadable > 0 {
+            self.report.notes.push(format!(
+                "{} has texts that are not UTF-8 (rows: {unreadable}), which can only be read with CAST(… AS BLOB)",
+                table.name
+            ));
+        }
+        self.report.tables.push((table.name.clone(), count));
+        Ok(())
+    }
+
+    fn copy_sequence(&mut self, table: &Object) -> Result<(), ImportError> {
+        let Some(last) = self.source.sequence(&table.name)? else { return Ok(()) };
+        if last == i64::MAX {
+            // SQLite would answer the next insertion as if the disk were full.
+            self.report.refuse(table.id(), "AUTOINCREMENT has used the largest id".to_owned(), Remedy::Change);
+        }
+        let conn = self.to.host();
+        Ok(sql("the counters of AUTOINCREMENT", || {
+            let has = "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_sequence')";
+            let values = params![table.name, last];
+            if conn.query_row(has, [], |row| row.get(0))?
+                && conn.execute("UPDATE sqlite_sequence SET seq = max(seq, ?2) WHERE name = ?1", values)? == 0
+            {
+                conn.execute("INSERT INTO sqlite_sequence VALUES (?1, ?2)", values)?;
+            }
+            Ok(())
+        })?)
+    }
+
+    /// Checks that a module can add rows to a table, and that its foreign keys hold. The `missing` tables have their own problems.
+    fn check_table(&mut self, table: &Object, missing: &[&str]) -> Result<(), MachineFault> {
+        let parents: Vec<String> = self.names("SELECT \"table\" FROM pragma_foreign_key_list(?1)", &table.name)?;
+        if parents.iter().any(|parent| missing.iter().any(|name| name.eq_ignore_ascii_case(parent))) {
+            return Ok(());
+        }
+        let insertion = format!("INSERT INTO {} DEFAULT VALUES", quote(&table.name));
+        if let Err(error) = self.as_guest(|to| to.check_change(&insertion, 0))? {
+            self.report.refuse(table.id(), format!("no row can be added: {}", error.into_message()), Remedy::Change);
+            return Ok(());
+        }
+        let orphans: Vec<(String, i64)> = sql("the foreign keys", || {
+            let mut select =
+                self.to.host().prepare("SELECT parent, count(*) FROM pragma_foreign_key_check(?1) GROUP BY parent")?;
+            select.query_map([&table.name], |row| Ok((row.get(0)?, row.get(1)?)))?.collect()
+        })?;
+        for (parent, count) in orphans {
+            let why = format!("a foreign key refers to rows of {parent} that do not exist (rows: {count})");
+            if self.allows_orphans {
+                self.report.notes.push(format!("in {}, {why}", table.name));
+            } else {
+                self.report.refuse(table.id(), why, Remedy::Orphans);
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates a trigger, unless a kind of statement could not be compiled with it.
+    fn trigger(&mut self, trigger: &Object) -> Result<(), MachineFault> {
+        let before = self.mistakes_of_changes(&trigger.table)?;
+        if !self.create(trigger)? {
+            return Ok(());
+        }
+        let after = self.mistakes_of_changes(&trigger.table)?;
+        let Some(why) = after.into_iter().find(|why| !before.contains(why)) else { return Ok(()) };
+        self.report.refuse(trigger.id(), why, Remedy::Change);
+        // Otherwise it would be taken for a mistake of the next ones.
+        self.as_guest(|to| to.execute(&format!("DROP TRIGGER {}", quote(&trigger.name)), &[])).map(drop)
+    }
+
+    /// Why an INSERT, an UPDATE and a DELETE of a table or a view cannot be compiled.
+    fn mistakes_of_changes(&mut self, table: &str) -> Result<Vec<String>, MachineFault> {
+        // A view may have no columns, because it cannot be used.
+        let columns = self.names("SELECT name FROM pragma_table_xinfo(?1) WHERE hidden = 0", table).unwrap_or_default();
+        let set: Vec<String> = columns.iter().map(|column| format!("{} = NULL", quote(column))).collect();
+        let (table, mut mistakes) = (quote(table), Vec::new());
+        let update = format!("UPDATE {table} SET {}", set.join(", "));
+        for change in [format!("INSERT INTO {table} DEFAULT VALUES"), update, format!("DELETE FROM {table}")] {
+            mistakes.extend(self.as_guest(|to| to.check_change(&change, 0))?.err().map(StoreError::into_message));
+        }
+        Ok(mistakes)
+    }
+
+    fn names(&self, select: &str, table: &str) -> Result<Vec<String>, MachineFault> {
+        sql("the new schema", || self.to.host().prepare(select)?.query_map([table], |row| row.get(0))?.collect())
+    }
+}
+
+/// Reads a row's values, and the SQL that each needs in an insertion. Returns whether it has a text that is not UTF-8.
+fn read_row(row: &Row<'_>, values: &mut Vec<Value>, places: &mut [&str]) -> rusqlite::Result<bool> {
+    let mut has_bad_text = false;
+    values.clear();
+    for (column, place) in places.iter_mut().enumerate() {
+        *place = "?";
+        values.push(match row.get_ref(column)? {
+            ValueRef::Null => Value::Null,
+            ValueRef::Integer(integer) => Value::Integer(integer),
+            ValueRef::Real(real) => Value::Real(real),
+            ValueRef::Blob(blob) => Value::Blob(blob.to_vec()),
+            ValueRef::Text(text) => String::from_utf8(text.to_vec()).map_or_else(
+                |bad| {
+                    (*place, has_bad_text) = ("CAST(? AS TEXT)", true);
+                    Value::Blob(bad.into_bytes())
+                },
+                Value::Text,
+            ),
+        });
+    }
+    Ok(has_bad_text)
+}

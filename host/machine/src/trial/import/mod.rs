@@ -1,0 +1,195 @@
+//! Makes a machine of an ordinary SQLite file, without a cluster. The result is a backup, which a cluster restores.
+//!
+//! | file | owns |
+//! |---|---|
+//! | `source` | the file, which is only read |
+//! | `fill` | the copy of its objects and rows, under the rules of a module's SQL |
+//! | `shape` | whether a module's migrations would create the same schema |
+//! | `report` | what was found |
+
+mod fill;
+mod report;
+mod shape;
+mod source;
+
+use std::{
+    fs,
+    io::Write,
+    path::{Path, PathBuf},
+};
+
+use bytes::Bytes;
+use telegraft_ports::MachineFault;
+use telegraft_sqlite::{Database, fault, files::file_fault, on_large_stack};
+use telegraft_wasm::{Compiler, Inspection};
+
+pub use self::report::{ImportError, ImportProblem, ImportReport, Remedy, TakenSchema};
+use self::{fill::Filler, shape::Shape, source::Source};
+use super::{
+    candidate::{self, Candidate},
+    copy::open_unsynced,
+    setup::TrialError,
+};
+use crate::{
+    apply::machine::SqliteMachine,
+    modules::catalog,
+    options::MachineOptions,
+    snapshots::backup::back_up,
+    state::{
+        history::{self, Happened},
+        limits::{self, Limits},
+        schema::{self, DATABASE_FILE, Meta, context},
+    },
+};
+
+/// The import of a SQLite file.
+pub struct SqliteImport<'a> {
+    /// The file.
+    pub file: &'a Path,
+    /// Names of tables, indexes, views and triggers that are left out.
+    pub skipped: &'a [String],
+    /// Whether rows may violate foreign keys.
+    pub allows_orphans: bool,
+    /// The new machine's limits.
+    pub limits: Limits,
+    /// The component that is activated.
+    pub module: Option<Bytes>,
+    /// The module's schema version that the file has, or 0 for none. Unless it is given, that is the newest one if the file has
+    /// one of the module's tables.
+    pub schema_version: Option<u32>,
+    /// Whether the schema may differ from the one that the module's migrations create.
+    pub allows_differences: bool,
+    /// The machine's first time, in microseconds since the Unix epoch.
+    pub time_us: u64,
+    /// Entropy for the module's migrations.
+    pub entropy: (u64, u64),
+    /// Compiles the module.
+    pub compiler: &'a Compiler,
+    /// An empty folder, with room for the data twice.
+    pub folder: &'a Path,
+    /// Is told which table is being copied, and how many of its rows are done.
+    pub progress: &'a dyn Fn(&str, u64),
+}
+
+/// A module, and what its migrations make of an empty machine.
+struct Probed {
+    candidate: Candidate,
+    inspection: Inspection,
+    shape: Shape,
+    /// Whether they also add rows, set alarms or make calls.
+    adds_data: bool,
+}
+
+impl SqliteImport<'_> {
+    /// Checks the file by copying it. If it has no problem, writes the backup of the machine `name` to `backup`.
+    ///
+    /// # Errors
+    ///
+    /// If the file or the module cannot be used at all, or the copy cannot be written.
+    pub fn run(&self, name: &str, backup: Option<impl Write>) -> Result<ImportReport, ImportError> {
+        on_large_stack(|| {
+            let source = Source::open(self.file, self.skipped)?;
+            let probed = self.module.clone().map(|bytes| self.probe(bytes)).transpose()?;
+            let (state, mut report) = (self.part("state")?, ImportReport::default());
+            report.notes = source.left_out()?;
+            self.fill(&source, &state.join(DATABASE_FILE), &mut report)?;
+            drop(source);
+            if !report.problems.is_empty() {
+                return Ok(report);
+            }
+            let (mut machine, reader) = open_unsynced(self.compiler, &state, MachineOptions::default())?;
+            if let Some(probed) = probed {
+                self.take_schema(&mut machine, &probed, &mut report)?;
+            }
+            if let Some(to) = backup.filter(|_| report.problems.is_empty()) {
+                back_up(&reader, (&self.part("copy")?, 0), ("", name), to, &|| false)?;
+            }
+            Ok(report)
+        })
+    }
+
+    fn part(&self, name: &str) -> Result<PathBuf, MachineFault> {
+        let path = self.folder.join(name);
+        fs::create_dir(&path).map_err(|error| file_fault("make the folder", &path, error))?;
+        Ok(path)
+    }
+
+    /// Activates the module in an empty machine.
+    fn probe(&self, bytes: Bytes) -> Result<Probed, ImportError> {
+        let inspection = self.compiler.inspect(&bytes).map_err(TrialError::from)?;
+        let (limits, time_us, entropy) = (Some(self.limits.into()), self.time_us, self.entropy);
+        let candidate = Candidate { bytes, reuse: false, limits, time_us, entropy };
+        let (mut machine, _) = open_unsynced(self.compiler, &self.part("probe")?, MachineOptions::default())?;
+        activate(&mut machine, &candidate, &inspection)?;
+        let (shape, adds_data) = (Shape::read(machine.core().conn()?)?, machine.core().committed().meta.data_bytes > 0);
+        Ok(Probed { candidate, inspection, shape, adds_data })
+    }
+
+    /// Creates a machine's database at `path`, as if its first entry had made the file's objects and rows.
+    fn fill(&self, source: &Source, path: &Path, report: &mut ImportReport) -> Result<(), ImportError> {
+        schema::open(path)?.close()?;
+        // Its journal has only the pages of the empty database, so one transaction of any size needs little memory.
+        let mut to = Database::open_aside(path).map_err(|error| fault("cannot open the new database", error))?;
+        let (limits, progress, allows_orphans) = (self.limits, self.progress, self.allows_orphans);
+        let mut meta = Meta { applied: 1, time_us: self.time_us, entropy: self.entropy, ..Meta::default() };
+        to.begin()?;
+        let stamp = context(&meta).stamp();
+        meta.data_bytes = Filler { source, to: &mut to, limits, stamp, allows_orphans, progress, report }.fill()?;
+        if meta.data_bytes > limits.database_bytes {
+            let why = format!(
+                "the rows have {} bytes, over the limit of {} (database_bytes)",
+                meta.data_bytes, limits.database_bytes
+            );
+            report.refuse(("file", ""), why, Remedy::Limit);
+        }
+        let file = self.file.file_name().unwrap_or_default().to_string_lossy();
+        limits::write(to.host(), &limits)?;
+        schema::write_meta(to.host(), &meta)?;
+        history::add(to.host(), &meta, Happened::Imported, None, format!("the SQLite file {file}"))?;
+        to.commit()?;
+        Ok(to.close()?)
+    }
+
+    /// Activates the module with only the migrations that the file lacks, and compares the result with what all of them create.
+    fn take_schema(
+        &self,
+        machine: &mut SqliteMachine,
+        probed: &Probed,
+        report: &mut ImportReport,
+    ) -> Result<(), ImportError> {
+        let Probed { candidate, inspection, shape, adds_data } = probed;
+        let conn = machine.core().conn()?;
+        let from_schema = match self.schema_version {
+            Some(given) => (given > 0).then_some(given),
+            None => shape.shares_a_table(&Shape::read(conn)?).then_some(inspection.schema),
+        };
+        if let Some(version) = from_schema {
+            catalog::set_schema_version(conn, &inspection.name, version)?;
+        }
+        activate(machine, candidate, inspection)?;
+        let has = Shape::read(machine.core().conn()?)?;
+        for (object, why) in shape.differences(&has) {
+            if self.allows_differences {
+                report.notes.push(format!("the {} {} differs: {why}", object.kind, object.name));
+            } else {
+                report.refuse(object.id(), why, Remedy::Schema);
+            }
+        }
+        let more: Vec<&str> = has.beyond(shape).map(|object| &*object.name).collect();
+        if !more.is_empty() {
+            report.notes.push(format!("these stay, although the module does not create them: {}", more.join(", ")));
+        }
+        if *adds_data && from_schema.is_some() {
+            let note = "the module's migrations also add rows, set alarms or make calls. Those that have not run have done none of that";
+            report.notes.push(note.to_owned());
+        }
+        let label = format!("{} {}", inspection.name, inspection.version);
+        report.module = Some(TakenSchema { label, schema: inspection.schema, from_schema });
+        Ok(())
+    }
+}
+
+fn activate(machine: &mut SqliteMachine, candidate: &Candidate, inspection: &Inspection) -> Result<(), ImportError> {
+    let activation = candidate::activate(machine, candidate, inspection, candidate.time_us, None)?;
+    activation.refused.map_or(Ok(()), |refused| Err(ImportError::Activation(refused)))
+}

@@ -1,0 +1,155 @@
+//! The SQLite file that is imported. It is only read, in one transaction, and nothing in it is trusted.
+
+use std::{fs::File, io::Read as _, path::Path, time::Duration};
+
+use rusqlite::{Connection, OpenFlags, config::DbConfig};
+use telegraft_sqlite::{files::with_suffix, is_guests, is_without_rowid, quote};
+
+use super::report::ImportError;
+
+/// How long to wait for a program that is writing to the file.
+const LOCK_PATIENCE: Duration = Duration::from_secs(10);
+/// Where a file's header has the version that is needed to write it (<https://www.sqlite.org/fileformat.html>), and its value in
+/// WAL mode.
+const WAL_MODE: (usize, u8) = (18, 2);
+/// The endings of the tables in which FTS3, FTS4, FTS5 and R*Tree keep the data of a virtual table.
+const SHADOWS: [&str; 11] =
+    ["config", "content", "data", "docsize", "idx", "node", "parent", "rowid", "segdir", "segments", "stat"];
+
+/// A table, index, view or trigger.
+pub(super) struct Object {
+    pub kind: String,
+    pub name: String,
+    /// The table or view that it belongs to, or its own name.
+    pub table: String,
+    pub sql: String,
+}
+
+impl Object {
+    pub(super) fn id(&self) -> (&str, &str) {
+        (&self.kind, &self.name)
+    }
+
+    pub(super) fn is_virtual(&self) -> bool {
+        self.sql.get(..14).is_some_and(|words| words.eq_ignore_ascii_case("CREATE VIRTUAL"))
+    }
+
+    fn is_shadow_of(&self, other: &Object) -> bool {
+        let is_named =
+            |(owner, ending): (&str, &str)| owner.eq_ignore_ascii_case(&other.name) && SHADOWS.contains(&ending);
+        other.is_virtual() && self.table.rsplit_once('_').is_some_and(is_named)
+    }
+}
+
+/// The objects of a database that are not SQLite's own, in the order in which they were made.
+pub(super) fn objects(conn: &Connection) -> rusqlite::Result<Vec<Object>> {
+    let mut select = conn.prepare(
+        "SELECT type, name, tbl_name, sql FROM sqlite_schema WHERE sql IS NOT NULL AND lower(substr(name, 1, 7)) <> 'sqlite_' \
+         ORDER BY rowid",
+    )?;
+    let object = |row: &rusqlite::Row<'_>| {
+        Ok(Object { kind: row.get(0)?, name: row.get(1)?, table: row.get(2)?, sql: row.get(3)? })
+    };
+    select.query_map([], object)?.collect()
+}
+
+/// An open file.
+pub(super) struct Source {
+    pub conn: Connection,
+    /// Its objects, without those that are left out, and without the tables behind virtual ones.
+    pub objects: Vec<Object>,
+    /// The names of these tables.
+    shadows: Vec<String>,
+}
+
+impl Source {
+    /// Opens a file. The objects that are `skipped` are left out, with their indexes and triggers.
+    pub(super) fn open(path: &Path, skipped: &[String]) -> Result<Self, ImportError> {
+        let conn = connect(path)?;
+        let all = objects(&conn)?;
+        let is_skipped = |name: &String| skipped.iter().any(|skipped| skipped.eq_ignore_ascii_case(name));
+        if let Some(unknown) = skipped.iter().find(|name| !all.iter().any(|one| one.name.eq_ignore_ascii_case(name))) {
+            return Err(ImportError::NoSuchObject(unknown.clone()));
+        }
+        let virtuals: Vec<&Object> = all.iter().filter(|one| one.is_virtual()).collect();
+        let is_shadow = |one: &Object| !one.is_virtual() && virtuals.iter().any(|other| one.is_shadow_of(other));
+        let stays: Vec<bool> =
+            all.iter().map(|one| !(is_skipped(&one.name) || is_skipped(&one.table) || is_shadow(one))).collect();
+        let shadows =
+            all.iter().filter(|one| one.kind == "table" && is_shadow(one)).map(|one| one.name.clone()).collect();
+        let objects = all.into_iter().zip(stays).filter_map(|(one, stays)| stays.then_some(one)).collect();
+        Ok(Self { conn, objects, shadows })
+    }
+
+    /// Checks the pages of a table and its indexes. Reading its rows alone could miss some.
+    pub(super) fn check(&self, table: &str) -> Result<(), ImportError> {
+        match self.conn.query_row("SELECT * FROM pragma_quick_check(?1)", [table], |row| row.get::<_, String>(0)) {
+            Ok(verdict) if verdict == "ok" => Ok(()),
+            Ok(verdict) => {
+                let first = verdict.lines().find(|line| !line.starts_with("***"));
+                Err(ImportError::Damaged(first.unwrap_or_default().to_owned()))
+            }
+            // An index needs a collation or a function of the file's own program.
+            Err(error) if error.sqlite_error_code().is_some_and(is_guests) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// The quoted names of the columns that are copied, and whether the first one is the row id.
+    pub(super) fn columns(&self, table: &str) -> rusqlite::Result<(Vec<String>, bool)> {
+        let mut select = self.conn.prepare("SELECT name, hidden = 0 FROM pragma_table_xinfo(?1)")?;
+        let all = select.query_map([table], |row| Ok((row.get(0)?, row.get(1)?)))?;
+        let all: Vec<(String, bool)> = all.collect::<Result<_, _>>()?;
+        let is_free = |name: &&str| !all.iter().any(|(column, _)| column.eq_ignore_ascii_case(name));
+        // A column that is an alias of the row id gets the same value.
+        let rowid = if is_without_rowid(&self.conn, table)? {
+            None
+        } else {
+            ["rowid", "_rowid_", "oid"].into_iter().find(is_free)
+        };
+        let stored = all.iter().filter(|(_, is_stored)| *is_stored).map(|(name, _)| quote(name));
+        Ok((rowid.map(str::to_owned).into_iter().chain(stored).collect(), rowid.is_some()))
+    }
+
+    /// The highest id that AUTOINCREMENT has given a row of the table.
+    pub(super) fn sequence(&self, table: &str) -> rusqlite::Result<Option<i64>> {
+        if !self.has("sqlite_sequence")? {
+            return Ok(None);
+        }
+        let select = "SELECT max(CAST(seq AS INTEGER)) FROM sqlite_sequence WHERE name = ?1";
+        self.conn.query_row(select, [table], |row| row.get(0))
+    }
+
+    /// What the file has besides its objects, and a machine has not.
+    pub(super) fn left_out(&self) -> rusqlite::Result<Vec<String>> {
+        let version: i64 = self.conn.pragma_query_value(None, "user_version", |row| row.get(0))?;
+        let statistics = "the statistics of ANALYZE are left out: a machine plans its queries without them";
+        let version = (version != 0).then(|| format!("the file's user_version, {version}, is left out"));
+        let shadows = (!self.shadows.is_empty())
+            .then(|| format!("the data of virtual tables is left out: {}", self.shadows.join(", ")));
+        Ok(self.has("sqlite_stat1")?.then(|| statistics.to_owned()).into_iter().chain(version).chain(shadows).collect())
+    }
+
+    fn has(&self, name: &str) -> rusqlite::Result<bool> {
+        self.conn.query_row("SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE name = ?1)", [name], |row| row.get(0))
+    }
+}
+
+fn connect(path: &Path) -> rusqlite::Result<Connection> {
+    // SQLite looks for the WAL beside the file that a link leads to.
+    let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let mut header = [0; WAL_MODE.0 + 1];
+    let is_wal =
+        File::open(&path).and_then(|mut file| file.read_exact(&mut header)).is_ok() && header[WAL_MODE.0] == WAL_MODE.1;
+    // Without a WAL no program has such a file open. SQLite would create one, and leave it there.
+    let is_at_rest = is_wal && !with_suffix(&path, "-wal").exists();
+    let escaped: String = path.as_os_str().as_encoded_bytes().iter().map(|byte| format!("%{byte:02x}")).collect();
+    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let uri = format!("file:{escaped}?immutable={}", u8::from(is_at_rest));
+    // The default layer would take bytes that the file reserves in its pages for our checksums.
+    let conn = Connection::open_with_flags_and_vfs(uri, flags, "unix")?;
+    conn.busy_timeout(LOCK_PATIENCE)?;
+    conn.set_db_config(DbConfig::SQLITE_DBCONFIG_DEFENSIVE, true)?;
+    conn.execute_batch("PRAGMA cell_size_check = ON; BEGIN")?;
+    Ok(conn)
+}

@@ -1,0 +1,189 @@
+//! `telegraft sql --write`: changes rows with one statement, or shows what it would change. Owns the retries after which it is
+//! applied once.
+
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use serde_json::{Map, Value, json};
+use telegraft_cli_base::{
+    connect::{Connection, Target},
+    failure::{Failure, may_have_been_done, was_rejected},
+    operation::Operation,
+    output::{Output, counted, elapsed, grouped},
+};
+use telegraft_machine::REMEMBERED;
+use telegraft_proto::v1::{
+    ChangeRows, ChangedRows, LocateMachine, SqlValue, TriedRow, TriedRows, TriedTable,
+    telegraft_client::TelegraftClient,
+};
+use tonic::{Code, Status};
+
+use super::{
+    many::{self, Done},
+    sql::{self, REBUILD_TIMEOUT, SqlArgs, json_value, printable, shown},
+};
+
+/// Deadline of one attempt, unless `--timeout` sets another. Hosts allow no longer one by default.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to keep asking for the outcome of a statement that may have been applied.
+const PATIENCE_IN_DOUBT: Duration = Duration::from_secs(180);
+/// How long to keep trying while no host takes the statement.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// Pause between two attempts.
+const PAUSE: Duration = Duration::from_millis(200);
+/// Maximum number of characters of a value in a dry run.
+const VALUE_CHARS_MAX: usize = 100;
+
+/// `telegraft sql`
+#[derive(Args, Debug)]
+pub struct SqlCommand {
+    #[command(flatten)]
+    read: SqlArgs,
+    /// Run one INSERT, UPDATE or DELETE through the log. Needs the permission `repair`
+    #[arg(long, conflicts_with_all = ["schema", "csv", "at_index", "consistency"])]
+    write: bool,
+    /// Run it on a copy, and show the rows that it would change
+    #[arg(long, requires = "write")]
+    dry_run: bool,
+}
+
+/// Runs a statement that reads, or one that writes.
+///
+/// # Errors
+///
+/// Returns the cluster's refusal.
+pub async fn run(target: &Target, command: &SqlCommand, output: Output) -> Result<(), Failure> {
+    if !command.write {
+        return sql::run(target, &command.read, output).await;
+    }
+    let (sql, is_one) = (command.read.text()?, !many::is_prefix(&target.machine));
+    if command.dry_run {
+        let work = async |own: Connection| dry_run(&own, &sql).await.map(|tried| report(&tried, is_one));
+        return many::run_or_one(target, "trying the statement", output, work).await;
+    }
+    let work = async |own: Connection| {
+        let ChangedRows { changed, index } = change(target, own, &sql).await?;
+        let at = if is_one { format!(" at index {}", grouped(index)) } else { String::new() };
+        Ok(Done::new(format!("changed {}{at}", counted(changed, "row")), json!({ "changed": changed, "index": index })))
+    };
+    many::run_or_one(target, "running the statement", output, work).await
+}
+
+/// Has the statement applied once. A session makes it safe to send again, also to another host.
+async fn change(target: &Target, mut connection: Connection, sql: &str) -> Result<ChangedRows, Failure> {
+    let machine = connection.machine.clone();
+    let request = connection.request(LocateMachine { machine: machine.clone() });
+    let located = TelegraftClient::new(connection.channel.clone()).locate(request).await;
+    let committed = located.map_err(|status| Failure::of_read("finding the machine", &status))?.get_ref().index;
+    let request = ChangeRows {
+        machine: machine.clone(),
+        sql: sql.to_owned(),
+        client_id: format!("sql-{:032x}", rand::random::<u128>()),
+        request_id: 1,
+        expires_index: committed + REMEMBERED / 2,
+    };
+    let attempts = async {
+        let (begun, mut doubt) = (Instant::now(), None);
+        loop {
+            let status = match connection.data().change(connection.request_within(request.clone(), TIMEOUT)).await {
+                Ok(reply) => return Ok(reply.into_inner()),
+                // The machine knows the session, so this is the only outcome.
+                Err(status) if was_rejected(&status) => return Err(status),
+                Err(status) => status,
+            };
+            let (is_doubtful, is_passing) = (may_have_been_done(&status), status.code() == Code::Unavailable);
+            let patience =
+                connection.timeout.or(if is_doubtful || doubt.is_some() { PATIENCE_IN_DOUBT } else { PATIENCE });
+            if !(is_doubtful || is_passing) || begun.elapsed() >= patience {
+                return Err(doubt.unwrap_or(status));
+            }
+            doubt = doubt.or(is_doubtful.then_some(status));
+            tokio::time::sleep(PAUSE).await;
+            if let Ok(other) = Connection::to_any(&target.hosts, target.timeout).await {
+                connection = other.to_machine(&machine);
+            }
+        }
+    };
+    let operation = Operation::within(&machine, "running the statement", "machine history");
+    operation.wait(attempts).await.map_err(|status| advised(operation.failure(&status), &status))
+}
+
+async fn dry_run(connection: &Connection, sql: &str) -> Result<TriedRows, Failure> {
+    let asked = ChangeRows { machine: connection.machine.clone(), sql: sql.to_owned(), ..ChangeRows::default() };
+    let (mut client, doing) = (connection.data(), "trying the statement");
+    let tried =
+        Operation::repeatable(doing).wait(client.dry_run(connection.request_within(asked, REBUILD_TIMEOUT))).await;
+    tried.map(tonic::Response::into_inner).map_err(|status| advised(Failure::of_read(doing, &status), &status))
+}
+
+/// Replaces the advice for a limit, which is meant for a module's call.
+fn advised(mut failure: Failure, status: &Status) -> Failure {
+    let is_limit = failure.details["limit"].as_str().is_some_and(|limit| !limit.is_empty());
+    if is_limit && let Some((said, _)) = failure.message.split_once("\n  what to do: ") {
+        let advice = "change fewer rows at once, or raise the limit with `telegraft machine limits --set`";
+        failure.message = format!("{said}\n  what to do: {advice}");
+    } else if status.code() == Code::Unimplemented {
+        failure.message.push_str("\n  what to do: upgrade all hosts to this version");
+    }
+    failure
+}
+
+/// The result of a dry run. Rows and times differ between any two machines, so the text has them only for one.
+fn report(tried: &TriedRows, is_one: bool) -> Done {
+    let mut lines = Vec::new();
+    for table @ TriedTable { name, inserted, updated, deleted, columns, rows } in &tried.tables {
+        let counts = [(inserted, "inserted"), (updated, "updated"), (deleted, "deleted")];
+        let counts = counts.into_iter().filter(|(count, _)| **count > 0);
+        let counts: Vec<String> = counts.map(|(count, done)| format!("{} {done}", grouped(*count))).collect();
+        lines.push(format!("{}: {}", printable(name), counts.join(", ")));
+        if is_one {
+            lines.extend(rows.iter().map(|row| format!("  {}", row_line(columns, row))));
+            lines.extend((not_shown(table) > 0).then(|| format!("  {} not shown", counted(not_shown(table), "row"))));
+        }
+    }
+    let cost = format!(" of the state at index {}; writes would wait {}", grouped(tried.index), elapsed(tried.time_ns));
+    let (changed, cost) = (counted(tried.changed, "row"), if is_one { &*cost } else { "" });
+    lines.push(format!("dry run: the statement would change {changed}{cost}. Nothing was changed"));
+    let tables: Vec<Value> = tried.tables.iter().map(table_json).collect();
+    let json = json!({ "dry_run": true, "changed": tried.changed, "index": tried.index, "time_ns": tried.time_ns, "tables": tables });
+    Done::new(lines.join("\n"), json)
+}
+
+fn not_shown(table: &TriedTable) -> u64 {
+    (table.inserted + table.updated + table.deleted).saturating_sub(table.rows.len() as u64)
+}
+
+/// A changed row in one line, with an arrow in each value that changes.
+fn row_line(columns: &[String], TriedRow { before, after }: &TriedRow) -> String {
+    let short = |value: &SqlValue| {
+        let text = shown(value);
+        let cut: String = text.chars().take(VALUE_CHARS_MAX).collect();
+        if cut.len() < text.len() { format!("{cut}…") } else { text }
+    };
+    let values = columns.iter().enumerate().map(|(at, name)| {
+        let value = match (before.get(at), after.get(at)) {
+            (Some(old), Some(new)) if old != new => format!("{} → {}", short(old), short(new)),
+            (old, new) => old.or(new).map(short).unwrap_or_default(),
+        };
+        format!("{}: {value}", printable(name))
+    });
+    let sign = match (before.is_empty(), after.is_empty()) {
+        (true, _) => '+',
+        (_, true) => '-',
+        _ => '~',
+    };
+    format!("{sign} {}", values.collect::<Vec<_>>().join(", "))
+}
+
+fn table_json(table: &TriedTable) -> Value {
+    let TriedTable { name, inserted, updated, deleted, columns, rows } = table;
+    let side = |values: &[SqlValue]| {
+        let object: Map<String, Value> = columns.iter().cloned().zip(values.iter().map(json_value)).collect();
+        (!values.is_empty()).then_some(object)
+    };
+    let rows: Vec<Value> =
+        rows.iter().map(|row| json!({ "before": side(&row.before), "after": side(&row.after) })).collect();
+    json!({
+        "table": name, "inserted": inserted, "updated": updated, "deleted": deleted, "rows": rows, "truncated": not_shown(table) > 0,
+    })
+}

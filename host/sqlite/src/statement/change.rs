@@ -1,0 +1,40 @@
+//! Tells statements that change rows from all others.
+
+use super::{context::Context, prepare::Prepared};
+use crate::{
+    connection::Database,
+    cost::tokens::{Token, Tokens},
+    errors::SqlEnd,
+    value::StoreError,
+};
+
+/// The words with which such a statement can begin.
+const BEGINNINGS: [&str; 5] = ["insert", "replace", "update", "delete", "with"];
+
+impl Database {
+    /// Compiles a statement for the guest's call, with its triggers and foreign keys, and does not run it.
+    ///
+    /// # Errors
+    ///
+    /// Unless it is an INSERT, UPDATE or DELETE that a guest may run, and has this number of parameters.
+    pub fn check_change(&mut self, sql: &str, parameters: usize) -> Result<(), SqlEnd> {
+        let other = || {
+            let why = "the statement must be an INSERT, UPDATE or DELETE; only a module's migration changes the schema";
+            SqlEnd::Guest(StoreError::Denied(why.to_owned()))
+        };
+        let first = Tokens::of(sql).find(|token| *token != Token::Sign(b';'));
+        if !first.is_some_and(|first| BEGINNINGS.iter().any(|word| first.is(word))) {
+            return Err(other());
+        }
+        let mut prepared = Prepared::new(&mut Context::of(self)?, sql)?;
+        let has = prepared.statement().parameter_count();
+        if prepared.kind.read_only {
+            Err(other())
+        } else if has == parameters {
+            Ok(())
+        } else {
+            let why = format!("the statement has {has} parameters, {parameters} were given");
+            Err(SqlEnd::Guest(StoreError::Invalid(why)))
+        }
+    }
+}
