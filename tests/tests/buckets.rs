@@ -200,6 +200,13 @@ async fn a_point_is_restored_from_a_bucket_with_object_lock() -> Result<()> {
     let seen = store.server.rules().seen.clone();
     let mut of_archive = seen.iter().filter(|seen| seen.line.contains("/main/log-"));
     ensure!(of_archive.all(|seen| seen.line.contains(".segment")), "a small segment needs no draft: {seen:?}");
+    until("the backups of all machines", PATIENCE, async || {
+        let listed = at(host, &["backup", "list", PLACE]).await?;
+        Ok(ensure!(listed.stdout.contains("has 2 machines") && !listed.stdout.contains("no backup"), "{listed:?}"))
+    })
+    .await?;
+    expect(at(host, &["restore", PLACE, "--all", "--replace", "--yes"]), 0, "replaced, at index").await?;
+    expect(at(host, &["--machine", "copy", "sql", "SELECT content FROM messages"]), 0, "archived").await?;
     cluster.passed()
 }
 

@@ -77,6 +77,7 @@ fn archive(index: Option<u64>, files: &[File<'_>]) -> Vec<u8> {
         module: String::new(),
         files: described,
         state: None,
+        possibly_old: false,
     };
     let mut archive = tar::Builder::new(Vec::new());
     let info = ("backup.json".to_owned(), serde_json::to_vec(&info).expect("JSON"), None);
@@ -97,14 +98,14 @@ fn archive(index: Option<u64>, files: &[File<'_>]) -> Vec<u8> {
 /// A cluster's backup that has a machine's twice. Its contents may name a wrong `entry` for the second.
 fn in_a_cluster(backup: &[u8], entry: Option<u64>) -> std::io::Result<Vec<u8>> {
     let (mut file, mut machines) = (Vec::new(), Vec::new());
-    let mut writer = ClusterWriter::begin(&mut file)?;
+    let mut writer = ClusterWriter::begin(&mut file, entry.map(|_| &b"records"[..]))?;
     for (name, entry) in [("a", None), ("b", entry)] {
         backup.chunks(700).try_for_each(|part| writer.write_part(part))?;
         let (_, saved) = writer.end_machine(3)?;
         let entry = entry.map_or(saved.entry, |entry| entry as usize);
         machines.push(SavedMachine { name: name.to_owned(), entry, ..saved });
     }
-    writer.finish(&ClusterInfo { cluster: "c".to_owned(), time_us: 0, machines })?;
+    writer.finish(&ClusterInfo { cluster: "c".to_owned(), machines, ..ClusterInfo::default() })?;
     Ok(file)
 }
 

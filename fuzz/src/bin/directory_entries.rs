@@ -51,7 +51,16 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
             let (name, replicas, founder) = (name(u)?, u.int_in_range(0..=6)?, id(u)?);
             let restored = if founder == 0 { String::new() } else { u.arbitrary()? };
             let (down, by_write, own_module, alarm_hold) = u.arbitrary()?;
-            Body::CreateMachine(CreateMachine { name, replicas, founder, restored, down, by_write, own_module, alarm_hold })
+            Body::CreateMachine(CreateMachine {
+                name,
+                replicas,
+                founder,
+                restored,
+                down,
+                by_write,
+                own_module,
+                alarm_hold,
+            })
         }
         7 => Body::DropMachine(DropMachine { name: name(u)?, sealed: None }),
         8 => Body::RenameMachine(RenameMachine { name: name(u)?, to: name(u)?, replace: u.arbitrary()?, sealed: None }),
@@ -98,6 +107,18 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
             origin: name(u)?,
             ..WebhookRecord::default()
         }),
+        15 if u.arbitrary()? => {
+            let mut records =
+                telegraft_proto::internal::RestoreRecords { replace: u.arbitrary()?, ..Default::default() };
+            match body(u)? {
+                Body::PutAccess(record) => records.access.push(AccessRecord { old_key: digest(u)?, ..record }),
+                Body::CreateWebhook(webhook) => {
+                    (records.webhook, records.positions) = (Some(webhook), vec![progress(u)?])
+                }
+                _ => {}
+            }
+            Body::RestoreRecords(records)
+        }
         15 => Body::DropWebhook(DropWebhook { name: name(u)? }),
         16 => Body::ReportWebhooks(ReportWebhooks { reports: vec![progress(u)?] }),
         _ => Body::BalanceReplicas(BalanceReplicas {}),

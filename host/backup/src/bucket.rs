@@ -19,7 +19,8 @@ use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::StatusCode;
 use object_store::{
-    ClientConfigKey, GetOptions, GetRange, ObjectMeta, ObjectStore as _, ObjectStoreExt as _, PutPayload, RetryConfig,
+    ClientConfigKey, GetOptions, GetRange, ListResult, ObjectMeta, ObjectStore as _, ObjectStoreExt as _, PutPayload,
+    RetryConfig,
     aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum},
     multipart::{MultipartStore as _, PartId},
     path::Path,
@@ -151,8 +152,21 @@ impl Bucket {
     ///
     /// If the store refuses it or cannot be reached, or there are no credentials.
     pub async fn list(&self) -> anyhow::Result<Vec<Listed>> {
-        let listed = match patiently(Awaited::Throttling, || self.store.list_with_delimiter(Some(&self.prefix))).await {
-            Ok(listed) => listed,
+        Ok(self.level().await?.objects.iter().filter_map(Listed::of).collect())
+    }
+
+    /// The parts of keys between the prefix and a further `/`.
+    ///
+    /// # Errors
+    ///
+    /// Like [`Self::list`].
+    pub async fn inner(&self) -> anyhow::Result<Vec<String>> {
+        Ok(self.level().await?.common_prefixes.iter().filter_map(Path::filename).map(str::to_owned).collect())
+    }
+
+    async fn level(&self) -> anyhow::Result<ListResult> {
+        match patiently(Awaited::Throttling, || self.store.list_with_delimiter(Some(&self.prefix))).await {
+            Ok(listed) => Ok(listed),
             Err(error) => {
                 if refusal(&error).is_none()
                     && let Err(why) = self.store.credentials().get_credential().await
@@ -164,10 +178,9 @@ impl Bucket {
                         innermost(&why)
                     );
                 }
-                return Err(self.failed("list", &self.prefix, &error));
+                Err(self.failed("list", &self.prefix, &error))
             }
-        };
-        Ok(listed.objects.iter().filter_map(Listed::of).collect())
+        }
     }
 
     /// The objects whose keys sort after that of `name`.

@@ -11,17 +11,17 @@ mod refused;
 use std::{
     fs::{self, File},
     io::{self, Read, Seek, SeekFrom, Write},
-    os::unix::fs::OpenOptionsExt as _,
+    ops::Range,
+    os::unix::fs::{FileExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, SystemTime},
 };
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use bytes::{Bytes, BytesMut};
 use telegraft_machine::free_bytes;
 use tokio::{
-    io::{AsyncReadExt as _, AsyncSeekExt as _, Take},
     runtime::Handle,
     sync::Mutex,
     task::spawn_blocking,
@@ -139,6 +139,25 @@ impl Location {
         }
     }
 
+    /// The names of the locations within this one.
+    ///
+    /// # Errors
+    ///
+    /// If they cannot be listed.
+    pub async fn inner(&self) -> anyhow::Result<Vec<String>> {
+        let folder = match self {
+            Self::Folder(folder) => folder.clone(),
+            Self::Bucket(bucket) => return bucket.inner().await,
+        };
+        let list = move || {
+            let entries = fs::read_dir(&folder).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+            let entries = entries.with_context(|| format!("cannot list {}", folder.display()))?;
+            let folders = entries.into_iter().filter(|entry| entry.path().is_dir());
+            Ok(folders.filter_map(|entry| entry.file_name().into_string().ok()).collect())
+        };
+        spawn_blocking(list).await?
+    }
+
     /// The files whose names sort after `name`, in a location that has no others within it. It may be missing.
     ///
     /// # Errors
@@ -236,7 +255,8 @@ impl Location {
                 let path = folder.join(name);
                 let file = tokio::fs::File::open(&path).await;
                 let file = file.with_context(|| format!("cannot read {}", path.display()))?;
-                Content { bytes: file.metadata().await?.len(), source: Source::File(file.take(u64::MAX)) }
+                let bytes = file.metadata().await?.len();
+                Content { bytes, source: Source::File(Arc::new(file.into_std().await), 0..u64::MAX) }
             }
             Self::Bucket(bucket) => {
                 let object = bucket.read(name).await?;
@@ -425,7 +445,8 @@ pub struct Content {
 
 #[derive(Debug)]
 enum Source {
-    File(Take<tokio::fs::File>),
+    /// A file, and the offsets that are left to read.
+    File(Arc<File>, Range<u64>),
     Object(Object),
 }
 
@@ -437,39 +458,56 @@ impl Content {
     /// If the file cannot be read.
     pub async fn next(&mut self, max: usize) -> anyhow::Result<Bytes> {
         match &mut self.source {
-            Source::File(file) => {
-                let mut part = BytesMut::with_capacity(max);
-                file.read_buf(&mut part).await?;
-                Ok(part.freeze())
+            Source::File(file, left) => {
+                let (file, at) = (file.clone(), left.start);
+                let wanted = usize::try_from(left.end.saturating_sub(at)).map_or(max, |left| left.min(max));
+                let read = move || {
+                    let mut part = vec![0; wanted];
+                    let read = file.read_at(&mut part, at)?;
+                    part.truncate(read);
+                    io::Result::Ok(part)
+                };
+                let part = spawn_blocking(read).await??;
+                left.start += part.len() as u64;
+                Ok(part.into())
             }
             Source::Object(object) => object.next(max).await,
         }
     }
 
-    /// The `bytes` bytes of the same file from `start` on. Only the newest section of a file may be read.
+    /// All bytes, if there are at most `max`.
     ///
     /// # Errors
     ///
-    /// If the file cannot be read there.
-    pub async fn section(&self, start: u64, bytes: u64) -> anyhow::Result<Self> {
-        let source = match &self.source {
-            Source::File(file) => {
-                let mut file = file.get_ref().try_clone().await?;
-                file.seek(SeekFrom::Start(start)).await.context("the backup must be a file, not a pipe")?;
-                Source::File(file.take(bytes))
+    /// If the file cannot be read, or is larger.
+    pub async fn whole(mut self, max: u64) -> anyhow::Result<Bytes> {
+        ensure!(self.bytes <= max, "a file of {} bytes is larger than such a one may be", self.bytes);
+        let mut whole = BytesMut::new();
+        loop {
+            let part = self.next(READ_BYTES).await?;
+            if part.is_empty() || whole.len() as u64 > max {
+                return Ok(whole.freeze());
             }
+            whole.extend_from_slice(&part);
+        }
+    }
+
+    /// The `bytes` bytes of the same file from `start` on. Several sections can be read at a time.
+    #[must_use]
+    pub fn section(&self, start: u64, bytes: u64) -> Self {
+        let source = match &self.source {
+            Source::File(file, _) => Source::File(file.clone(), start..start.saturating_add(bytes)),
             Source::Object(object) => Source::Object(object.section(start, bytes)),
         };
-        Ok(Self { bytes, source })
+        Self { bytes, source }
     }
 
     /// Passes over this many bytes of a whole file.
-    async fn skip(&mut self, bytes: i64) -> io::Result<()> {
+    fn skip(&mut self, bytes: u64) {
         match &mut self.source {
-            Source::File(file) => drop(file.get_mut().seek(SeekFrom::Current(bytes)).await?),
-            Source::Object(object) => object.skip(bytes.unsigned_abs()),
+            Source::File(_, left) => left.start = left.start.saturating_add(bytes),
+            Source::Object(object) => object.skip(bytes),
         }
-        Ok(())
     }
 
     /// Reads the file on a thread that may block.
@@ -530,7 +568,7 @@ impl Seek for Reader {
         let here = self.part.split_to(self.part.len().min(usize::try_from(bytes).unwrap_or(usize::MAX)));
         let rest = bytes - here.len() as i64;
         if rest > 0 {
-            self.runtime.block_on(self.content.skip(rest))?;
+            self.content.skip(rest.unsigned_abs());
         }
         self.position = self.position.saturating_add(bytes.unsigned_abs());
         Ok(self.position)

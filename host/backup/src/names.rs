@@ -1,19 +1,80 @@
-//! The names of the files that hosts write to the location of one machine. They tell what can be restored.
+//! The names of the files that hosts write to `backups.folder`. They tell what can be restored.
 //!
 //! | name | what |
 //! |---|---|
-//! | `TAKEN-ORIGIN-INDEX.tar` | a backup |
-//! | `log-ORIGIN/LAST-FIRST-TIME.segment` | a segment of the log. `LAST` has 20 digits, so that newer ones can be listed alone |
+//! | `MACHINE/TAKEN-ORIGIN-INDEX.tar` | a backup |
+//! | `MACHINE/log-ORIGIN/LAST-FIRST-TIME.segment` | a segment of the log. `LAST` has 20 digits, so that newer ones can be listed alone |
+//! | `_cluster/CLUSTER-INDEX-TIME-SINCE.records` | the cluster's records |
+//! | `_cluster/CLUSTER-DIGEST.wasm` | a module that they name |
 
 use std::time::SystemTime;
 
 use telegraft_machine::Segment;
 use telegraft_raft::Index;
 
-use super::Location;
+use super::{Listed, Location};
 
 /// Maximum index in a name. Machines keep indexes as signed numbers, and must be able to continue.
 const INDEX_MAX: Index = 1 << 62;
+
+/// The name of the location of the clusters' records. No machine's name begins like it.
+pub const RECORDS: &str = "_cluster";
+
+/// The location of a machine, within that of all.
+pub fn machine_in(location: &Location, machine: &str) -> Location {
+    location.within(&machine.replace('/', "+"))
+}
+
+/// The machine whose location has this name.
+pub fn machine_of(location: &str) -> String {
+    location.replace('+', "/")
+}
+
+/// The location of the clusters' records, within that of all machines.
+pub fn records_in(location: &Location) -> Location {
+    location.within(RECORDS)
+}
+
+/// The name of the file with a module that a cluster's records name.
+pub fn module_file(cluster: &str, digest: &str) -> String {
+    format!("{cluster}-{digest}.wasm")
+}
+
+/// A file of records that a host has written. Those of one cluster sort from the oldest to the newest.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Recorded {
+    /// The beginning of the cluster's id, as in the origins of its machines.
+    pub cluster: String,
+    /// The index of the directory.
+    pub index: Index,
+    /// When it was written, in microseconds since the Unix epoch.
+    pub time_us: u64,
+    /// Since when the cluster has had its templates, settings, default limits and webhooks; 0 in its first file.
+    pub since_us: u64,
+}
+
+impl Recorded {
+    /// The name of its file.
+    pub fn name(&self) -> String {
+        format!("{}-{:020}-{}-{}.records", self.cluster, self.index, self.time_us, self.since_us)
+    }
+
+    /// The file with this name; `None` for other files.
+    pub fn named(name: &str) -> Option<Self> {
+        let (cluster, numbers) = name.strip_suffix(".records")?.split_once('-')?;
+        let (cluster, mut numbers) = (cluster.to_owned(), numbers.split('-').map(|number| number.parse().ok()));
+        let found = Self { cluster, index: numbers.next()??, time_us: numbers.next()??, since_us: numbers.next()?? };
+        (found.name() == name).then_some(found)
+    }
+
+    /// The files of one cluster, the oldest first.
+    pub fn all_of(listed: &[Listed], cluster: &str) -> Vec<Self> {
+        let all = listed.iter().filter_map(|file| Self::named(&file.name));
+        let mut files: Vec<Self> = all.filter(|file| file.cluster == cluster).collect();
+        files.sort_unstable();
+        files
+    }
+}
 
 /// A backup that a host has written.
 #[derive(Clone, Debug)]

@@ -324,7 +324,11 @@ fn advice(code: Code, reason: &str, applied: &str, cause: &str) -> Option<&'stat
         ("NO_MODULE", _) if !["ROLLBACK_NOTHING_BEFORE", "REMOVE_UNKNOWN"].contains(&cause) => {
             Some("upload and activate a module: telegraft module activate FILE")
         }
-        ("NO_LEADER" | "LEADER_CHANGED" | "NOT_TRANSFERRED", _) if applied == "no" => {
+        ("NO_LEADER", _) if applied == "no" => Some(
+            "try again; `telegraft status` shows whether a majority of the hosts is up. Without one, `telegraft backup --survivor` \
+             saves what a host has",
+        ),
+        ("LEADER_CHANGED" | "NOT_TRANSFERRED", _) if applied == "no" => {
             Some("try again; `telegraft status` shows whether a majority of the hosts is up")
         }
         _ if cause == "STATEMENT_INVALID" => Some("`telegraft sql --schema` lists the tables and their columns"),

@@ -122,6 +122,25 @@ impl Access {
         Ok(())
     }
 
+    /// Like [`Self::put`], for a record from a backup: a token is replaced, and may have a former secret.
+    pub(crate) fn restore(&mut self, record: AccessRecord) -> Result<(), Rejection> {
+        if record.kind() != AccessKind::Token {
+            return self.put(record);
+        }
+        let is_taken = |key: &Bytes| self.token(key).is_some_and(|other| other.name != record.name);
+        if is_taken(&record.key) || is_taken(&record.old_key) || ![0, KEY_BYTES].contains(&record.old_key.len()) {
+            return invalid("a token needs a secret that no token has");
+        }
+        let mut next = self.clone();
+        if next.get(AccessKind::Token, &record.name).is_some() {
+            next.remove(AccessKind::Token, &record.name)?;
+        }
+        next.put(AccessRecord { old_key: Bytes::new(), ..record.clone() })?;
+        next.insert(record);
+        *self = next;
+        Ok(())
+    }
+
     /// Removes a record. A role is kept while a token or a certificate has it.
     pub(crate) fn remove(&mut self, kind: AccessKind, name: &str) -> Result<(), Rejection> {
         if kind == AccessKind::Role && built_in(name).is_some() {

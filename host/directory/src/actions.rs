@@ -11,7 +11,7 @@ use telegraft_proto::internal::{
 use crate::{
     access::kind_name,
     audit::{DONE, actor_name},
-    resumption, rollouts, rotation, rules,
+    restoration, resumption, rollouts, rotation, rules,
     state::State,
     templates,
 };
@@ -110,6 +110,7 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
             let machine = after.webhook_source(&webhook).to_owned();
             ("webhook.create", webhook.name, format!("from {machine} to {}", webhook.shown_url))
         }
+        Body::RestoreRecords(records) => ("records.restore", records.source, restoration::detail(reply)?),
         Body::ChangeWebhook(change) => ("webhook.update", change.name.clone(), webhook_detail(&change)),
         Body::DropWebhook(dropped) => ("webhook.remove", dropped.name, String::new()),
         Body::StartRollout(_) => {

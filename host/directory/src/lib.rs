@@ -23,6 +23,7 @@
 //! | `resumption` | the orders by which a halted machine continues |
 //! | `sealing` | the intent to take a name away from a machine, and the epochs of names |
 //! | `copies` | the voters that a restored machine has so far |
+//! | `records`, `tenures`, `restoration` | what backups have of the directory; which machine had which name; how records come back |
 //! | `audit`, `actions` | the audit log, and what it records of each command |
 //! | `modules` | the files with the modules' bytes |
 //! | `checksum` | the checksum of the SQLite file |
@@ -48,6 +49,8 @@ mod machine;
 mod members;
 mod modules;
 mod placement;
+pub mod records;
+mod restoration;
 mod resumption;
 mod roles;
 mod rollout_outcomes;
@@ -58,6 +61,7 @@ mod rules;
 mod sealing;
 mod state;
 mod templates;
+pub mod tenures;
 mod webhooks;
 
 pub use access::{Access, GRANTS_MAX, kind_name};

@@ -36,7 +36,7 @@ fn id(kind: RuleKind, machines: &str, name: &str) -> String {
     format!("{} {machines} {name}", kind as i32)
 }
 
-fn kind_name(kind: RuleKind) -> &'static str {
+pub(crate) fn kind_name(kind: RuleKind) -> &'static str {
     match kind {
         RuleKind::Unspecified => "rule",
         RuleKind::Destination => "destination",

@@ -162,7 +162,7 @@ pub(crate) fn remove(state: &mut State, machines: &str) -> Outcome {
 }
 
 /// Keeps the machines of a prefix from taking the older limits of a shorter prefix, which a template no longer hides.
-fn keep_limits(state: &mut State, machines: &str) {
+pub(crate) fn keep_limits(state: &mut State, machines: &str) {
     if state.template_limits(machines).is_none() {
         return;
     }

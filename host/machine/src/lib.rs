@@ -144,8 +144,8 @@ pub use self::{
     },
     snapshots::{
         backup::{
-            BackupFile, BackupInfo, BackupLine, BackupState, BadBackup, back_up, found, inspect as inspect_backup,
-            read_backup,
+            BackupFile, BackupInfo, BackupLine, BackupState, BadBackup, back_up, back_up_marked, found,
+            inspect as inspect_backup, read_backup,
         },
         cluster_backup::{
             ClusterInfo, ClusterWriter, SavedMachine, inspect_cluster_backup, is_cluster_backup, verify_cluster_backup,

@@ -1,5 +1,6 @@
 //! Whole-cluster tests of backups: a machine continues in another cluster, or beside itself, from a file.
 
+mod disaster;
 mod ends;
 mod pipes;
 mod points;

@@ -78,6 +78,9 @@ pub struct BackupInfo {
     /// More about the state, for people. Backups of earlier versions lack it, and no restoration uses it.
     #[serde(default)]
     pub state: Option<BackupState>,
+    /// Whether no majority has confirmed the state, so that it may lack writes that were acknowledged before.
+    #[serde(default)]
+    pub possibly_old: bool,
 }
 
 /// A summary of what a backup's database has besides the guest's tables.
@@ -166,8 +169,23 @@ pub struct BackupFile {
 /// If the state cannot be copied, or the backup cannot be written.
 pub fn back_up(
     live: &MachineReader,
-    (folder, left): (&Path, u64),
+    room: (&Path, u64),
     (cluster, machine): (&str, &str),
+    to: impl Write,
+    stop: &dyn Fn() -> bool,
+) -> Result<BackupInfo, MachineFault> {
+    back_up_marked(live, room, (cluster, machine, false), to, stop)
+}
+
+/// Like [`back_up`], with a value for [`BackupInfo::possibly_old`].
+///
+/// # Errors
+///
+/// Those of [`back_up`].
+pub fn back_up_marked(
+    live: &MachineReader,
+    (folder, left): (&Path, u64),
+    (cluster, machine, possibly_old): (&str, &str, bool),
     to: impl Write,
     stop: &dyn Fn() -> bool,
 ) -> Result<BackupInfo, MachineFault> {
@@ -198,6 +216,7 @@ pub fn back_up(
         files,
         // The data is worth saving without it.
         state: describe(copy.host(), &meta, active).ok(),
+        possibly_old,
     };
     let text = serde_json::to_vec_pretty(&info).map_err(|e| MachineFault::new("no backup can be made").caused_by(e))?;
     let not_written = |e: io::Error| MachineFault::new("the backup cannot be written").caused_by(e);
@@ -433,6 +452,7 @@ mod tests {
             module: String::new(),
             files: files.collect(),
             state: None,
+            possibly_old: false,
         };
         let mut archive = tar::Builder::new(Vec::new());
         let text = serde_json::to_vec(&info).unwrap();

@@ -5,6 +5,7 @@
 //! | entry | what |
 //! |---|---|
 //! | `cluster.json` | `format`: the version of this format |
+//! | `records.bin` | only in format 2: the cluster's records, which `telegraft-directory` reads |
 //! | `machines/N.tar` | the backup of a machine ([`super::backup`]), as a host has sent it; N counts from 1 |
 //! | `contents.json` | a [`ClusterInfo`]: which machine is in which entry |
 //! | `SHA256SUMS` | for each entry above a line: its SHA-256 in hexadecimal, two spaces, its name |
@@ -12,7 +13,7 @@
 //! No name in the file is ever used as a path.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io::{self, Read, Seek, Write},
 };
 
@@ -23,9 +24,11 @@ use telegraft_raft::Index;
 
 use super::backup::{BackupInfo, BadBackup, INFO_BYTES_MAX, inspect, read_backup};
 
-/// The version of this format.
+/// The versions of this format. Earlier releases can read a backup without records.
 const FORMAT: u32 = 1;
+const FORMAT_WITH_RECORDS: u32 = 2;
 const FIRST_ENTRY: &str = "cluster.json";
+const RECORDS_ENTRY: &str = "records.bin";
 const CONTENTS_ENTRY: &str = "contents.json";
 const SUMS_ENTRY: &str = "SHA256SUMS";
 /// Maximum number of machines' entries: a few times the machines of a cluster, since some may be replaced meanwhile.
@@ -34,7 +37,7 @@ const ENTRIES_MAX: usize = 50_000;
 const BLOCK: usize = 512;
 
 /// What a cluster's backup says about itself.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct ClusterInfo {
     /// Name of the cluster.
     pub cluster: String,
@@ -42,6 +45,18 @@ pub struct ClusterInfo {
     pub time_us: u64,
     /// The machines that the cluster had when the backup ended.
     pub machines: Vec<SavedMachine>,
+    /// `PREFIX*`, if it has only the machines of a prefix.
+    #[serde(default)]
+    pub selector: Option<String>,
+    /// See [`BackupInfo::possibly_old`].
+    #[serde(default)]
+    pub possibly_old: bool,
+    /// The number of the cluster's records of each kind. `None` if it lacks the records.
+    #[serde(default)]
+    pub records: Option<BTreeMap<String, u64>>,
+    /// Where these begin in the file, and their size. A reader finds this out.
+    #[serde(skip)]
+    pub records_at: Option<(u64, u64)>,
 }
 
 /// A machine in a cluster's backup.
@@ -49,6 +64,9 @@ pub struct ClusterInfo {
 pub struct SavedMachine {
     /// Its name.
     pub name: String,
+    /// Its group, by which the records know it; 0 in backups of earlier versions.
+    #[serde(default)]
+    pub group: u64,
     /// The number of replicas that was asked for.
     pub replicas: u32,
     /// Index of the newest entry of its log that the backup has.
@@ -90,14 +108,16 @@ struct Current {
 }
 
 impl<W: Write> ClusterWriter<W> {
-    /// Begins the file.
+    /// Begins the file, with the cluster's records if there are any.
     ///
     /// # Errors
     ///
     /// If it cannot be written.
-    pub fn begin(to: W) -> io::Result<Self> {
+    pub fn begin(to: W, records: Option<&[u8]>) -> io::Result<Self> {
         let mut writer = Self { to, sums: String::new(), entries: 0, head: Vec::new(), current: None };
-        writer.append(FIRST_ENTRY, format!("{{\"format\": {FORMAT}}}\n").as_bytes())?;
+        let format = if records.is_some() { FORMAT_WITH_RECORDS } else { FORMAT };
+        writer.append(FIRST_ENTRY, format!("{{\"format\": {format}}}\n").as_bytes())?;
+        records.map_or(Ok(()), |records| writer.append(RECORDS_ENTRY, records))?;
         Ok(writer)
     }
 
@@ -140,7 +160,8 @@ impl<W: Write> ClusterWriter<W> {
         };
         self.sums += &sum_line(Digest(hasher.finalize().into()), &machine_entry(self.entries));
         let (name, module) = (info.machine.clone(), info.module.clone());
-        let saved = SavedMachine { name, replicas, index: info.index, module, entry: self.entries, bytes, start: 0 };
+        let saved =
+            SavedMachine { name, group: 0, replicas, index: info.index, module, entry: self.entries, bytes, start: 0 };
         Ok((info, saved))
     }
 
@@ -231,11 +252,17 @@ fn walk<R: Read>(entries: tar::Entries<'_, R>, verify: bool) -> Result<ClusterIn
     let first = text_of(next()?, FIRST_ENTRY)?;
     let format =
         serde_json::from_slice::<Version>(&first).map_err(|error| BadBackup::Malformed(FIRST_ENTRY, error))?.format;
-    if format != FORMAT {
+    if ![FORMAT, FORMAT_WITH_RECORDS].contains(&format) {
         return Err(BadBackup::Later(format));
     }
     // The name of each entry, and its SHA-256 if it was read.
     let mut sums = vec![(FIRST_ENTRY.to_owned(), Some(Digest::of(&first)))];
+    let mut records_at = None;
+    if format == FORMAT_WITH_RECORDS {
+        let entry = next()?;
+        records_at = Some((entry.raw_file_position(), entry.size()));
+        sums.push((RECORDS_ENTRY.to_owned(), digest_of_records(entry, verify)?));
+    }
     let mut places: Vec<Option<(u64, u64)>> = Vec::new();
     let contents = loop {
         let (entry, name) = (next()?, machine_entry(places.len() + 1));
@@ -262,7 +289,19 @@ fn walk<R: Read>(entries: tar::Entries<'_, R>, verify: bool) -> Result<ClusterIn
             _ => return Err(damaged(format!("the machine {:?} is missing, or is listed twice", machine.name))),
         }
     }
-    if names.is_empty() { Err(damaged("it has no machine")) } else { Ok(info) }
+    if names.is_empty() { Err(damaged("it has no machine")) } else { Ok(ClusterInfo { records_at, ..info }) }
+}
+
+/// Checks that an entry is that of the records. With `verify`, returns its SHA-256.
+fn digest_of_records<R: Read>(entry: tar::Entry<'_, R>, verify: bool) -> Result<Option<Digest>, BadBackup> {
+    if &*entry.path_bytes() != RECORDS_ENTRY.as_bytes() {
+        return Err(damaged(format!("{RECORDS_ENTRY} is missing")));
+    }
+    let mut hashed = Hashed { from: entry, hasher: Sha256::new(), bytes: 0, has_ended: false };
+    if verify {
+        io::copy(&mut hashed, &mut io::sink())?;
+    }
+    Ok(verify.then(|| Digest(hashed.hasher.finalize().into())))
 }
 
 /// The content of `cluster.json`. A later format may have other fields.

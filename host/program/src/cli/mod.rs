@@ -134,18 +134,21 @@ enum Command {
     /// Create, list and drop machines, take their snapshots, set their limits, show their history, and explain entries
     #[command(subcommand)]
     Machine(machine::MachineCommand),
-    /// Write a backup of the whole cluster to a file, or of one machine with --machine
+    /// Write a backup of the whole cluster to a file, or of one machine or a prefix with --machine
     #[command(after_help = "\
 Examples:
   telegraft backup cluster.tar
   telegraft backup cluster.tar.zst                       compressed, as the name says; also .gz
   telegraft backup --machine orders --compress gzip - | ssh backups 'cat > orders.tar.gz'
+  telegraft backup --machine 'venue/*' venues.tar
+  telegraft backup --survivor cluster.tar                without a majority; marked as possibly old
   telegraft backup verify cluster.tar
   telegraft backup inspect cluster.tar --machine orders
-  telegraft backup list /mnt/backups/telegraft/main
+  telegraft backup list /mnt/backups/telegraft
 
 The machines keep running. A backup has the data, modules, limits, settings, sessions and history of each, as of one index of its \
-own log. It has no tokens, roles, grants, signers, webhooks, destinations, secrets or audit log.")]
+own log. That of the whole cluster also has its tokens, roles, grants, signers, templates, webhooks, default limits, \
+destinations and encrypted secrets, if you have the permission `access`.")]
     Backup(backup::BackupArgs),
     /// Create machines from a backup, in this cluster or another one
     #[command(after_help = "\
@@ -154,6 +157,7 @@ Examples:
   telegraft restore cluster.tar --machine orders --into orders-copy
   telegraft restore cluster.tar --into main --replace    drops the data that `main` has now
   telegraft restore cluster.tar --all                    each machine that this cluster lacks
+  telegraft restore /mnt/backups/telegraft --all --records    the same from scheduled backups, with tokens and webhooks
   ssh backups cat orders.tar.gz | telegraft restore - --into orders-copy
   telegraft restore /mnt/backups/telegraft/main --at 2026-01-31T14:05:00Z --into main-copy
 

@@ -146,7 +146,11 @@ impl MachinesApi for Service {
     async fn backup(&self, request: Request<BackupMachine>) -> Result<Response<Self::BackupStream>, Status> {
         let (by, asked) = self.open(request);
         by.permit(Permission::Backup, &asked.machine)?;
-        Ok(Response::new(send::current(&self.machines, &asked.machine, by.timeout).await?.err_into()))
+        let parts = match asked.survivor {
+            true => send::of_survivor(&self.machines, &asked.machine).await?,
+            false => send::current(&self.machines, &asked.machine, by.timeout).await?,
+        };
+        Ok(Response::new(parts.err_into()))
     }
 
     async fn survivor(&self, request: Request<v1::GetSurvivor>) -> Result<Response<v1::SurvivingReplica>, Status> {

@@ -14,6 +14,7 @@
 //! | `data` | operators' statements that write, and imports of rows |
 //! | `rules` | settings of machines, destinations and secrets |
 //! | `templates` | the templates of prefixes |
+//! | `records` | backups of the cluster's records, and their restoration |
 //! | `modules` | upload, activation, rollback, trials |
 //! | `rollouts` | activations and rollbacks for a prefix |
 //! | `cluster` | status, hosts and leadership; tokens, roles and the audit log; monitoring |
@@ -34,6 +35,7 @@ mod machines;
 mod modules;
 mod outgoing;
 mod peer;
+mod records;
 mod relay;
 mod request;
 mod rollouts;
@@ -53,9 +55,9 @@ use telegraft_proto::{
         access_server::AccessServer, alarms_server::AlarmsServer, calls_server::CallsServer,
         cluster_server::ClusterServer, data_server::DataServer, destinations_server::DestinationsServer,
         events_server::EventsServer, machines_server::MachinesServer, modules_server::ModulesServer,
-        monitor_server::MonitorServer, rollouts_server::RolloutsServer, secrets_server::SecretsServer,
-        settings_server::SettingsServer, telegraft_server::TelegraftServer, templates_server::TemplatesServer,
-        webhooks_server::WebhooksServer,
+        monitor_server::MonitorServer, records_server::RecordsServer, rollouts_server::RolloutsServer,
+        secrets_server::SecretsServer, settings_server::SettingsServer, telegraft_server::TelegraftServer,
+        templates_server::TemplatesServer, webhooks_server::WebhooksServer,
     },
 };
 use telegraft_wasm::Compiler;
@@ -140,6 +142,7 @@ impl Services {
         .add_service(taking_compressed!(ModulesServer::new(service.clone())))
         .add_service(taking_compressed!(RolloutsServer::new(service.clone())))
         .add_service(taking_compressed!(MachinesServer::new(service.clone())))
+        .add_service(taking_compressed!(RecordsServer::new(service.clone())))
         .add_service(taking_compressed!(EventsServer::new(service.clone())))
         .add_service(taking_compressed!(SettingsServer::new(service.clone())))
         .add_service(templates.max_decoding_message_size(access::REQUEST_BYTES_MAX))

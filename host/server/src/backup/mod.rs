@@ -4,6 +4,8 @@
 //! |---|---|
 //! | `schedule` | backups at intervals |
 //! | `archive` | the archives of logs |
+//! | `records` | the cluster's records in backups, and their restoration |
+//! | `recorder` | the files of these in `backups.folder` |
 //! | `place` | the files of one machine in `backups.folder` |
 //! | `source` | the replica from which a backup comes, on this host or on another one |
 //! | `status` | what is known of the newest backups and archives |
@@ -12,6 +14,8 @@
 
 pub mod archive;
 mod place;
+mod recorder;
+pub mod records;
 pub mod restores;
 pub mod schedule;
 pub mod send;

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use futures::{StreamExt as _, TryStreamExt as _};
 use telegraft_backup::{
     Draft, Listed, Location,
-    names::{Archived, Kept, archive_in},
+    names::{Archived, Kept, archive_in, machine_in},
 };
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::{Index, NodeId};
@@ -13,7 +13,7 @@ use telegraft_raft::{Index, NodeId};
 use crate::host::state::HostState;
 
 /// Beginning of the name of the file that a host is writing, before the host's id.
-const UNFINISHED: &str = "unfinished-";
+pub(super) const UNFINISHED: &str = "unfinished-";
 /// Time without a write after which such a file is a leftover.
 const WRITE_PAUSE_MAX: Duration = Duration::from_secs(600);
 /// Number of segments that are removed at a time. A day may have thousands.
@@ -31,7 +31,7 @@ pub struct Place {
 impl Place {
     /// The place of a machine in the location of all machines.
     pub fn of(location: &Location, host: &HostState, record: &MachineRecord) -> Self {
-        Self { location: location.within(&record.name.replace('/', "+")), origin: host.origin(record.group) }
+        Self { location: machine_in(location, &record.name), origin: host.origin(record.group) }
     }
 
     /// Where the segments of the log are.
@@ -138,7 +138,7 @@ fn surplus(all: &[Kept], interval: Duration, kept: usize) -> impl Iterator<Item 
 }
 
 /// Whether the writer of an unfinished file with this time of modification has ended.
-fn is_abandoned(modified: SystemTime) -> bool {
+pub(super) fn is_abandoned(modified: SystemTime) -> bool {
     modified.elapsed().unwrap_or_else(|ahead| ahead.duration()) > WRITE_PAUSE_MAX
 }
 

@@ -16,7 +16,7 @@ use telegraft_ports::chain;
 use telegraft_proto::internal::MachineRecord;
 use tokio::task::spawn_blocking;
 
-use super::{archive, place::Place, source::Source};
+use super::{archive, place::Place, recorder, source::Source};
 use crate::machines::Machines;
 
 /// Interval at which to look which backups are due, unless `backups.interval` is shorter.
@@ -27,10 +27,12 @@ const REQUESTS_INTERVAL: Duration = Duration::from_secs(1);
 /// request that has to be paid for.
 const BUCKET_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Writes the backups that are due, and archives the logs, as long as the host runs. `location` is that of `backups.folder`.
+/// Writes the backups that are due and the records, and archives the logs, as long as the host runs. `location` is that of
+/// `backups.folder`.
 pub async fn write_at_intervals(machines: Arc<Machines>, location: Option<Location>) {
     if let Some(location) = &location {
-        tokio::join!(write_to(location, &machines), archive::write_to(location, &machines));
+        let (archives, records) = (archive::write_to(location, &machines), recorder::write_to(location, &machines));
+        tokio::join!(write_to(location, &machines), archives, records);
     }
 }
 

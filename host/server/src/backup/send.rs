@@ -2,27 +2,31 @@
 
 use std::{
     io::{self, BufWriter, Write},
+    sync::Arc,
     time::Duration,
 };
 
 use bytes::Bytes;
-use telegraft_machine::{BackupInfo, back_up};
+use telegraft_machine::{BackupInfo, back_up_marked, trial::TrialFolder};
 use telegraft_proto::v1::BackupPart;
 use tokio::{
     runtime::Handle,
-    sync::mpsc::{self, error::SendTimeoutError},
+    sync::{
+        OwnedSemaphorePermit,
+        mpsc::{self, error::SendTimeoutError},
+    },
     task::spawn_blocking,
 };
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
-    machines::{Machines, survivor},
+    machines::{Machine, Machines, survivor},
     modules::trials::READ_TIME_MAX,
     refusal::{Cause, Refusal},
 };
 
 /// Bytes of a backup in one message.
-const PART_BYTES: usize = 256 << 10;
+pub const PART_BYTES: usize = 256 << 10;
 /// Maximum number of messages that wait for the client.
 const PARTS_WAITING_MAX: usize = 4;
 
@@ -33,14 +37,36 @@ pub type Parts = ReceiverStream<Result<BackupPart, Refusal>>;
 /// meanwhile.
 pub async fn current(machines: &Machines, name: &str, timeout: Option<Duration>) -> Result<Parts, Refusal> {
     let machine = machines.ready_for_backup(name, timeout).await?;
-    let (folder, slot) = machines.trial_room.enter().await?;
+    let room = machines.trial_room.enter().await?;
     machine.check_name()?;
+    Ok(begin(machine.machine, room, false))
+}
+
+/// Like [`current`], with what this host's replica has applied. It needs no majority, and is marked as possibly old.
+pub async fn of_survivor(machines: &Machines, name: &str) -> Result<Parts, Refusal> {
+    let machine = usable(machines, name)?;
+    // Clients may have seen the entries of the open transaction.
+    machine.group.refresh().await;
+    Ok(begin(machine, machines.trial_room.enter().await?, true))
+}
+
+fn usable(machines: &Machines, name: &str) -> Result<Arc<Machine>, Refusal> {
+    let machine = survivor::find(machines, name)?;
+    match survivor::unusable(&machine) {
+        Some(why) => Err(Refusal::new(Cause::Halted, format!("this host's replica cannot be used: {why}"))),
+        None => Ok(machine),
+    }
+}
+
+fn begin(machine: Arc<Machine>, (folder, slot): (TrialFolder, OwnedSemaphorePermit), possibly_old: bool) -> Parts {
     let name = machine.host.machine_name(machine.group.id);
     let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
     spawn_blocking(move || {
         let (cluster, left) = (&machine.host.member.cluster, machine.host.left_by_copies());
         let to = BufWriter::with_capacity(PART_BYTES, ToClient(parts.clone(), Handle::current()));
-        let made = back_up(&machine.reader, (folder.path(), left), (cluster, &name), to, &|| parts.is_closed());
+        let made = back_up_marked(&machine.reader, (folder.path(), left), (cluster, &name, possibly_old), to, &|| {
+            parts.is_closed()
+        });
         drop((folder, slot));
         match made {
             Ok(BackupInfo { index, .. }) => tracing::info!(machine = name, index, "a backup was sent"),
@@ -51,15 +77,12 @@ pub async fn current(machines: &Machines, name: &str, timeout: Option<Duration>)
             }
         }
     });
-    Ok(ReceiverStream::new(queue))
+    ReceiverStream::new(queue)
 }
 
 /// Like [`current`], with this replica's log applied up to `through`, whether that is committed or not.
 pub fn salvaged(machines: &Machines, name: &str, through: u64) -> Result<Parts, Refusal> {
-    let machine = survivor::find(machines, name)?;
-    if let Some(why) = survivor::unusable(&machine) {
-        return Err(Refusal::new(Cause::Halted, format!("this host's replica cannot be used: {why}")));
-    }
+    let machine = usable(machines, name)?;
     let name = machine.host.machine_name(machine.group.id);
     let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
     let (to, client) =

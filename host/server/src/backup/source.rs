@@ -99,7 +99,7 @@ async fn copy(room: &TrialRoom, machine: Arc<Machine>, name: &str, to: Arc<Draft
 
 /// Gets a backup of a machine from another host.
 async fn fetch(host: &HostState, channel: Channel, name: &str, to: &Arc<Draft>) -> anyhow::Result<()> {
-    let request = || introduced(host, BackupMachine { machine: name.to_owned() }, None);
+    let request = || introduced(host, BackupMachine { machine: name.to_owned(), survivor: false }, None);
     let mut machines = MachinesClient::new(channel).max_decoding_message_size(usize::MAX);
     let mut begun = machines.backup(request()).await;
     for _ in 0..BUSY_ATTEMPTS_MAX {

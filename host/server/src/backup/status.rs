@@ -21,11 +21,13 @@ pub struct BackupStatus {
     pub scheduled: Backups,
     /// The logs that it archives.
     pub archives: Backups,
+    /// Why the cluster's records could not be written.
+    records: Mutex<Option<String>>,
 }
 
 impl Default for BackupStatus {
     fn default() -> Self {
-        Self { scheduled: Backups::new("backup"), archives: Backups::new("log archive") }
+        Self { scheduled: Backups::new("backup"), archives: Backups::new("log archive"), records: Mutex::default() }
     }
 }
 
@@ -33,7 +35,26 @@ impl BackupStatus {
     /// Describes the backups and archives that are late or have failed.
     pub fn alarms(&self, Settings { backups, .. }: &Settings) -> impl Iterator<Item = String> {
         let late = self.scheduled.late(backups.interval).filter(|_| !backups.folder.as_os_str().is_empty());
-        [late, self.scheduled.describe(), self.archives.describe(), self.archives.overdue()].into_iter().flatten()
+        let records = self.records.lock().clone();
+        [late, self.scheduled.describe(), self.archives.describe(), self.archives.overdue(), records]
+            .into_iter()
+            .flatten()
+    }
+
+    /// The number of machines whose backup could not be written. The cluster's records count as one.
+    pub fn failed(&self) -> usize {
+        self.scheduled.failed() + usize::from(self.records.lock().is_some())
+    }
+
+    /// Records why the cluster's records could not be written, or that they were. Logs a new failure.
+    pub fn set_records_failure(&self, why: Option<String>) {
+        let now = why.map(|why| {
+            format!("the backup of the cluster's records could not be written, and is tried again every minute: {why}")
+        });
+        let before = std::mem::replace(&mut *self.records.lock(), now.clone());
+        if let Some(why) = now.filter(|now| Some(now) != before.as_ref()) {
+            tracing::error!("{why}");
+        }
     }
 }
 

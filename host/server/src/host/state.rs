@@ -141,8 +141,12 @@ impl HostState {
 
     /// The origin of a machine, which names its log. A machine that is restored or recovered has another one.
     pub fn origin(&self, group: u64) -> String {
-        let cluster: String = self.member.cluster_id.to_string().chars().take(8).collect();
-        format!("{cluster}.{group}")
+        format!("{}.{group}", self.cluster_prefix())
+    }
+
+    /// The beginning of the cluster's id, as origins have it.
+    pub fn cluster_prefix(&self) -> String {
+        self.member.cluster_id.to_string().chars().take(8).collect()
     }
 
     /// Stands for the origin of a machine in its entries. Never 0.

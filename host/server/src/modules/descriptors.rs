@@ -177,6 +177,7 @@ mod tests {
                 "telegraft.v1.Monitor",
                 "telegraft.v1.Rollouts",
                 "telegraft.v1.Webhooks",
+                "telegraft.v1.Records",
                 "telegraft.v1.Settings",
                 "telegraft.v1.Templates",
                 "telegraft.v1.Data",

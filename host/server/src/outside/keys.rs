@@ -56,12 +56,17 @@ impl Keys {
     }
 
     /// The id of the key that encrypts.
-    pub(super) fn first_id(&self) -> Option<&str> {
+    pub fn first_id(&self) -> Option<&str> {
         self.0.first().map(|(id, _)| id.as_str())
     }
 
+    /// Whether one of the keys has this id.
+    pub fn has(&self, key_id: &str) -> bool {
+        self.0.iter().any(|(id, _)| id == key_id)
+    }
+
     /// Gives the record of a secret its value. `None` without a key, or if the system has no random numbers.
-    pub(super) fn encrypt(&self, secret: Rule, value: &str) -> Option<Rule> {
+    pub fn encrypt(&self, secret: Rule, value: &str) -> Option<Rule> {
         let ((id, key), mut nonce, mut bytes) = (self.0.first()?, [0; NONCE_LEN], value.as_bytes().to_vec());
         SystemRandom::new().fill(&mut nonce).ok()?;
         key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), binding(&secret), &mut bytes).ok()?;
@@ -69,7 +74,7 @@ impl Keys {
     }
 
     /// The value of a secret. `None` without its key, or if its record was changed.
-    pub(super) fn decrypt(&self, secret: &Rule) -> Option<String> {
+    pub fn decrypt(&self, secret: &Rule) -> Option<String> {
         let (nonce, bytes) = secret.encrypted.split_first_chunk()?;
         self.0.iter().filter(|(id, _)| *id == secret.key_id).find_map(|(_, key)| {
             let mut bytes = bytes.to_vec();
@@ -80,8 +85,7 @@ impl Keys {
 
     /// Describes the secrets whose keys are missing, if there are any.
     pub fn lacking(&self, rules: &Rules) -> Option<String> {
-        let mut lacking =
-            rules.list(RuleKind::Secret).filter(|secret| self.0.iter().all(|(id, _)| *id != secret.key_id));
+        let mut lacking = rules.list(RuleKind::Secret).filter(|secret| !self.has(&secret.key_id));
         let first = lacks_key(lacking.next()?);
         Some(format!("calls with {} of the cluster's secrets wait while this host leads: {first}", 1 + lacking.count()))
     }

@@ -1,4 +1,4 @@
-//! Writes the backup of a whole cluster, from those of its machines.
+//! Writes the backup of a whole cluster or of a prefix, from those of its machines.
 
 use std::{
     collections::BTreeMap,
@@ -13,13 +13,16 @@ use telegraft_cli_base::{
     machines,
     streams::stderr_line,
 };
-use telegraft_directory::MAIN_NAME;
+use telegraft_directory::{MAIN_NAME, records::counts};
 use telegraft_machine::{ClusterInfo, ClusterWriter, SavedMachine};
-use telegraft_proto::v1::{BackupMachine, BackupPart, MachineInfo};
+use telegraft_proto::v1::{BackupMachine, BackupPart, GetDefaultLimits, MachineInfo};
 use tonic::{Code, Streaming};
 use tonic_types::StatusExt as _;
 
-use super::file::{lacking_in, not_written};
+use super::{
+    file::{lacking_in, not_written, plain},
+    records,
+};
 use crate::cli::machine::lifecycle;
 
 /// Deadline of a machine's backup and of its restoration, unless `--timeout` sets another.
@@ -34,31 +37,62 @@ const PAUSE: Duration = Duration::from_millis(250);
 
 /// The notes of a backup that could not begin, and of one that could not be completed.
 const NEEDS: &str = "a backup of all machines needs a majority of the hosts, and permissions for the whole cluster. \
-                     `--machine NAME` backs up a single machine";
+                     `--machine NAME` backs up a single machine, if that has its own majority";
 const INCOMPLETE: &str = "the backup is incomplete and cannot be used. `--machine NAME` backs up a single machine";
 
-/// Receives the backups of all machines, one after the other. The file lists those that exist at the end, under the names
-/// that they have then. A machine is recognized by its group. Returns what the backup lacks.
-///
-/// # Errors
-///
-/// If a machine cannot be saved. What was written is then no usable backup.
-pub async fn receive(connection: &Connection, to: impl Write) -> Result<Vec<String>, Failure> {
-    let began = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    let first = machines::confirmed_list(connection).await.map_err(|failure| failure.after(NEEDS))?;
+/// The machines to save: those whose names begin with `prefix`. For a `survivor`, as this host knows them.
+async fn list(connection: &Connection, prefix: &str, survivor: bool) -> Result<Vec<MachineInfo>, Failure> {
+    match (prefix, survivor) {
+        ("", false) => machines::confirmed_list(connection).await,
+        (_, false) => machines::selected(connection, prefix).await,
+        (_, true) => machines::all(connection, prefix).await,
+    }
+}
+
+/// Like [`list`], at the beginning. Fails if there are none, or if the caller sees only a part of the whole cluster.
+async fn first_list(connection: &Connection, prefix: &str, survivor: bool) -> Result<Vec<MachineInfo>, Failure> {
+    if !prefix.is_empty() {
+        let none = || Failure::refused(format!("no machine matches {prefix}*: see `telegraft machine list`"));
+        return Some(list(connection, prefix, survivor).await?).filter(|all| !all.is_empty()).ok_or_else(none);
+    }
+    if survivor {
+        // Unlike the list of one host, this needs the permission for the whole cluster.
+        let asked = connection.machines().default_limits(connection.request(GetDefaultLimits {})).await;
+        asked.map_err(|status| Failure::of_read("listing the machines", &status))?;
+    }
+    let first = list(connection, prefix, survivor).await.map_err(|failure| failure.after(NEEDS))?;
     // A host of an earlier version does not refuse such a caller.
     if !first.iter().any(|machine| machine.name == MAIN_NAME) {
         return Err(Failure::refused("you may not list all machines").after(NEEDS));
     }
+    Ok(first)
+}
+
+/// Receives the cluster's records and the backups of all machines, one after the other; with a `selector`, only the machines of
+/// its prefix. The file lists those that exist at the end, under the names that they have then. A machine is recognized by its
+/// group. Returns what the backup lacks.
+///
+/// # Errors
+///
+/// If a machine cannot be saved, unless this is the backup of a `survivor`. What was written is then no usable backup.
+pub async fn receive(
+    connection: &Connection,
+    (selector, survivor): (&str, bool),
+    to: impl Write,
+) -> Result<Vec<String>, Failure> {
+    let (began, prefix) = (SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default(), selector.trim_end_matches('*'));
+    let first = first_list(connection, prefix, survivor).await?;
+    let (file, records) = if prefix.is_empty() { records::fetch(connection, survivor).await? } else { None }.unzip();
+    let writer = ClusterWriter::begin(to, file.as_deref()).map_err(not_written)?;
     let bar = ProgressBar::new(0);
     if let Ok(style) = ProgressStyle::with_template("backing up {wide_bar} {pos}/{len} machines, {msg}") {
         bar.set_style(style);
     }
-    let writer = ClusterWriter::begin(to).map_err(not_written)?;
-    let mut saving = Saving { connection, writer, bar, bytes: 0, cluster: String::new(), saved: BTreeMap::new() };
+    let (cluster, saved, unreached) = Default::default();
+    let mut saving = Saving { connection, survivor, writer, bar, bytes: 0, cluster, saved, unreached };
     let mut listed = first.clone();
     for _ in 0..ROUNDS_MAX {
-        let missing: Vec<_> = listed.iter().filter(|machine| !saving.saved.contains_key(&machine.group)).collect();
+        let missing: Vec<_> = listed.iter().filter(|machine| !saving.has_tried(machine)).collect();
         if missing.is_empty() {
             break;
         }
@@ -67,17 +101,21 @@ pub async fn receive(connection: &Connection, to: impl Write) -> Result<Vec<Stri
             saving.save(machine).await.map_err(|failure| failure.after(INCOMPLETE))?;
             saving.bar.inc(1);
         }
-        listed = machines::confirmed_list(connection).await.map_err(|failure| failure.after(INCOMPLETE))?;
+        listed = list(connection, prefix, survivor).await.map_err(|failure| failure.after(INCOMPLETE))?;
     }
-    let Saving { writer, bar, cluster, mut saved, .. } = saving;
+    let Saving { writer, bar, cluster, mut saved, unreached, .. } = saving;
     bar.finish_and_clear();
     let (mut machines, mut lacking) = (Vec::new(), Vec::new());
     for MachineInfo { name, group, replicas, .. } in listed {
         match saved.remove(&group) {
             Some((machine, lacks)) => {
-                machines.push(SavedMachine { name, replicas, ..machine });
+                machines.push(SavedMachine { name, group, replicas, ..machine });
                 lacking.extend(lacks);
             }
+            None if unreached.contains_key(&group) => lacking.push(format!(
+                "the machine {name} is missing. Try another surviving host with --host: {}",
+                unreached[&group]
+            )),
             None if first.iter().any(|old| old.group == group || old.name == name) => {
                 let why = format!("the machine {name} was renamed or replaced again and again: repeat the backup");
                 return Err(Failure::refused(why));
@@ -87,27 +125,57 @@ pub async fn receive(connection: &Connection, to: impl Write) -> Result<Vec<Stri
             )),
         }
     }
-    let time_us = u64::try_from(began.as_micros()).unwrap_or(u64::MAX);
-    writer.finish(&ClusterInfo { cluster, time_us, machines }).map(|()| lacking).map_err(not_written)
+    if machines.is_empty() {
+        return Err(Failure::refused(format!("no machine could be saved:\n  {}", lacking.join("\n  "))));
+    }
+    let info = ClusterInfo {
+        cluster,
+        time_us: u64::try_from(began.as_micros()).unwrap_or(u64::MAX),
+        machines,
+        selector: (!prefix.is_empty()).then(|| selector.to_owned()),
+        possibly_old: survivor,
+        records: records.as_ref().map(counts),
+        records_at: None,
+    };
+    writer.finish(&info).map(|()| lacking).map_err(not_written)
 }
 
 /// A backup that is being written.
 struct Saving<'a, W> {
     connection: &'a Connection,
+    survivor: bool,
     writer: ClusterWriter<W>,
     bar: ProgressBar,
     bytes: u64,
     cluster: String,
     /// The machines in the file, by their groups, each with what its backup lacks.
     saved: BTreeMap<u64, (SavedMachine, Vec<String>)>,
+    /// Why a survivor has no backup of the others, by their groups.
+    unreached: BTreeMap<u64, String>,
 }
 
 impl<W: Write> Saving<'_, W> {
-    /// Adds a machine to the file, unless it no longer has this name.
+    fn has_tried(&self, machine: &MachineInfo) -> bool {
+        self.saved.contains_key(&machine.group) || self.unreached.contains_key(&machine.group)
+    }
+
+    /// Adds a machine to the file, unless it no longer has this name, or a survivor has no usable replica of it.
     async fn save(&mut self, machine: &MachineInfo) -> Result<(), Failure> {
         let doing = format!("the backup of {}", machine.name);
-        let Some(mut parts) = self.begin(machine, &doing).await? else { return Ok(()) };
+        let mut parts = match self.begin(machine, &doing).await {
+            Ok(Some(parts)) => parts,
+            Ok(None) => return Ok(()),
+            Err(failure) if self.survivor => {
+                self.unreached.insert(machine.group, plain(failure.message.lines().next().unwrap_or_default()));
+                return Ok(());
+            }
+            Err(failure) => return Err(failure),
+        };
         let mut next = parts.message().await;
+        if let (Err(status), true) = (&next, self.survivor) {
+            self.unreached.insert(machine.group, in_one_line(status));
+            return Ok(());
+        }
         // A host copies the state before it sends anything. That fails if the machine is dropped meanwhile.
         if next.is_err() && !self.has_its_name(machine).await? {
             return Ok(());
@@ -130,16 +198,11 @@ impl<W: Write> Saving<'_, W> {
     /// Asks for a machine's backup. `None` if the machine no longer has this name.
     async fn begin(&self, machine: &MachineInfo, doing: &str) -> Result<Option<Streaming<BackupPart>>, Failure> {
         // With the machine's name in the metadata, a host without a replica forwards the call.
-        let Connection { address, channel, timeout, .. } = self.connection;
-        let own = Connection {
-            address: address.clone(),
-            channel: channel.clone(),
-            timeout: *timeout,
-            machine: machine.name.clone(),
-        };
+        let own = self.connection.to_machine(&machine.name);
         let (begun, mut is_reported) = (Instant::now(), false);
         loop {
-            let request = own.request_within(BackupMachine { machine: machine.name.clone() }, TIMEOUT);
+            let request =
+                own.request_within(BackupMachine { machine: machine.name.clone(), survivor: self.survivor }, TIMEOUT);
             let status = match own.machines().backup(request).await {
                 Ok(parts) => return Ok(Some(parts.into_inner())),
                 Err(status) => status,
@@ -148,10 +211,11 @@ impl<W: Write> Saving<'_, W> {
                 return Ok(None);
             }
             // NOT_FOUND: the host with the replica has not heard of a new machine yet.
-            let may_pass = matches!(status.code(), Code::Unavailable | Code::ResourceExhausted | Code::NotFound);
+            let may_pass = status.code() == Code::ResourceExhausted
+                || (!self.survivor && matches!(status.code(), Code::Unavailable | Code::NotFound));
             // A halted replica usually waits for an operator.
             let is_halted = status.get_details_error_info().is_some_and(|info| info.reason == "HALTED");
-            if !may_pass || is_halted || begun.elapsed() >= timeout.or(PATIENCE) {
+            if !may_pass || is_halted || begun.elapsed() >= own.timeout.or(PATIENCE) {
                 return Err(Failure::of_read(doing, &status));
             }
             if !std::mem::replace(&mut is_reported, true) {

@@ -10,11 +10,19 @@ use telegraft_ports::{chain, input};
 pub enum Contents {
     /// One machine.
     Machine(Box<BackupInfo>),
-    /// All machines of a cluster.
+    /// All machines of a cluster, or of a prefix.
     Cluster(ClusterInfo),
 }
 
 impl Contents {
+    /// Whether it comes from a host that had no majority confirm it.
+    pub fn is_possibly_old(&self) -> bool {
+        match self {
+            Self::Machine(info) => info.possibly_old,
+            Self::Cluster(info) => info.possibly_old,
+        }
+    }
+
     /// Reads and checks all of a backup, which is a cluster's or a machine's.
     pub fn verify(backup: impl Read, of_cluster: bool) -> Result<Self, BadBackup> {
         match of_cluster {

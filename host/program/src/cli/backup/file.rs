@@ -15,23 +15,30 @@ use telegraft_cli_base::{
     files::{is_stream, not_read},
     output::{Output, counted, grouped, number, time},
     shown::one_line,
+    streams::stderr_line,
 };
-use telegraft_directory::MAIN_NAME;
+use telegraft_directory::{
+    MAIN_NAME,
+    records::{self, RECORDS_BYTES_MAX},
+};
 use telegraft_machine::{
     BackupInfo, BackupState, ClusterInfo, SavedMachine, inspect_backup, inspect_cluster_backup, is_cluster_backup,
 };
 use telegraft_ports::input;
+use telegraft_proto::internal::ClusterRecords;
 use tempfile::NamedTempFile;
 use tokio::task::spawn_blocking;
 
 use super::{
     compression::Compression,
     contents::{Contents, refused},
+    records::{NOT_SAVED, listed},
     stream,
 };
 
-/// What no backup has, because it is in the cluster's directory.
-pub const NOT_SAVED: &str = "a backup has no tokens, roles, grants, signers, webhooks, destinations, secrets, default limits or audit log: a new cluster needs its own";
+/// The mark of a survivor's backup.
+const POSSIBLY_OLD: &str =
+    "possibly old: a survivor has made it without a majority, so it may lack writes that were acknowledged before";
 /// Maximum number of machines that an error names.
 const NAMES_MAX: usize = 20;
 
@@ -83,13 +90,30 @@ impl Backup {
     }
 
     /// The backup of a machine in a cluster's backup; without `machine`, the whole file.
+    pub fn content_of(&self, machine: Option<&SavedMachine>) -> Content {
+        let (start, bytes) = machine.map_or((0, self.content.bytes), |machine| (machine.start, machine.bytes));
+        self.content.section(start, bytes)
+    }
+
+    /// The cluster's records, if the backup has them.
     ///
     /// # Errors
     ///
-    /// If the file cannot be read.
-    pub async fn content_of(&self, machine: Option<&SavedMachine>) -> Result<Content, Failure> {
-        let (start, bytes) = machine.map_or((0, self.content.bytes), |machine| (machine.start, machine.bytes));
-        self.content.section(start, bytes).await.map_err(|why| unusable(&why))
+    /// If they cannot be used.
+    pub async fn records(&self) -> Result<Option<ClusterRecords>, Failure> {
+        let Contents::Cluster(ClusterInfo { records_at: Some((start, bytes)), .. }) = self.contents else {
+            return Ok(None);
+        };
+        let file = self.content.section(start, bytes).whole(RECORDS_BYTES_MAX).await.map_err(|why| unusable(&why))?;
+        let refused = |bad| Failure::usage(format!("{} is no usable backup: {bad}", input::name(&self.file)));
+        records::decode(&file).map(Some).map_err(refused)
+    }
+
+    /// Warns before a survivor's backup is restored.
+    pub fn warn_if_old(&self) {
+        if self.contents.is_possibly_old() {
+            stderr_line(format_args!("warning: {} is {POSSIBLY_OLD}", input::name(&self.file)));
+        }
     }
 
     /// Chooses a machine of a cluster's backup: the one `named` with `--machine`, otherwise the only one, otherwise `usual`.
@@ -130,7 +154,7 @@ impl Backup {
             }
             Contents::Cluster(_) => self.choose(named, "")?,
         };
-        let info = self.content_of(machine).await?.read(inspect_backup).await.map_err(|why| unusable(&why))?;
+        let info = self.content_of(machine).read(inspect_backup).await.map_err(|why| unusable(&why))?;
         let mut info = info.map_err(|bad| refused(&self.file, &bad))?;
         // It may have been renamed during the backup.
         info.machine = machine.map_or(info.machine, |machine| machine.name.clone());
@@ -222,7 +246,7 @@ pub fn plain(text: impl fmt::Display) -> String {
 }
 
 /// A machine's number of replicas, for people.
-pub fn replicas_of(machine: &SavedMachine) -> String {
+fn replicas_of(machine: &SavedMachine) -> String {
     if machine.name == MAIN_NAME { "all hosts".to_owned() } else { machine.replicas.to_string() }
 }
 
@@ -232,10 +256,11 @@ pub fn show(contents: &Contents, verdict: &str, output: Output) -> Result<(), Fa
         Contents::Machine(info) if output.json => return output.json(&json!(info)),
         Contents::Cluster(info) if output.json => return output.json(&json!(info)),
         Contents::Machine(info) => output.line(&format!("{verdict}{}", summary(info))),
-        Contents::Cluster(ClusterInfo { cluster, time_us, machines }) => {
+        Contents::Cluster(ClusterInfo { cluster, time_us, machines, selector, records, .. }) => {
             let bytes = HumanBytes(machines.iter().fold(0, |sum, machine| machine.bytes.saturating_add(sum)));
             let (count, cluster, began) = (counted(machines.len() as u64, "machine"), plain(cluster), time(*time_us));
-            output.line(&format!("{verdict}{count} of the cluster {cluster} ({bytes}), begun at {began}\n"));
+            let which = selector.as_ref().map(|selector| format!(" ({})", plain(selector))).unwrap_or_default();
+            output.line(&format!("{verdict}{count}{which} of the cluster {cluster} ({bytes}), begun at {began}\n"));
             let mut table = output.table(&["machine", "replicas", "index", "module", "size"]);
             for machine in machines {
                 table.add_row([
@@ -247,8 +272,15 @@ pub fn show(contents: &Contents, verdict: &str, output: Output) -> Result<(), Fa
                 ]);
             }
             output.print_table(&table);
-            output.line(&format!("\neach machine is consistent at its own index\n{NOT_SAVED}"));
+            let records = records.as_ref().map(|counts| format!("the cluster's records have {}", listed(counts)));
+            output.line(&format!(
+                "\neach machine is consistent at its own index\n{}",
+                records.as_deref().unwrap_or(NOT_SAVED)
+            ));
         }
+    }
+    if contents.is_possibly_old() {
+        output.line(&format!("this backup is {POSSIBLY_OLD}"));
     }
     Ok(())
 }
@@ -266,6 +298,9 @@ fn show_details(info: &BackupInfo, output: Output) -> Result<(), Failure> {
     let field = |name: &str, value: &str| output.line(&format!("{name:<15}{}", plain(value)));
     output.line(&format!("{}\n", summary(info)));
     field("time", &time(info.time_us));
+    if info.possibly_old {
+        field("warning", POSSIBLY_OLD);
+    }
     field("engine", &info.engine);
     match &info.state {
         None => field("state", "not described by the version that made this backup; restore it to see more"),

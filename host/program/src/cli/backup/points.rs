@@ -1,4 +1,4 @@
-//! Points in a machine's past, and which of them its backups and its archived log can restore: `telegraft backup list`.
+//! Points in a machine's past, and which of them its backups and its archived log can restore.
 
 use std::{
     collections::BTreeMap,
@@ -14,7 +14,6 @@ use telegraft_backup::{
     Location,
     names::{Archived, Kept, archive_in, end_of, segments_after},
 };
-use telegraft_cli_base::{failure::Failure, output::Output};
 use telegraft_machine::{BadBackup, inspect_backup};
 use telegraft_raft::Index;
 
@@ -59,7 +58,7 @@ impl fmt::Display for Point {
 }
 
 /// A time as `--at` accepts it.
-fn time(time_us: u64) -> String {
+pub fn time(time_us: u64) -> String {
     let time = SystemTime::UNIX_EPOCH + Duration::from_micros(time_us.min(TIME_US_MAX));
     humantime::format_rfc3339_micros(time).to_string()
 }
@@ -90,6 +89,7 @@ impl fmt::Display for Moment {
 }
 
 /// The backups and segments of one origin.
+#[derive(Clone)]
 pub struct Past {
     /// The location of the backups.
     pub location: Location,
@@ -108,7 +108,8 @@ impl Past {
     ///
     /// If they cannot be listed, or there is no backup.
     pub async fn all_in(folder: &Path) -> anyhow::Result<Vec<Self>> {
-        const ADVICE: &str = "name the folder of one machine in `backups.folder`, such as /mnt/backups/telegraft/main";
+        const ADVICE: &str = "name the folder of one machine in `backups.folder`, such as /mnt/backups/telegraft/main. `restore --all` takes \
+                              the whole folder";
         let location = Location::open(folder).context("the place of the backups")?;
         ensure!(!folder.is_file(), "{} is a file: {ADVICE}", folder.display());
         let mut origins = BTreeMap::<String, Vec<Kept>>::new();
@@ -164,6 +165,13 @@ impl Past {
         bail!("it is before the oldest backup")
     }
 
+    /// Whether the point is a time, and the files have no entry after it.
+    pub async fn ends_before(&self, point: Point) -> bool {
+        let (Point::Time(time_us), Some(newest)) = (point, self.backups.last()) else { return false };
+        self.segments.iter().all(|segment| segment.time_us <= time_us)
+            && self.range_from(newest).await.is_ok_and(|(_, to)| to.time_us <= time_us)
+    }
+
     /// The first and the last state that can be restored from a backup.
     async fn range_from(&self, kept: &Kept) -> anyhow::Result<(Moment, Moment)> {
         let info = self.location.read(&kept.name()).await?.read(inspect_backup).await?;
@@ -174,7 +182,7 @@ impl Past {
     }
 
     /// The ranges of states that can be restored, the oldest first, and the errors of the backups that were left out.
-    async fn ranges(&self) -> (Vec<(Moment, Moment)>, Vec<String>) {
+    pub async fn ranges(&self) -> (Vec<(Moment, Moment)>, Vec<String>) {
         let (mut ranges, mut errors) = (Vec::<(Moment, Moment)>::new(), Vec::new());
         for kept in &self.backups {
             if ranges.last().is_none_or(|(_, to)| to.index < kept.index) {
@@ -202,33 +210,6 @@ impl Past {
         let advice = if is_spare { " (move it aside to replay from an older one)" } else { "" };
         anyhow::Error::new(bad).context(format!("the backup {} cannot be used{advice}", kept.name()))
     }
-}
-
-/// Shows what can be restored from the folder of a machine's backups.
-///
-/// # Errors
-///
-/// If the folder cannot be read, or has no backups.
-pub async fn list(folder: &Path, output: Output) -> Result<(), Failure> {
-    let failed = |why: anyhow::Error| Failure::usage(format!("{why:#}"));
-    let (mut table, mut ranges) = (output.table(&["origin", "from", "to", "backups"]), Vec::new());
-    let mut unreadable = Vec::new();
-    for past in Past::all_in(folder).await.map_err(failed)? {
-        let (found, errors) = past.ranges().await;
-        unreadable.extend(errors);
-        for (from, to) in found {
-            let within = past.backups.iter().filter(|kept| (from.index..=to.index).contains(&kept.index));
-            let backups: Vec<String> = within.map(Kept::name).collect();
-            table.add_row([past.origin.clone(), from.to_string(), to.to_string(), backups.len().to_string()]);
-            ranges.push(json!({ "origin": past.origin, "from": from.json(), "to": to.json(), "backups": backups }));
-        }
-    }
-    if output.json {
-        return output.json(&json!({ "ranges": ranges, "unreadable": unreadable }));
-    }
-    output.print_table(&table);
-    unreadable.iter().for_each(|why| output.line(why));
-    Ok(())
 }
 
 #[cfg(test)]

@@ -4,7 +4,10 @@ use std::path::Path;
 
 use anyhow::{Context as _, anyhow, ensure};
 use indicatif::{ProgressBar, ProgressStyle};
-use telegraft_backup::names::{Archived, Kept, archive_in};
+use telegraft_backup::{
+    Content,
+    names::{Archived, Kept, archive_in},
+};
 use telegraft_cli_base::{failure::Failure, streams::stderr_line};
 use telegraft_machine::{
     BadBackup, Segment, engine_name, inspect_backup, read_backup,
@@ -17,6 +20,7 @@ use tokio::task::spawn_blocking;
 use super::points::{Past, Point};
 
 /// The files from which a point is restored.
+#[derive(Clone)]
 pub struct Replay {
     past: Past,
     point: Point,
@@ -42,7 +46,15 @@ impl Replay {
             }
             return Err(Failure::usage(message));
         };
-        let past = all.swap_remove(found);
+        Self::of(all.swap_remove(found), point).await
+    }
+
+    /// Finds the files that lead to a point, among those of one origin.
+    ///
+    /// # Errors
+    ///
+    /// If there are none. Says what can be restored.
+    pub async fn of(past: Past, point: Point) -> Result<Self, Failure> {
         match past.way_to(point).await {
             Ok((backup, through)) => Ok(Self { past, point, backup, through }),
             Err(why) => Err(refused(&past, point, &why).await),
@@ -54,14 +66,32 @@ impl Replay {
         self.past.newest_index()
     }
 
+    /// The backup, if it is at the index `newest`, so that there is nothing to replay or to skip.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be read.
+    pub async fn backup_alone(&self, newest: Index) -> Result<Option<Content>, Failure> {
+        if self.backup.index < newest {
+            return Ok(None);
+        }
+        Ok(Some(self.past.location.read(&self.backup.name()).await?))
+    }
+
     /// Computes the state in `folder`, which must be empty. Warns if it has results that no recorded digest confirms, of entries
     /// that another engine applied.
     ///
     /// # Errors
     ///
     /// If a file cannot be used, or an entry cannot be applied. Says what can be restored.
-    pub async fn run(mut self, compiler: Compiler, folder: &Path) -> Result<RollForward, Failure> {
-        let bar = ProgressBar::new(self.through - self.backup.index);
+    pub async fn run(
+        mut self,
+        compiler: Compiler,
+        folder: &Path,
+        shows_progress: bool,
+    ) -> Result<RollForward, Failure> {
+        let bar =
+            if shows_progress { ProgressBar::new(self.through - self.backup.index) } else { ProgressBar::hidden() };
         if let Ok(style) = ProgressStyle::with_template("{msg} {wide_bar} {human_pos}/{human_len} entries") {
             bar.set_style(style);
         }

@@ -24,7 +24,11 @@ use telegraft_proto::v1::{GetSurvivor, HostInfo, MachineInfo, SalvageMachine, Su
 use tempfile::NamedTempFile;
 use tonic::Code;
 
-use super::{Wanted, cluster::TIMEOUT, file::Backup, free_name, send};
+use super::{
+    cluster::TIMEOUT,
+    file::Backup,
+    put::{Wanted, free_name, send},
+};
 use crate::cli::machine::{
     held::{AlarmHold, Held},
     lifecycle::{self, confirmed},
@@ -178,8 +182,8 @@ async fn continue_from(
 ) -> Result<MachineInfo, Failure> {
     let (name, new) = (&old.name, free_name(connection, &old.name).await?);
     let backup = salvage(connection, &best.0, SalvageMachine { name: name.clone(), through_index: index }).await?;
-    let wanted = Wanted { name: &new, replicas: old.replicas, hold };
-    send(connection, backup.content_of(None).await?, wanted, Some(ready(Ok(replaced_index)).boxed())).await?;
+    let wanted = Wanted { name: &new, replicas: old.replicas, hold, shows_progress: true };
+    send(connection, backup.content_of(None), wanted, Some(ready(Ok(replaced_index)).boxed())).await?;
     let replace = async {
         // The copy may have taken long, and a lost host may have come back meanwhile.
         let survivors = survey(connection, old).await?;

@@ -29,16 +29,26 @@ use super::{
     file::{lacking_in, not_written, place, show},
     stream,
 };
+use crate::cli::many::is_prefix;
 
+/// The note of a backup that no majority has confirmed in time. NO_LEADER has such advice for all commands.
+const AS_SURVIVOR: &str =
+    "without a majority, `telegraft backup --survivor` saves what this host has, which may be old";
 /// Number of bytes at the beginning of a machine's backup that have its description, which may have 16 MiB.
 const HEAD_BYTES_MAX: usize = 17 << 20;
 
-/// Writes a backup of the machine that the target names, or of the whole cluster.
+/// Writes a backup of the machine or the prefix that the target names, or of the whole cluster. With `survivor`, no majority is
+/// needed.
 ///
 /// # Errors
 ///
 /// Returns the cluster's refusal, or why the file cannot be written. Also fails if the backup was written, but lacks something.
-pub async fn run(target: &Target, file: &Path, asked: Option<Compression>, output: Output) -> Result<(), Failure> {
+pub async fn run(
+    target: &Target,
+    file: &Path,
+    (asked, survivor): (Option<Compression>, bool),
+    output: Output,
+) -> Result<(), Failure> {
     let compression = asked.unwrap_or_else(|| {
         Compression::of_name(file).unwrap_or_else(|ending| {
             stderr_line(format_args!("warning: the backup is not compressed as {ending}: use the ending .gz or .zst"));
@@ -50,9 +60,9 @@ pub async fn run(target: &Target, file: &Path, asked: Option<Compression>, outpu
         false => Destination::of(file).map_err(|error| Failure::usage(files::not_written(file, &error).message))?,
     };
     let lacking = match destination {
-        Destination::Stream(stream) => receive(target, compression, stream).await?,
+        Destination::Stream(stream) => receive(target, (compression, survivor), stream).await?,
         Destination::File(real) => {
-            let (contents, lacking) = write(target, compression, real).await?;
+            let (contents, lacking) = write(target, (compression, survivor), real).await?;
             show(&contents, &format!("{} has ", quoted(file)), output)?;
             lacking
         }
@@ -69,7 +79,7 @@ pub async fn run(target: &Target, file: &Path, asked: Option<Compression>, outpu
 }
 
 /// Writes a backup to a file. An existing one is replaced only by a complete one.
-async fn write(target: &Target, compression: Compression, file: PathBuf) -> Result<(Contents, Vec<String>), Failure> {
+async fn write(target: &Target, how: (Compression, bool), file: PathBuf) -> Result<(Contents, Vec<String>), Failure> {
     let failed = |e: anyhow::Error| Failure::usage(format!("cannot write {}: {e:#}", file.display()));
     // Not SIGHUP: a handler would undo `nohup`.
     let on = |kind| signal(kind).map_err(|error| Failure::refused(format!("cannot install signal handlers: {error}")));
@@ -84,7 +94,7 @@ async fn write(target: &Target, compression: Compression, file: PathBuf) -> Resu
         _ = terminate.recv() => return interrupted(),
     };
     let write = async {
-        let lacking = receive(target, compression, &draft).await?;
+        let lacking = receive(target, how, &draft).await?;
         let (written, shown) = (draft.written().map_err(|e| failed(e.into()))?, file.clone());
         let verified = spawn_blocking(move || stream::verify(&shown, written, None)).await;
         let contents = verified.map_err(|e| failed(e.into()))??;
@@ -112,18 +122,26 @@ async fn finish(draft: &Draft, name: &str) -> anyhow::Result<()> {
 }
 
 /// Receives a backup. Returns what it lacks.
-async fn receive(target: &Target, compression: Compression, to: impl Write) -> Result<Vec<String>, Failure> {
+async fn receive(
+    target: &Target,
+    (compression, survivor): (Compression, bool),
+    to: impl Write,
+) -> Result<Vec<String>, Failure> {
     let connection = target.connect().await?;
     let mut to = compression.writer(to).map_err(not_written)?;
-    let lacking = match connection.machine.is_empty() {
-        true => cluster::receive(&connection, to.plain()).await?,
-        false => receive_machine(&connection, to.plain()).await?,
+    let received = match connection.machine.is_empty() || is_prefix(&connection.machine) {
+        true => cluster::receive(&connection.to_machine(""), (&connection.machine, survivor), to.plain()).await,
+        false => receive_machine(&connection, survivor, to.plain()).await,
     };
+    let lacks_majority =
+        |failure: &Failure| failure.details["code"] == "UNAVAILABLE" && failure.details["reason"] == "DEADLINE";
+    let lacking = received
+        .map_err(|failure| if !survivor && lacks_majority(&failure) { failure.after(AS_SURVIVOR) } else { failure })?;
     to.finish().map(|()| lacking).map_err(not_written)
 }
 
-async fn receive_machine(connection: &Connection, to: &mut dyn Write) -> Result<Vec<String>, Failure> {
-    let request = connection.request_within(BackupMachine { machine: connection.machine.clone() }, TIMEOUT);
+async fn receive_machine(connection: &Connection, survivor: bool, to: &mut dyn Write) -> Result<Vec<String>, Failure> {
+    let request = connection.request_within(BackupMachine { machine: connection.machine.clone(), survivor }, TIMEOUT);
     let failed = |status| Failure::of_read("the backup", &status);
     let mut parts = connection.machines().backup(request).await.map_err(failed)?.into_inner();
     let bar = ProgressBar::new_spinner();

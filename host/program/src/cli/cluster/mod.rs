@@ -31,13 +31,7 @@ use self::{
     init_once::{Once, init_once},
     recover::{RecoverArgs, recover},
 };
-use crate::cli::{
-    backup::{
-        self,
-        file::{Backup, NOT_SAVED},
-    },
-    machine::held::{AlarmHold, Held},
-};
+use crate::cli::backup::init::{Beginning, FromArgs};
 
 /// Interval at which a change of a host is checked for progress.
 const STEP_INTERVAL: Duration = Duration::from_millis(200);
@@ -59,6 +53,7 @@ Example:
   telegraft serve --data-dir b --join HOST:7401       on each other host: the peer address of a member
 
   telegraft cluster init --from cluster.tar           instead of the second line: with the data of a backup
+  telegraft cluster init --from /mnt/backups          or with that of scheduled backups, also s3://BUCKET/PREFIX
   telegraft cluster init --once --host A --host B     in a script that runs at every start
 
 If the host's settings list the first hosts (`[[hosts]]`), those join automatically when they start. Create their data
@@ -118,16 +113,16 @@ pub struct InitArgs {
     /// The cluster's name [default: the setting `cluster` of the host]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// Backup to begin with: all machines of a cluster's backup, or a machine's backup as `main`
-    #[arg(long, value_name = "FILE")]
+    /// What to begin with: the machines and records of a cluster's backup or of its `backups.folder`, or a machine's backup as
+    /// `main`
+    #[arg(long, value_name = "FILE|FOLDER")]
     from: Option<PathBuf>,
     /// Safe to repeat: name all hosts with --host. Does nothing if one is a member of a cluster; otherwise waits until
     /// all answer (5 minutes, or --timeout), and creates the cluster with the first
     #[arg(long, conflicts_with = "from")]
     once: bool,
-    /// Fire none of the restored machines' alarms until `telegraft machine calls release`
-    #[arg(long, requires = "from")]
-    hold_alarms: bool,
+    #[command(flatten)]
+    restored: FromArgs,
 }
 
 /// The argument of commands about one host.
@@ -163,11 +158,13 @@ pub async fn run(target: &Target, command: &ClusterCommand, output: Output) -> R
             let _ = until_it_serves(target).await;
             print_init(&created, output)
         }
-        ClusterCommand::Init(InitArgs { name, from: Some(backup), hold_alarms, .. }) => {
-            let (backup, hold) = (Backup::open(backup, true).await?, AlarmHold { hold_alarms: *hold_alarms });
+        ClusterCommand::Init(InitArgs { name, from: Some(place), restored, .. }) => {
+            let beginning = Beginning::of(place, restored).await?;
             let created = init(&connection, name.clone()).await?;
-            let restored = backup::fill(until_it_serves(target).await, &backup, hold).await?;
-            print_restored(&created, restored, hold, output)
+            if !output.json {
+                print_init(&created, output)?;
+            }
+            beginning.fill(until_it_serves(target).await, init_json(&created), output).await
         }
         ClusterCommand::Hosts => print_hosts(&hosts(&connection).await?, output),
         ClusterCommand::Drain(HostArgs { id }) => change(&connection, *id, Change::Drain, output).await,
@@ -352,18 +349,6 @@ fn print_init(done: &InitializedCluster, output: Output) -> Result<(), Failure> 
 
 fn init_json(InitializedCluster { cluster_id, name, host_id }: &InitializedCluster) -> serde_json::Value {
     json!({ "cluster_id": cluster_id, "name": name, "host_id": host_id, "created": true })
-}
-
-fn print_restored(done: &InitializedCluster, machines: usize, hold: AlarmHold, output: Output) -> Result<(), Failure> {
-    if output.json {
-        return output.json(&hold.added_to(Held::Restored.added_to(init_json(done))));
-    }
-    print_init(done, output)?;
-    let machines = counted(machines as u64, "machine");
-    output.line(&format!("restored {machines}; hosts that join get the missing replicas\n{NOT_SAVED}"));
-    Held::Restored.print(output);
-    hold.print(output);
-    Ok(())
 }
 
 fn print_once(done: Once, output: Output) -> Result<(), Failure> {

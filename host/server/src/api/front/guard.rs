@@ -96,6 +96,7 @@ fn need_of_own(method: &str) -> Option<Need> {
         // A destination opens the hosts' network to a module.
         ("Destinations", "Allow" | "Remove") | ("Secrets", "Set" | "Remove" | "Reencrypt") => OfCluster(Access),
         ("Destinations" | "Secrets", "List") => OfCluster(Inspect),
+        ("Records", "Save" | "Restore") => OfCluster(Access),
         ("Access", "Audit") => OfCluster(Audit),
         _ => return None,
     })

@@ -19,7 +19,7 @@ use tokio::time::timeout_at;
 
 use super::Progress;
 use crate::{
-    backup::{place::Place, source::Source},
+    backup::{place::Place, recorder, source::Source},
     machines::Machines,
     refusal::Refusal,
 };
@@ -54,12 +54,23 @@ impl Archiver {
         Self { location: location.filter(|_| machines.shared().host.settings.backups.archives()), machines }
     }
 
-    /// Archives the rest of all logs. The host must not take writes from clients any more.
+    /// Archives the rest of all logs, and writes the cluster's records. The host must not take writes from clients any more.
     pub async fn before_stop(&self) {
         let (directory, deadline) = (self.machines.shared().host.directory.current(), Instant::now() + STOP_TIME_MAX);
         let records: Vec<_> = directory.machines.values().cloned().collect();
         let archive = |record: Arc<MachineRecord>| async move { self.archive_rest(&record, deadline).await };
-        futures::stream::iter(records).for_each_concurrent(MACHINES_AT_ONCE, archive).await;
+        tokio::join!(
+            futures::stream::iter(records).for_each_concurrent(MACHINES_AT_ONCE, archive),
+            self.record(deadline)
+        );
+    }
+
+    async fn record(&self, deadline: Instant) {
+        let Some(location) = &self.location else { return };
+        let written = timeout_at(deadline.into(), recorder::write_rest(location, &self.machines)).await;
+        if let Err(error) = written.unwrap_or_else(|_| Err(anyhow!(TOO_SLOW))) {
+            tracing::warn!(error = chain(&*error), "backups.folder may lack the newest records of the cluster");
+        }
     }
 
     /// Archives the rest of the log of a machine whose replica is about to be removed, if its record is known.

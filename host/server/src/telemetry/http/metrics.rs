@@ -88,11 +88,7 @@ fn condition(host: &HostState) -> [Row; 9] {
             "Age of the most outdated backup that this host writes at intervals; 0 if it writes none.",
             host.backups.scheduled.age().map_or(0, |age| age.as_secs()),
         ),
-        (
-            "backups_failed",
-            "Machines whose backup is due and could not be written.",
-            host.backups.scheduled.failed() as u64,
-        ),
+        ("backups_failed", "Machines whose backup is due and could not be written.", host.backups.failed() as u64),
         (
             "archive_age_seconds",
             "Time since the most outdated log archive had all entries of this host; 0 if it archives none.",

@@ -1,0 +1,212 @@
+//! The cluster's *records*: what a backup has of the directory. Owns which those are, and their file.
+//!
+//! | bytes | what |
+//! |---|---|
+//! | 8 | `TGRECORD` |
+//! | 4 | the format, 1, big-endian |
+//! | any | a [`ClusterRecords`] |
+//! | 32 | the SHA-256 of all bytes before |
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use prost::Message as _;
+use telegraft_ports::Digest;
+use telegraft_proto::internal::{
+    AccessKind, AccessRecord, ClusterRecords, Rule, RuleKind, SavedPosition, SavedWebhook, TemplateRecord,
+    WebhookProgress, WebhookRecord,
+};
+
+use crate::{access, rules, state::State, webhooks::progress_in};
+
+/// The feature level from which on backups have records, and they can be restored.
+pub const RECORDS_LEVEL: u32 = 10;
+/// Maximum size of a file, in bytes. It is read into memory, and most of it is modules.
+pub const RECORDS_BYTES_MAX: u64 = 1 << 30;
+
+/// The word for a kind of record, in counts and results.
+pub const WEBHOOK: &str = "webhook";
+pub(crate) const LIMIT: &str = "default limit";
+pub(crate) const TEMPLATE: &str = "template";
+
+const MAGIC: &[u8] = b"TGRECORD";
+const FORMAT: u32 = 1;
+
+/// Why a file has no records that can be used.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BadRecords {
+    /// It is damaged, or something else.
+    #[error("the cluster's records are damaged or incomplete")]
+    Damaged,
+    /// It has something that this version does not know, which may restrict what it does know.
+    #[error("a later version has saved the cluster's records: use that version")]
+    Later,
+}
+
+/// The file with these records.
+#[must_use]
+pub fn encode(records: &ClusterRecords) -> Bytes {
+    let mut file = [MAGIC, &FORMAT.to_be_bytes(), &records.encode_to_vec()].concat();
+    file.extend(Digest::of(&file).0);
+    file.into()
+}
+
+/// The records in a file.
+///
+/// # Errors
+///
+/// If it is damaged, or comes from a later version.
+pub fn decode(file: &Bytes) -> Result<ClusterRecords, BadRecords> {
+    let checked = file.split_last_chunk().filter(|(content, sum)| Digest::of(content).0 == **sum);
+    let content = checked.and_then(|(content, _)| content.strip_prefix(MAGIC)?.split_first_chunk());
+    let (format, message) = content.ok_or(BadRecords::Damaged)?;
+    if u32::from_be_bytes(*format) != FORMAT {
+        return Err(BadRecords::Later);
+    }
+    let records = ClusterRecords::decode(file.slice_ref(message)).map_err(|_| BadRecords::Damaged)?;
+    if records.encoded_len() < message.len() { Err(BadRecords::Later) } else { Ok(records) }
+}
+
+/// The records of a state, without modules and tenures. The secrets of its webhooks are not encrypted yet. `origin` gives the
+/// origin of a group.
+#[must_use]
+pub fn of_state(state: &State, origin: impl Fn(u64) -> String) -> ClusterRecords {
+    let saved = |webhook: &WebhookRecord| {
+        let id = webhook.progress.as_ref().map_or(0, |progress| progress.id);
+        let record = WebhookRecord {
+            progress: Some(WebhookProgress { id, ..WebhookProgress::default() }),
+            origin: if webhook.origin == origin(webhook.group) { String::new() } else { webhook.origin.clone() },
+            ..webhook.clone()
+        };
+        let positions = state.webhook_machines(webhook).filter_map(|machine| {
+            let WebhookProgress { index, number, .. } = *progress_in(webhook, machine)?;
+            Some(SavedPosition { machine: machine.name.clone(), group: machine.group, index, number })
+        });
+        SavedWebhook { record: Some(record), positions: positions.collect(), ..SavedWebhook::default() }
+    };
+    ClusterRecords {
+        cluster_id: state.cluster_id.clone(),
+        name: state.name.clone(),
+        index: state.index,
+        last_group: state.last_group,
+        last_audit: state.audit.last(),
+        access: state.access.records.values().map(|record| AccessRecord::clone(record)).collect(),
+        rules: state.rules.records.values().map(|rule| Rule::clone(rule)).collect(),
+        default_limits: state.default_limits,
+        webhooks: state.webhooks.values().map(|webhook| saved(webhook)).collect(),
+        templates: state.templates.values().map(|template| TemplateRecord::clone(template)).collect(),
+        ..ClusterRecords::default()
+    }
+}
+
+/// The modules that belong to the records.
+#[must_use]
+pub fn modules(records: &ClusterRecords) -> BTreeSet<Digest> {
+    let modules = records.templates.iter().filter_map(|template| template.module.as_ref());
+    modules.filter_map(|module| Digest::try_from(&*module.digest).ok()).collect()
+}
+
+/// The number of records of each kind that has any.
+#[must_use]
+pub fn counts(records: &ClusterRecords) -> BTreeMap<String, u64> {
+    let kinds = records.access.iter().map(|record| access_kind(record.kind()));
+    let kinds = kinds
+        .chain(records.rules.iter().map(|rule| rules::kind_name(rule.kind())))
+        .chain(
+            records
+                .default_limits
+                .iter()
+                .flat_map(|limits| limits.named())
+                .filter(|(_, value)| *value > 0)
+                .map(|_| LIMIT),
+        )
+        .chain(records.webhooks.iter().map(|_| WEBHOOK))
+        .chain(records.templates.iter().map(|_| TEMPLATE));
+    let mut counts = BTreeMap::new();
+    kinds.for_each(|kind| *counts.entry(kind.to_owned()).or_default() += 1);
+    counts
+}
+
+pub(crate) fn access_kind(kind: AccessKind) -> &'static str {
+    match kind {
+        AccessKind::Certificate | AccessKind::Machine => "grant",
+        other => access::kind_name(other),
+    }
+}
+
+/// What a restore to an earlier time takes from that time, in a form that can be compared: without the positions of webhooks,
+/// and without their secrets. A webhook's id tells that these have changed.
+#[must_use]
+pub fn dated(records: &ClusterRecords) -> ClusterRecords {
+    let defined = |saved: &SavedWebhook| {
+        let record = saved.record.as_ref().map(|record| WebhookRecord {
+            name: record.name.clone(),
+            progress: record.progress.clone(),
+            ..WebhookRecord::default()
+        });
+        SavedWebhook { record, ..SavedWebhook::default() }
+    };
+    ClusterRecords {
+        rules: records.rules.iter().filter(|rule| rule.kind() == RuleKind::Setting).cloned().collect(),
+        default_limits: records.default_limits,
+        webhooks: records.webhooks.iter().map(defined).collect(),
+        templates: records.templates.clone(),
+        ..ClusterRecords::default()
+    }
+}
+
+/// The records for a restore to the time of the `earlier` ones. Whatever gives access stays the `newest`, so that nothing that
+/// was revoked comes back, and clients continue with the credentials that they have now.
+#[must_use]
+pub fn as_of(mut newest: ClusterRecords, earlier: ClusterRecords) -> ClusterRecords {
+    newest.rules.retain(|rule| rule.kind() != RuleKind::Setting);
+    newest.rules.extend(earlier.rules.into_iter().filter(|rule| rule.kind() == RuleKind::Setting));
+    let identity = |saved: &SavedWebhook| {
+        saved.record.as_ref().map(|record| (record.name.clone(), record.group, record.machines.clone()))
+    };
+    // The endpoint has the newest secret, and the events up to the newest positions.
+    let present = |then: SavedWebhook| {
+        let Some(mut now) = newest.webhooks.iter().find(|now| identity(now) == identity(&then)).cloned() else {
+            return then;
+        };
+        let known: BTreeSet<u64> = now.positions.iter().map(|position| position.group).collect();
+        now.positions.extend(then.positions.into_iter().filter(|position| !known.contains(&position.group)));
+        now
+    };
+    let webhooks = earlier.webhooks.into_iter().map(present).collect();
+    ClusterRecords { default_limits: earlier.default_limits, webhooks, templates: earlier.templates, ..newest }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn records(token: &str, value: &str) -> ClusterRecords {
+        let rule = |kind: RuleKind| Rule { kind: kind.into(), value: value.into(), ..Rule::default() };
+        let token = AccessRecord { kind: AccessKind::Token.into(), name: token.into(), ..AccessRecord::default() };
+        let rules = vec![rule(RuleKind::Secret), rule(RuleKind::Setting)];
+        ClusterRecords { access: vec![token], rules, ..ClusterRecords::default() }
+    }
+
+    #[test]
+    fn a_file_is_refused_if_it_is_damaged_or_has_an_unknown_field() {
+        let file = encode(&records("ada", "x"));
+        assert_eq!(decode(&file), Ok(records("ada", "x")));
+        for at in 0..file.len() {
+            let flipped = [&file[..at], &[file[at] ^ 1], &file[at + 1..]].concat();
+            assert_eq!(decode(&flipped.into()), Err(BadRecords::Damaged));
+            assert_eq!(decode(&file.slice(..at)), Err(BadRecords::Damaged));
+        }
+        let mut later = [&file[..file.len() - 32], b"\xf8\x07\x01"].concat();
+        later.extend(Digest::of(&later).0);
+        assert_eq!(decode(&later.into()), Err(BadRecords::Later));
+    }
+
+    #[test]
+    fn an_earlier_time_has_its_settings_but_the_newest_tokens_and_secrets() {
+        let restored = as_of(records("new", "new"), records("revoked", "old"));
+        assert_eq!(restored.access, records("new", "").access);
+        let values: Vec<_> = restored.rules.iter().map(|rule| (rule.kind(), &*rule.value)).collect();
+        assert_eq!(values, [(RuleKind::Secret, "new"), (RuleKind::Setting, "old")]);
+    }
+}

@@ -1,0 +1,169 @@
+//! Restores records from a backup. Each passes the checks of the command that creates such a record, and has a result of its
+//! own. Owns that none is overwritten unless the command asks for that.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use prost::Message as _;
+use telegraft_ports::Rejection;
+use telegraft_proto::{
+    internal::{
+        ChangeRules, ChangeTemplate, Limits, RestoreRecords, Rule, TemplateRecord, WebhookProgress, WebhookRecord,
+    },
+    v1::{RestoredRecord, RestoredRecords, restored_record::Result as Became},
+};
+
+use crate::{
+    records::{LIMIT, TEMPLATE, WEBHOOK, access_kind},
+    rules,
+    state::State,
+    templates, webhooks,
+};
+
+/// One command that is being applied.
+struct Restoration<'s> {
+    state: &'s mut State,
+    replace: bool,
+    results: Vec<RestoredRecord>,
+}
+
+impl Restoration<'_> {
+    /// Restores one record. `is_same` is `None` if the cluster has none with its name.
+    fn one<T>(
+        &mut self,
+        (kind, name): (&str, String),
+        is_same: Option<bool>,
+        put: impl FnOnce(&mut State) -> Result<T, Rejection>,
+    ) {
+        let (result, reason) = match is_same {
+            Some(true) => (Became::Same, String::new()),
+            Some(false) if !self.replace => (Became::Kept, String::new()),
+            _ => {
+                let mut next = self.state.clone();
+                match put(&mut next) {
+                    Ok(_) => {
+                        *self.state = next;
+                        (if is_same.is_some() { Became::Replaced } else { Became::Added }, String::new())
+                    }
+                    Err(rejection) => (Became::Refused, rejection.message()),
+                }
+            }
+        };
+        self.results.push(RestoredRecord { kind: kind.to_owned(), name, result: result.into(), reason });
+    }
+
+    fn rule(&mut self, rule: Rule) {
+        let is_same = self.state.rules.get(rule.kind(), &rule.machines, &rule.name).map(|known| *known == rule);
+        let named = (rules::kind_name(rule.kind()), format!("{} of {}", rule.name, rule.machines));
+        let change =
+            ChangeRules { kind: rule.kind, machines: rule.machines.clone(), put: vec![rule], ..ChangeRules::default() };
+        self.one(named, is_same, |state| state.rules.change(state.index, change));
+    }
+
+    fn limits(&mut self, limits: Limits) {
+        let known = self.state.default_limits.filter(|known| *known != Limits::default());
+        self.one((LIMIT, "of new machines".to_owned()), known.map(|known| known == limits), |state| {
+            state.default_limits = Some(limits);
+            Ok(())
+        });
+    }
+
+    fn webhook(&mut self, webhook: WebhookRecord, positions: Vec<WebhookProgress>) {
+        // The cluster's own has come further.
+        let defined = |record: &WebhookRecord| WebhookRecord {
+            progress: None,
+            last_group: 0,
+            is_restored: false,
+            ..record.clone()
+        };
+        let is_same = self.state.webhook(&webhook.name).map(|known| defined(known) == defined(&webhook));
+        self.one((WEBHOOK, webhook.name.clone()), is_same, |state| {
+            if is_same.is_some() {
+                webhooks::remove(state, &webhook.name)?;
+            }
+            webhooks::create(state, WebhookRecord { progress: None, is_restored: true, ..webhook })?;
+            let id = state.index;
+            webhooks::report(state, positions.into_iter().map(|at| WebhookProgress { id, ..at }).collect());
+            Ok(())
+        });
+    }
+
+    /// The machines that exist keep their limits: they may have had their own.
+    fn template(&mut self, template: TemplateRecord) {
+        let defined = |record: &TemplateRecord| TemplateRecord { limits_set_at: None, ..record.clone() };
+        let is_same = self.state.templates.get(&template.machines).map(|known| defined(known) == defined(&template));
+        let TemplateRecord { machines, module, limits, quota, replicas, .. } = template;
+        self.one((TEMPLATE, machines.clone()), is_same, |state| {
+            state.templates.remove(&machines);
+            let (prefix, quota) = (machines.clone(), Some(quota));
+            let change = ChangeTemplate { machines, module, limits, quota, replicas, ..ChangeTemplate::default() };
+            templates::change(state, change).map(|_| templates::keep_limits(state, &prefix))
+        });
+    }
+}
+
+/// Applies the command. The reply is a [`RestoredRecords`].
+pub(crate) fn restore(state: &mut State, command: RestoreRecords) -> Bytes {
+    let RestoreRecords { replace, access, rules, default_limits, webhook, positions, template, .. } = command;
+    let mut restoration = Restoration { state, replace, results: Vec::new() };
+    for record in access {
+        let is_same = restoration.state.access.get(record.kind(), &record.name).map(|known| *known == record);
+        restoration
+            .one((access_kind(record.kind()), record.name.clone()), is_same, |state| state.access.restore(record));
+    }
+    rules.into_iter().for_each(|rule| restoration.rule(rule));
+    default_limits.into_iter().for_each(|limits| restoration.limits(limits));
+    if let Some(webhook) = webhook {
+        restoration.webhook(webhook, positions);
+    }
+    template.into_iter().for_each(|template| restoration.template(template));
+    RestoredRecords { records: restoration.results, ..RestoredRecords::default() }.encode_to_vec().into()
+}
+
+/// What a command with this reply has changed, for the audit log: the names of a few records, or the numbers of many. `None`
+/// if it has changed nothing.
+pub(crate) fn detail(reply: &[u8]) -> Option<String> {
+    /// Maximum number of records that are named. An audit record has room for no more.
+    const NAMED_MAX: usize = 5;
+    let mut changed = RestoredRecords::decode(reply).ok()?.records;
+    changed.retain(|record| matches!(record.result(), Became::Added | Became::Replaced));
+    let verb = |record: &RestoredRecord| if record.result() == Became::Added { "added" } else { "replaced" };
+    let parts: Vec<String> = if changed.len() <= NAMED_MAX {
+        changed.iter().map(|record| format!("{} {} {}", verb(record), record.kind, record.name)).collect()
+    } else {
+        let mut counts = BTreeMap::<_, u32>::new();
+        changed.iter().for_each(|record| *counts.entry((verb(record), &record.kind)).or_default() += 1);
+        counts.iter().map(|((verb, kind), count)| format!("{verb} {kind}: {count}")).collect()
+    };
+    (!parts.is_empty()).then(|| parts.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use telegraft_proto::internal::{AccessKind, AccessRecord};
+
+    use super::*;
+
+    fn token(name: &str, grant: &str, key: u8) -> AccessRecord {
+        let (name, grants) = (name.into(), vec![grant.into()]);
+        let [key, old_key] = [key, key + 1].map(|byte| vec![byte; 32].into());
+        AccessRecord { kind: AccessKind::Token.into(), name, grants, key, old_key, ..AccessRecord::default() }
+    }
+
+    #[test]
+    fn a_record_is_replaced_only_on_request_and_a_refused_one_changes_nothing() {
+        let mut state = State::default();
+        let mut results = |access: &[AccessRecord], replace| {
+            let command = RestoreRecords { access: access.to_vec(), replace, ..RestoreRecords::default() };
+            let reply = RestoredRecords::decode(restore(&mut state, command)).unwrap();
+            let keys: Vec<u8> = (0..10).filter(|key| state.access.token(&[*key; 32]).is_some()).collect();
+            (reply.records.iter().map(RestoredRecord::result).collect::<Vec<_>>(), keys)
+        };
+        let ada = token("ada", "read", 1);
+        assert_eq!(results(&[ada.clone(), ada], false), (vec![Became::Added, Became::Same], vec![1, 2]));
+        assert_eq!(results(&[token("ada", "admin", 5)], false), (vec![Became::Kept], vec![1, 2]));
+        let bad = [token("ada", "unknown", 5), token("grace", "read", 2), token("grace", "read", 0)];
+        assert_eq!(results(&bad, true), (vec![Became::Refused; 3], vec![1, 2]));
+        assert_eq!(results(&[token("ada", "admin", 5)], true), (vec![Became::Replaced], vec![5, 6]));
+    }
+}

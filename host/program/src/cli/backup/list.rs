@@ -1,0 +1,113 @@
+//! `telegraft backup list`: what can be restored from scheduled backups, of one machine or of whole clusters.
+
+use std::path::Path;
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use serde_json::{Value, json};
+use telegraft_backup::names::Kept;
+use telegraft_cli_base::{
+    failure::Failure,
+    output::{Output, counted},
+};
+use telegraft_directory::records::counts;
+use telegraft_proto::internal::Tenure;
+
+use super::{
+    file::{plain, unusable},
+    points::{Moment, Past, time},
+    records::listed,
+    scheduled::{Folder, LISTED_AT_ONCE, Written},
+};
+
+/// Shows what can be restored from `backups.folder`, or from the folder of one machine in it.
+///
+/// # Errors
+///
+/// If the folder cannot be read, or has no backups.
+pub async fn run(place: &Path, output: Output) -> Result<(), Failure> {
+    let folder = if place.is_file() { None } else { Folder::open(place).await.map_err(|why| unusable(&why))? };
+    let Some(folder) = folder else { return of_machine(place, output).await };
+    let mut clusters = Vec::new();
+    for cluster in folder.clusters() {
+        let listed = async { of_cluster(&folder.of_cluster(Some(cluster)).await?, output).await };
+        clusters.push(listed.await.map_err(|why| unusable(&why))?);
+    }
+    if output.json { output.json(&json!({ "clusters": clusters })) } else { Ok(()) }
+}
+
+async fn of_machine(folder: &Path, output: Output) -> Result<(), Failure> {
+    let (mut table, mut ranges) = (output.table(&["origin", "from", "to", "backups"]), Vec::new());
+    let mut unreadable = Vec::new();
+    for past in Past::all_in(folder).await.map_err(|why| unusable(&why))? {
+        let (found, errors) = past.ranges().await;
+        unreadable.extend(errors);
+        for (from, to) in found {
+            let within = past.backups.iter().filter(|kept| (from.index..=to.index).contains(&kept.index));
+            let backups: Vec<String> = within.map(Kept::name).collect();
+            table.add_row([past.origin.clone(), from.to_string(), to.to_string(), backups.len().to_string()]);
+            ranges.push(json!({ "origin": past.origin, "from": from.json(), "to": to.json(), "backups": backups }));
+        }
+    }
+    if output.json {
+        return output.json(&json!({ "ranges": ranges, "unreadable": unreadable }));
+    }
+    output.print_table(&table);
+    unreadable.iter().for_each(|why| output.line(why));
+    Ok(())
+}
+
+/// One line of a cluster's list.
+struct Line {
+    tenure: Tenure,
+    ranges: Vec<(Moment, Moment)>,
+    unreadable: Vec<String>,
+}
+
+async fn line(written: &Written<'_>, tenure: Tenure) -> anyhow::Result<Line> {
+    let mut pasts = written.pasts(tenure.group).await?;
+    // A former name's folder counts only until the present one has a backup.
+    pasts.sort_by_key(|(name, _)| *name != tenure.name);
+    let (ranges, unreadable) = match pasts.first() {
+        Some((_, past)) => past.ranges().await,
+        None => Default::default(),
+    };
+    Ok(Line { tenure, ranges, unreadable })
+}
+
+/// Prints one cluster for people. Returns it for programs.
+async fn of_cluster(written: &Written<'_>, output: Output) -> anyhow::Result<Value> {
+    let (present, records) = (written.machines(None), written.records.as_ref());
+    let count = counted(present.len() as u64, "machine");
+    let ended = records.iter().flat_map(|records| &records.tenures).filter(|tenure| tenure.until_us > 0).cloned();
+    let lines = stream::iter(present.into_iter().chain(ended)).map(|tenure| line(written, tenure));
+    let lines: Vec<Line> = lines.buffered(LISTED_AT_ONCE).try_collect().await?;
+    let (mut table, mut machines) = (output.table(&["machine", "origin", "from", "to", "name"]), Vec::new());
+    for Line { tenure: Tenure { name, group, from_us, until_us, .. }, ranges, unreadable } in &lines {
+        let (origin, known) = (format!("{}.{group}", written.cluster), |at: u64| (at > 0).then(|| time(at)));
+        let lost = known(*until_us).map(|at| format!("lost at {at}")).unwrap_or_default();
+        let spans = ranges.iter().map(|(from, to)| [from.to_string(), to.to_string()]);
+        for [from, to] in spans.chain(ranges.is_empty().then(|| ["no backup".to_owned(), String::new()])) {
+            table.add_row([plain(name), plain(&origin), from, to, lost.clone()]);
+        }
+        let ranges: Vec<_> = ranges.iter().map(|(from, to)| json!({ "from": from.json(), "to": to.json() })).collect();
+        machines.push(json!({
+            "name": name, "origin": origin, "since": known(*from_us), "until": known(*until_us), "ranges": ranges,
+            "unreadable": unreadable,
+        }));
+    }
+    let (name, saved) = (records.map(|records| &records.name), written.files.last().map(|file| time(file.time_us)));
+    if !output.json {
+        let named = name.map(|name| format!(" ({})", plain(name))).unwrap_or_default();
+        output.line(&format!("the cluster {}{named} has {count}", plain(written.cluster)));
+        output.line(&match records.zip(saved.as_ref()) {
+            Some((records, saved)) => format!("its records of {saved} have {}\n", listed(&counts(records))),
+            None => "it has saved no records, so some of these machines may have been dropped\n".to_owned(),
+        });
+        output.print_table(&table);
+        lines.iter().flat_map(|line| &line.unreadable).for_each(|why| output.line(why));
+        output.line("");
+    }
+    Ok(json!({
+        "origin": written.cluster, "name": name, "records": records.map(counts), "records_time": saved, "machines": machines,
+    }))
+}

@@ -1,0 +1,247 @@
+//! What a restore of a whole cluster begins with: its machines and its records, from a file or from scheduled backups. All that
+//! can be checked without a cluster is checked here.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use telegraft_cli_base::{
+    failure::Failure,
+    output::{counted, quoted},
+    streams::stderr_line,
+};
+use telegraft_directory::MAIN_NAME;
+use telegraft_machine::SavedMachine;
+use telegraft_ports::input;
+use telegraft_proto::internal::{ClusterRecords, Tenure};
+
+use super::{
+    contents::Contents,
+    file::{Backup, plain, unusable},
+    points::{Past, Point, time},
+    put::REPLICAS,
+    replay::Replay,
+    scheduled::{Folder, LISTED_AT_ONCE},
+};
+use crate::cli::many::some_of;
+
+/// Maximum number of machines whose reasons an error gives.
+const REASONS_MAX: usize = 5;
+
+/// The flags that choose among scheduled backups.
+#[derive(Args, Debug)]
+pub struct Choice {
+    /// From scheduled backups: the state at a time in UTC (2026-01-31T14:05:00Z), or the `latest` that is archived, which is the
+    /// default for a whole cluster. For one machine, also a log index
+    #[arg(long, value_name = "TIME|INDEX")]
+    pub at: Option<Point>,
+    /// Which cluster or machine to restore, if several have written to the folder; `telegraft backup list` shows them
+    #[arg(long)]
+    pub origin: Option<String>,
+    /// Restore the other machines of a cluster, even if the backups of some do not lead to that point
+    #[arg(long)]
+    pub partial: bool,
+}
+
+impl Choice {
+    /// Whether any of the flags was given.
+    pub fn is_given(&self) -> bool {
+        self.at.is_some() || self.origin.is_some() || self.partial
+    }
+}
+
+/// Where the state of one machine comes from.
+pub enum Source {
+    /// The plan's file.
+    File(SavedMachine),
+    /// A scheduled backup and the archived log.
+    Archive(Replay),
+}
+
+/// A machine that can be restored.
+pub struct Planned {
+    /// Its name.
+    pub name: String,
+    /// Its group in the cluster that is restored.
+    pub group: u64,
+    /// Its number of replicas.
+    pub replicas: u32,
+    /// The newest index that it is known to have had. Its new log continues after that.
+    pub index: u64,
+    /// Where its state comes from.
+    pub source: Source,
+}
+
+/// What is to be restored.
+pub struct Plan {
+    place: PathBuf,
+    /// The flags that choose the same again, each after a space.
+    flags: String,
+    /// The backup, unless the machines come from scheduled ones.
+    pub file: Option<Backup>,
+    /// The machines.
+    pub machines: Vec<Planned>,
+    /// The machines that existed, and cannot be restored.
+    pub lost: Vec<(String, Failure)>,
+    /// The cluster's records, if the backup has them.
+    pub records: Option<ClusterRecords>,
+}
+
+/// What is at a place from which a cluster is to be restored.
+pub enum Found {
+    /// The backup of a single machine.
+    Machine(Box<Backup>),
+    /// Several machines.
+    Cluster(Box<Plan>),
+}
+
+/// The number of replicas with which a machine is restored that had this many; 0 if that is unknown.
+pub fn replicas_for(name: &str, replicas: u32) -> u32 {
+    if name == MAIN_NAME || replicas == 0 { REPLICAS } else { replicas }
+}
+
+impl Plan {
+    /// Reads a backup or scheduled backups. Plans the machines whose names begin with `prefix`.
+    ///
+    /// # Errors
+    ///
+    /// If the place has no usable backup, or the choice cannot be restored.
+    pub async fn find(place: &Path, choice: &Choice, prefix: &str) -> Result<Found, Failure> {
+        if let Some(Point::Index(_)) = choice.at {
+            return Err(Failure::usage("each machine has its own indexes: give --at a time in UTC, or `latest`"));
+        }
+        // A name in a bucket does not tell whether it is that of a file.
+        let is_url = place.to_string_lossy().contains("://");
+        let why_no_file = if place.is_dir() || (is_url && choice.is_given()) {
+            None
+        } else if choice.is_given() {
+            let why = "is no folder: --at, --origin and --partial choose among scheduled backups";
+            return Err(Failure::usage(format!("{} {why}", input::name(place))));
+        } else {
+            match Backup::open(place, true).await {
+                Ok(backup) => return Self::of_file(backup, prefix).await,
+                Err(failure) if is_url => Some(failure),
+                Err(failure) => return Err(failure),
+            }
+        };
+        match (Folder::open(place).await, why_no_file) {
+            (Ok(Some(folder)), _) => Ok(Found::Cluster(Box::new(Self::of_folder(&folder, choice, prefix).await?))),
+            (_, Some(failure)) => Err(failure),
+            (Err(why), None) => Err(unusable(&why)),
+            (Ok(None), None) => Err(Failure::usage(format!(
+                "{} has no scheduled backups of a cluster\n  what to do: name the place that `backups.folder` has named, with a \
+                 folder for each machine. To restore one machine from its folder, use `telegraft restore` with --at and --into",
+                quoted(place)
+            ))),
+        }
+    }
+
+    async fn of_file(backup: Backup, prefix: &str) -> Result<Found, Failure> {
+        backup.warn_if_old();
+        let Contents::Cluster(info) = &backup.contents else { return Ok(Found::Machine(Box::new(backup))) };
+        let planned = |saved: &SavedMachine| Planned {
+            name: saved.name.clone(),
+            group: saved.group,
+            replicas: replicas_for(&saved.name, saved.replicas),
+            index: saved.index,
+            source: Source::File(saved.clone()),
+        };
+        let machines = info.machines.iter().filter(|saved| saved.name.starts_with(prefix)).map(planned).collect();
+        let (place, records) = (backup.file.clone(), backup.records().await?);
+        let plan = Self { place, flags: String::new(), file: Some(backup), machines, lost: Vec::new(), records };
+        Ok(Found::Cluster(Box::new(plan.unless_empty(prefix)?)))
+    }
+
+    async fn of_folder(folder: &Folder, choice: &Choice, prefix: &str) -> Result<Self, Failure> {
+        let written = folder.of_cluster(choice.origin.as_deref()).await.map_err(|why| unusable(&why))?;
+        let point = choice.at.unwrap_or(Point::Latest);
+        let time_us = if let Point::Time(time_us) = point { Some(time_us) } else { None };
+        if !written.knows_names(time_us) {
+            stderr_line(
+                "warning: no records say which machines existed then, so those that had been dropped come back too: check \
+                 `telegraft machine list`",
+            );
+        }
+        let tenures = written.machines(time_us).into_iter().filter(|tenure| tenure.name.starts_with(prefix));
+        let listed =
+            stream::iter(tenures).map(async |tenure| written.pasts(tenure.group).await.map(|pasts| (tenure, pasts)));
+        let listed: Vec<_> = listed.buffered(LISTED_AT_ONCE).try_collect().await.map_err(|why| unusable(&why))?;
+        let newest_us = written.newest_us(listed.iter().flat_map(|(_, pasts)| pasts).map(|(_, past)| past));
+        if time_us.is_some_and(|time_us| time_us > newest_us) {
+            return Err(Failure::refused(format!(
+                "the backups end at {}, and may lack writes before {point}. If the cluster runs, wait for `backups.log_interval`, \
+                 and repeat this command. If it is lost, or had no later writes, use `--at latest`",
+                time(newest_us)
+            )));
+        }
+        let (unsaved, saved): (Vec<_>, Vec<_>) = listed.into_iter().partition(|(_, pasts)| pasts.is_empty());
+        let planned = stream::iter(saved)
+            .map(async |(tenure, pasts)| (tenure.name.clone(), plan_one(tenure, pasts, point).await));
+        let (mut machines, mut lost) = (Vec::new(), Vec::new());
+        for (name, planned) in planned.buffered(LISTED_AT_ONCE).collect::<Vec<_>>().await {
+            match planned {
+                Ok(planned) => machines.push(planned),
+                Err(failure) => lost.push((name, failure)),
+            }
+        }
+        if !lost.is_empty() && !choice.partial {
+            return Err(unreachable(&lost));
+        }
+        let no_backup = || Failure::refused("it has no backup: it may have been created just before the backups ended");
+        lost.extend(unsaved.into_iter().map(|(tenure, _)| (tenure.name, no_backup())));
+        let records = written.records_at(point).await.map_err(|why| unusable(&why))?;
+        let at = time_us.map(|time_us| format!(" --at {}", time(time_us))).unwrap_or_default();
+        // The new cluster may write to this place too.
+        let flags =
+            format!("{at} --origin {}{}", plain(written.cluster), if choice.partial { " --partial" } else { "" });
+        Self { place: folder.name.clone(), flags, file: None, machines, lost, records }.unless_empty(prefix)
+    }
+
+    fn unless_empty(self, prefix: &str) -> Result<Self, Failure> {
+        if self.machines.is_empty() {
+            let which = if prefix.is_empty() { String::new() } else { format!(" of {prefix}*") };
+            let place = input::name(&self.place);
+            return Err(Failure::refused(format!(
+                "{place} has no machine{which} that can be restored as of that point"
+            )));
+        }
+        Ok(self)
+    }
+
+    /// The command that restores the same, with these further flags.
+    pub fn command(&self, flags: &str) -> String {
+        format!("telegraft restore {}{}{flags}", quoted(&self.place), self.flags)
+    }
+}
+
+/// Finds the way to a point in the files of a machine, which `pasts` has for each of its names.
+async fn plan_one(tenure: Tenure, pasts: Vec<(&str, Past)>, point: Point) -> Result<Planned, Failure> {
+    let index = pasts.iter().map(|(_, past)| past.newest_index()).max().unwrap_or(0);
+    let mut found = Err(Failure::refused("it has no backup"));
+    for (name, past) in pasts {
+        // Most machines have had no write since some time before the point.
+        let point = if past.ends_before(point).await { Point::Latest } else { point };
+        found = Replay::of(past, point).await;
+        // The files of the remaining names end earlier, and would hide a gap in these.
+        if found.is_ok() || name == tenure.name {
+            break;
+        }
+    }
+    let Tenure { name, group, replicas, .. } = tenure;
+    Ok(Planned { replicas: replicas_for(&name, replicas), name, group, index, source: Source::Archive(found?) })
+}
+
+/// The failure of a plan in which the backups of these machines do not lead to the point.
+fn unreachable(lost: &[(String, Failure)]) -> Failure {
+    let reason =
+        |(name, why): &(String, Failure)| format!("\n  {}: {}", plain(name), why.message.replace('\n', "\n  "));
+    let (names, reasons) = (lost.iter().map(|(name, _)| name.as_str()), lost.iter().take(REASONS_MAX).map(reason));
+    let mut failure = Failure::refused(format!(
+        "nothing was restored, because of {}: {}{}\n  what to do: choose another point, or restore the others with --partial",
+        counted(lost.len() as u64, "machine"),
+        some_of(names.clone()),
+        reasons.collect::<String>()
+    ));
+    failure.details["failed"] = names.collect();
+    failure
+}

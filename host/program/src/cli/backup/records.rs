@@ -1,0 +1,187 @@
+//! The cluster's records: fetches them for a backup, sends them back, and says what has become of them.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::{Bytes, BytesMut};
+use serde_json::{Value, json};
+use telegraft_cli_base::{
+    connect::Connection,
+    failure::Failure,
+    operation::Operation,
+    output::{Output, counted},
+    shown::one_line,
+    streams::stderr_line,
+};
+use telegraft_directory::records;
+use telegraft_proto::{
+    internal::ClusterRecords,
+    v1::{RecordsPart, RestoredRecord, RestoredRecords, SaveRecords, records_client::RecordsClient, restored_record},
+};
+use tonic::{Code, transport::Channel};
+
+use crate::cli::many::some_of;
+
+/// What a backup without the records lacks.
+pub const NOT_SAVED: &str = "this backup has no tokens, roles, grants, signers, templates, webhooks, destinations, secrets or \
+                             default limits: a new cluster needs its own";
+
+/// Default deadline of restoring the records, which include modules.
+const TIMEOUT: Duration = Duration::from_secs(600);
+/// Bytes of the records in one message.
+const PART_BYTES: usize = 256 << 10;
+
+fn client(connection: &Connection) -> RecordsClient<Channel> {
+    RecordsClient::new(connection.channel.clone()).max_decoding_message_size(usize::MAX)
+}
+
+/// The file with a cluster's records, and what it has. `None`, after a note, if this caller or this cluster can have none.
+///
+/// # Errors
+///
+/// Returns any other refusal.
+pub async fn fetch(connection: &Connection, survivor: bool) -> Result<Option<(Bytes, ClusterRecords)>, Failure> {
+    let failed = |status| Failure::of_read("the backup of the cluster's records", &status);
+    let mut parts = match client(connection).save(connection.request(SaveRecords { survivor })).await {
+        Ok(parts) => parts.into_inner(),
+        Err(status) => {
+            let why = match status.code() {
+                Code::PermissionDenied | Code::Unauthenticated => "they need the permission `access`",
+                Code::Unimplemented | Code::FailedPrecondition => "they are saved when all hosts run this version",
+                _ => return Err(failed(status)),
+            };
+            stderr_line(format_args!("note: the backup leaves out the cluster's records, such as its tokens: {why}"));
+            return Ok(None);
+        }
+    };
+    let mut file = BytesMut::new();
+    while let Some(part) = parts.message().await.map_err(failed)? {
+        file.extend_from_slice(&part.data);
+    }
+    let file = file.freeze();
+    let saved = records::decode(&file).map_err(|bad| Failure::refused(format!("no backup was written: {bad}")))?;
+    if saved.webhooks.iter().any(|webhook| webhook.key_id.is_empty()) {
+        stderr_line(
+            "note: the backup has the URLs and secrets of webhooks unencrypted, because the host has no `secrets.key_file`",
+        );
+    }
+    Ok(Some((file, saved)))
+}
+
+/// The numbers of records, for people.
+pub fn listed(counts: &BTreeMap<String, u64>) -> String {
+    let all: Vec<String> = counts.iter().map(|(kind, count)| counted(*count, &one_line(kind))).collect();
+    if all.is_empty() { "no tokens or other entries".to_owned() } else { all.join(", ") }
+}
+
+/// Splits records into those that machines need from their start, and those that need the machines. Templates are among the
+/// latter: a client's write would create an empty machine in the place of one that is still to be restored.
+pub fn in_two_steps(mut saved: ClusterRecords) -> [ClusterRecords; 2] {
+    saved.tenures.clear();
+    let last = ClusterRecords {
+        cluster_id: saved.cluster_id.clone(),
+        name: saved.name.clone(),
+        webhooks: std::mem::take(&mut saved.webhooks),
+        templates: std::mem::take(&mut saved.templates),
+        modules: std::mem::take(&mut saved.modules),
+        ..ClusterRecords::default()
+    };
+    [saved, last]
+}
+
+/// Gives the positions of webhooks the names and the newest indexes that their machines have in the backup, by group. Events
+/// after that index will be other ones than the endpoint has had. Leaves out the webhooks of other machines.
+pub fn fit_webhooks(saved: &mut ClusterRecords, machines: &BTreeMap<u64, (&str, u64)>) {
+    saved.webhooks.retain_mut(|webhook| {
+        webhook.positions.retain_mut(|at| {
+            let Some((name, index)) = machines.get(&at.group) else { return false };
+            (*name).clone_into(&mut at.machine);
+            (at.index, at.number) = (at.index, at.number).min((*index, u32::MAX));
+            true
+        });
+        !webhook.positions.is_empty() || webhook.record.as_ref().is_some_and(|record| !record.machines.is_empty())
+    });
+}
+
+/// What has become of the records that were sent.
+#[derive(Default)]
+pub struct Report(RestoredRecords);
+
+impl Report {
+    /// Restores records, and adds the results.
+    ///
+    /// # Errors
+    ///
+    /// Returns the cluster's refusal of all of them.
+    pub async fn send(
+        &mut self,
+        connection: &Connection,
+        saved: &ClusterRecords,
+        replace: bool,
+    ) -> Result<(), Failure> {
+        if records::counts(saved).is_empty() {
+            return Ok(());
+        }
+        let file = records::encode(saved);
+        let parts: Vec<_> =
+            file.chunks(PART_BYTES).map(|part| RecordsPart { data: file.slice_ref(part), replace }).collect();
+        let request = connection.request_within(futures::stream::iter(parts), TIMEOUT);
+        let done =
+            Operation::repeatable("restoring the cluster's records").run(client(connection).restore(request)).await?;
+        self.0.records.extend(done.records);
+        self.0.missing_keys.extend(done.missing_keys);
+        Ok(())
+    }
+
+    fn with(&self, wanted: restored_record::Result) -> impl Iterator<Item = &RestoredRecord> {
+        self.0.records.iter().filter(move |record| record.result() == wanted)
+    }
+
+    /// The report for programs.
+    pub fn json(&self) -> Value {
+        let one = |record: &RestoredRecord| {
+            let result = record.result().as_str_name().trim_start_matches("RESULT_").to_lowercase();
+            json!({ "kind": record.kind, "name": record.name, "result": result, "reason": record.reason })
+        };
+        json!({ "results": self.0.records.iter().map(one).collect::<Vec<_>>(), "missing_keys": self.0.missing_keys })
+    }
+
+    /// Prints the report for people.
+    pub fn print(&self, output: Output) {
+        use restored_record::Result::{Added, Kept, Replaced, Same};
+        for (result, words) in [(Added, "restored"), (Replaced, "replaced"), (Same, "the cluster already had")] {
+            let mut counts = BTreeMap::new();
+            self.with(result).for_each(|record| *counts.entry(record.kind.clone()).or_default() += 1);
+            if !counts.is_empty() {
+                output.line(&format!("{words} {}", listed(&counts)));
+            }
+        }
+        if self.with(Added).chain(self.with(Replaced)).any(|record| record.kind == records::WEBHOOK) {
+            output.line("the webhooks send nothing of a restored machine until it is released");
+        }
+        let named = |record: &RestoredRecord| one_line(&format!("the {} {}", record.kind, record.name)).into_owned();
+        let (differing, revoked): (Vec<_>, Vec<_>) = self.with(Kept).partition(|record| record.reason.is_empty());
+        if !differing.is_empty() {
+            let names: Vec<String> = differing.into_iter().map(named).collect();
+            let names = some_of(names.iter().map(String::as_str));
+            output.line(&format!(
+                "not restored, because the cluster has its own: {names}\n  --records --replace overwrites these"
+            ));
+        }
+        for record in revoked {
+            output.line(&format!("not restored: {}, because {}", named(record), one_line(&record.reason)));
+        }
+        if !self.0.missing_keys.is_empty() {
+            stderr_line(format_args!(
+                "warning: the host lacks the key {} of restored secrets, so calls with these wait. Add it to `secrets.key_file` on \
+                 all hosts; if it is lost, set the secrets again",
+                one_line(&self.0.missing_keys.join(" and the key "))
+            ));
+        }
+    }
+
+    /// A line for each record that the cluster has refused.
+    pub fn refused(&self) -> Vec<String> {
+        let line = |record: &RestoredRecord| format!("the {} {}: {}", record.kind, record.name, record.reason);
+        self.with(restored_record::Result::Refused).map(|record| one_line(&line(record)).into_owned()).collect()
+    }
+}

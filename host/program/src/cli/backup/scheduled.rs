@@ -1,0 +1,266 @@
+//! The scheduled backups of a whole cluster, in a folder or a bucket. Owns which machines existed at a point, under which names,
+//! and which records belong to it.
+
+use std::{
+    cmp::Reverse,
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    time::SystemTime,
+};
+
+use anyhow::{Context as _, bail, ensure};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use telegraft_backup::{
+    Listed, Location,
+    names::{Kept, RECORDS, Recorded, archive_in, machine_in, machine_of, module_file, records_in, segments_after},
+};
+use telegraft_cli_base::{
+    output::{counted, quoted},
+    streams::stderr_line,
+};
+use telegraft_directory::{
+    bad_name,
+    records::{self, RECORDS_BYTES_MAX},
+    tenures,
+};
+use telegraft_proto::internal::{ClusterRecords, Tenure};
+
+use super::points::{Past, Point, time};
+
+/// Number of folders that are listed at a time.
+pub const LISTED_AT_ONCE: usize = 16;
+
+/// The backups of each machine of one cluster, by its group and by the names that it has had. Each list is sorted by index.
+type Backups = BTreeMap<u64, BTreeMap<String, Vec<Kept>>>;
+
+/// What hosts have written to one place.
+pub struct Folder {
+    /// Its name, for messages.
+    pub name: PathBuf,
+    location: Location,
+    /// The files of records, of all clusters.
+    recorded: Vec<Listed>,
+    /// By the beginning of the cluster's id.
+    clusters: BTreeMap<String, Backups>,
+}
+
+/// What one cluster has written there.
+pub struct Written<'f> {
+    folder: &'f Folder,
+    /// The beginning of its id.
+    pub cluster: &'f str,
+    backups: &'f Backups,
+    /// Its files of records, the oldest first.
+    pub files: Vec<Recorded>,
+    /// The content of the newest one. Hosts of earlier releases write none.
+    pub records: Option<ClusterRecords>,
+}
+
+fn micros(at: SystemTime) -> u64 {
+    at.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| u64::try_from(since.as_micros()).unwrap_or(u64::MAX))
+}
+
+impl Folder {
+    /// Lists the place that `backups.folder` has named. `None` if it has no backups of machines within it.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be listed.
+    pub async fn open(name: &Path) -> anyhow::Result<Option<Self>> {
+        let location = Location::open(name).context("the place of the backups")?;
+        let inner = location.inner().await?;
+        let has_records = inner.iter().any(|name| name == RECORDS);
+        let recorded = if has_records { records_in(&location).list().await? } else { Vec::new() };
+        let files = recorded.iter().filter_map(|file| Recorded::named(&file.name));
+        let mut clusters: BTreeMap<_, _> = files.map(|file| (file.cluster, Backups::new())).collect();
+        // In the folder of one machine, these are its archives, which may be large.
+        let is_of_machine = location.list().await?.iter().any(|file| Kept::named(&file.name).is_some()) && !has_records;
+        let machines =
+            inner.iter().map(|name| machine_of(name)).filter(|name| bad_name(name).is_none() && !is_of_machine);
+        let list = async |machine: String| machine_in(&location, &machine).list().await.map(|files| (machine, files));
+        let mut listed = stream::iter(machines).map(list).buffer_unordered(LISTED_AT_ONCE).boxed_local();
+        while let Some((machine, files)) = listed.try_next().await? {
+            let mut all: Vec<Kept> = files.iter().filter_map(|file| Kept::named(&file.name)).collect();
+            all.sort_by_key(|kept| kept.index);
+            for kept in all {
+                let Some((cluster, Ok(group))) = kept.origin.split_once('.').map(|(id, group)| (id, group.parse()))
+                else {
+                    continue;
+                };
+                let names = clusters.entry(cluster.to_owned()).or_default().entry(group).or_default();
+                names.entry(machine.clone()).or_default().push(kept);
+            }
+        }
+        drop(listed);
+        Ok((!clusters.is_empty()).then(|| Self { name: name.to_owned(), location, recorded, clusters }))
+    }
+
+    /// The beginnings of the ids of the clusters that have written here.
+    pub fn clusters(&self) -> impl Iterator<Item = &str> {
+        self.clusters.keys().map(String::as_str)
+    }
+
+    /// What the cluster with this id or origin has written; without one, the only cluster.
+    ///
+    /// # Errors
+    ///
+    /// If the cluster is not clear, or its newest records cannot be used.
+    pub async fn of_cluster(&self, origin: Option<&str>) -> anyhow::Result<Written<'_>> {
+        let is_meant = |id: &str| origin.map_or(self.clusters.len() == 1, |origin| origin.starts_with(id));
+        let Some((cluster, backups)) = self.clusters.iter().find(|(id, _)| is_meant(id)) else {
+            let lines: String = self.clusters.iter().map(|(id, backups)| describe(id, backups)).collect();
+            bail!("choose among the clusters with backups in {}, by --origin:{lines}", quoted(&self.name));
+        };
+        let files = Recorded::all_of(&self.recorded, cluster);
+        let records = match files.last() {
+            Some(newest) => Some(self.read(newest).await?),
+            None => None,
+        };
+        Ok(Written { folder: self, cluster, backups, files, records })
+    }
+
+    async fn read(&self, file: &Recorded) -> anyhow::Result<ClusterRecords> {
+        let bytes = records_in(&self.location).read(&file.name()).await?.whole(RECORDS_BYTES_MAX).await?;
+        records::decode(&bytes).with_context(|| {
+            format!(
+                "{RECORDS}/{} cannot be used. Move it aside to continue with older records, which may have tokens that were \
+                 revoked since",
+                file.name()
+            )
+        })
+    }
+}
+
+/// A line about a cluster, by which people can recognize it.
+fn describe(cluster: &str, backups: &Backups) -> String {
+    let taken = || backups.values().flat_map(BTreeMap::values).flatten().map(|kept| micros(kept.taken));
+    let span = taken().min().zip(taken().max()).map(|(from, to)| format!(", from {} to {}", time(from), time(to)));
+    format!("\n  {cluster} has backups of {}{}", counted(backups.len() as u64, "machine"), span.unwrap_or_default())
+}
+
+impl Written<'_> {
+    /// Whether the records tell which machines existed at a time; without a time, at the end.
+    pub fn knows_names(&self, time_us: Option<u64>) -> bool {
+        self.records.as_ref().is_some_and(|records| time_us.is_none_or(|time_us| time_us >= records.known_since_us))
+    }
+
+    /// The machines that existed at a time, sorted by name; without a time, at the end. Where the records do not tell, the
+    /// backups do, which know of no drop.
+    pub fn machines(&self, time_us: Option<u64>) -> Vec<Tenure> {
+        let records = self.records.as_ref().filter(|_| self.knows_names(time_us));
+        let known = records.into_iter().flat_map(|records| tenures::at(records, time_us));
+        let mut machines: BTreeMap<_, _> = known.map(|tenure| (tenure.name.clone(), tenure.clone())).collect();
+        // A name belongs to the machine with the newest backup before the time, or else with the first one after it.
+        let rank = |kept: &Kept| match (micros(kept.taken), time_us) {
+            (taken_us, Some(time_us)) if taken_us > time_us => (false, u64::MAX - taken_us, 0),
+            (taken_us, _) => (true, taken_us, kept.index),
+        };
+        let mut guessed = Vec::new();
+        for (group, names) in
+            self.backups.iter().filter(|(group, _)| records.is_none_or(|all| **group > all.last_group))
+        {
+            let best = names.iter().filter_map(|(name, all)| Some((all.iter().map(rank).max()?, name))).max();
+            // The records have ended before this machine began.
+            let best = best.filter(|((has_begun, ..), _)| *has_begun || records.is_none());
+            guessed.extend(best.map(|((has_begun, at, _), name)| ((has_begun, at, *group), name)));
+        }
+        guessed.sort_unstable();
+        for ((.., group), name) in guessed {
+            let all = self.records.iter().flat_map(|records| &records.tenures);
+            let replicas = all.rev().find(|tenure| tenure.group == group).map_or(0, |tenure| tenure.replicas);
+            machines.insert(name.clone(), Tenure { name: name.clone(), group, replicas, ..Tenure::default() });
+        }
+        machines.into_values().collect()
+    }
+
+    /// The files of a machine under each name that it has had, those that lead furthest first. Each comes with that name.
+    ///
+    /// # Errors
+    ///
+    /// If they cannot be listed.
+    pub async fn pasts(&self, group: u64) -> anyhow::Result<Vec<(&str, Past)>> {
+        let (origin, mut pasts) = (format!("{}.{group}", self.cluster), Vec::new());
+        for (name, backups) in self.backups.get(&group).into_iter().flatten() {
+            let location = machine_in(&self.folder.location, name);
+            let segments = segments_after(&archive_in(&location, &origin), 0).await?;
+            pasts.push((name.as_str(), Past { location, origin: origin.clone(), segments, backups: backups.clone() }));
+        }
+        pasts.sort_by_key(|(_, past)| Reverse(past.newest_index()));
+        Ok(pasts)
+    }
+
+    /// The newest time at which the cluster is known to have run, by its records and the files of these machines.
+    pub fn newest_us<'p>(&self, pasts: impl Iterator<Item = &'p Past>) -> u64 {
+        let times = pasts.flat_map(|past| {
+            past.segments
+                .iter()
+                .map(|segment| segment.time_us)
+                .chain(past.backups.iter().map(|kept| micros(kept.taken)))
+        });
+        times.chain(self.files.iter().map(|file| file.time_us)).max().unwrap_or(0)
+    }
+
+    /// The records for a restore to a point, with their modules.
+    ///
+    /// # Errors
+    ///
+    /// If a file cannot be used.
+    pub async fn records_at(&self, point: Point) -> anyhow::Result<Option<ClusterRecords>> {
+        let (Some(mut saved), Some(oldest)) = (self.records.clone(), self.files.first()) else { return Ok(None) };
+        if let Point::Time(time_us) = point {
+            let then = self.files.iter().rev().find(|file| file.since_us <= time_us).unwrap_or_else(|| {
+                stderr_line(format_args!(
+                    "warning: the records of that time are no longer kept. Templates, settings of prefixes, default limits and \
+                     webhooks are those of {}",
+                    time(oldest.since_us)
+                ));
+                oldest
+            });
+            saved = records::as_of(saved, self.folder.read(then).await?);
+        }
+        for digest in records::modules(&saved) {
+            let name = module_file(self.cluster, &digest.to_string());
+            let read = async {
+                let bytes = records_in(&self.folder.location).read(&name).await?.whole(RECORDS_BYTES_MAX).await?;
+                ensure!(telegraft_ports::Digest::of(&bytes) == digest, "{RECORDS}/{name} is damaged");
+                Ok(bytes)
+            };
+            match read.await {
+                Ok(bytes) => saved.modules.push(bytes),
+                // A machine may have it, and the other records do not need it.
+                Err(why) => stderr_line(format_args!("warning: the module of a template cannot be used: {why:#}")),
+            }
+        }
+        Ok(Some(saved))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, time::Duration};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn without_records_a_name_belongs_to_the_machine_with_its_newest_backup() {
+        let root = tempfile::tempdir().unwrap();
+        // The machine 2 is renamed, and 4 replaces 3.
+        for (folder, group, second) in
+            [("a+old", 2, 10), ("a+new", 2, 30), ("main", 3, 10), ("main", 4, 30), ("x y", 5, 10)]
+        {
+            let taken = SystemTime::UNIX_EPOCH + Duration::from_secs(second);
+            let (folder, kept) =
+                (root.path().join(folder), Kept { taken, origin: format!("0a1b2c3d.{group}"), index: second });
+            fs::create_dir_all(&folder).unwrap();
+            fs::write(folder.join(kept.name()), "").unwrap();
+        }
+        assert!(Folder::open(&root.path().join("main")).await.unwrap().is_none());
+        let folder = Folder::open(root.path()).await.unwrap().unwrap();
+        assert!(folder.of_cluster(Some("ffffffff")).await.is_err_and(|why| why.to_string().contains("0a1b2c3d has")));
+        let written = folder.of_cluster(None).await.unwrap();
+        let names = |time_us| {
+            written.machines(time_us).iter().map(|one| format!("{} {}", one.name, one.group)).collect::<Vec<_>>()
+        };
+        assert_eq!([None, Some(20_000_000)].map(names), [["a/new 2", "main 4"], ["a/old 2", "main 3"]]);
+    }
+}

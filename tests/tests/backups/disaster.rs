@@ -1,0 +1,415 @@
+//! Disasters: a cluster is lost and comes back from its scheduled backups, or a single host is left.
+
+use std::{
+    fs,
+    path::PathBuf,
+    process::Stdio,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use anyhow::{Context, Result, ensure};
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full};
+use hyper::{Request, Response, body::Incoming, server::conn::http1, service::service_fn};
+use hyper_util::rt::TokioIo;
+use serde_json::{Value, json};
+use telegraft_proto::{
+    MACHINE_METADATA,
+    kv::{GetRequest, PutRequest, kv_client::KvClient},
+};
+use telegraft_tests::{
+    cluster::{Cluster, Plan},
+    command::{Ran, at, until_end_within},
+    host,
+    polling::{PATIENCE, until},
+    repository::in_repository,
+};
+use tempfile::TempDir;
+use tokio::{net::TcpListener, process::Command};
+
+/// Number of machines that clients' first writes create.
+const VENUES: usize = 100;
+/// Time limit of a step that concerns all machines.
+const LONG: Duration = Duration::from_secs(300);
+const WEBHOOK_SECRET: &str = "the-secret-of-the-webhook";
+/// Gives a cluster records of each kind, and some machines. `URL` is that of the endpoint.
+const SETUP: &str = "telegraft module activate beacon.wasm
+    telegraft machine create gone --from main; telegraft machine create old --from main --replicas 1
+    telegraft role set customer --permissions read,write,create
+    telegraft token create shop --role customer --machine 'venue/*' >shop.token
+    telegraft token create leaked --role admin >leaked.token
+    telegraft grant set ada --role read
+    telegraft machine limits --defaults --set rows=54321
+    telegraft template set --machine 'venue/*' --module kv.wasm --create-on-write --quota 200
+    telegraft setting set --machine 'venue/*' currency=EUR
+    telegraft destination allow https://pay.example.com --machine 'venue/*'
+    telegraft secret set pay --file webhook.key --destination https://pay.example.com --machine 'venue/*'
+    telegraft webhook create own \"$URL/?key=in-the-url\" --secret-file webhook.key
+    telegraft webhook create all $URL --machine 'ma*' --secret-file webhook.key
+    telegraft signer add release signer.pem";
+
+/// What outlasts a cluster: its backups, the files that its settings name, and an endpoint of webhooks.
+struct Site {
+    folder: TempDir,
+    url: String,
+    /// The topics of the events that the endpoint has had.
+    topics: Arc<Mutex<Vec<String>>>,
+}
+
+impl Site {
+    async fn new() -> Result<Self> {
+        let folder = tempfile::tempdir()?;
+        fs::create_dir(folder.path().join("backups"))?;
+        let key = "5a".repeat(32);
+        let signer =
+            format!("-----BEGIN PUBLIC KEY-----\nMCowBQYDK2VwAyEA{}=\n-----END PUBLIC KEY-----\n", "Q".repeat(43));
+        for (name, content) in [
+            ("admin.token", &b"the-admin-token-of-the-tests"[..]),
+            ("secrets.key", key.as_bytes()),
+            ("webhook.key", WEBHOOK_SECRET.as_bytes()),
+            ("signer.pem", signer.as_bytes()),
+            ("kv.wasm", telegraft_modules::KV),
+            ("beacon.wasm", telegraft_modules::BEACON),
+        ] {
+            fs::write(folder.path().join(name), content)?;
+        }
+        let (listener, topics) = (TcpListener::bind("127.0.0.1:0").await?, Arc::<Mutex<Vec<String>>>::default());
+        let (url, seen) = (format!("http://{}", listener.local_addr()?), topics.clone());
+        tokio::spawn(async move {
+            while let Ok((socket, _)) = listener.accept().await {
+                let seen = seen.clone();
+                let service = service_fn(move |request| receive(request, seen.clone()));
+                tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(socket), service));
+            }
+        });
+        Ok(Self { folder, url, topics })
+    }
+
+    fn file(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name)
+    }
+
+    fn has_had(&self, topic: &str) -> bool {
+        self.topics.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|seen| seen == topic)
+    }
+
+    /// Starts the first host of a cluster that does not exist yet.
+    async fn first_host(&self, hosts: u64, has_key: bool) -> Result<Cluster> {
+        let [admin, backups, key] = ["admin.token", "backups", "secrets.key"].map(|name| self.file(name));
+        let secrets = if has_key { format!("[secrets]\nkey_file = {key:?}\n") } else { String::new() };
+        let tables = format!(
+            "[access]\nrequired = true\nadmin_token_file = {admin:?}\n[backups]\nfolder = {backups:?}\nlog_interval = \"1s\"\n{secrets}"
+        );
+        let mut cluster = Cluster::prepare(Plan { hosts, tables, ..Plan::default() }).await?;
+        cluster.host_mut(1)?.start()?;
+        until("the host to answer", PATIENCE, async || {
+            let asked = self.try_sh(&cluster, "telegraft status").await?;
+            ensure!(asked.code != 3, "{asked:?}");
+            Ok(())
+        })
+        .await?;
+        Ok(cluster)
+    }
+
+    /// Runs lines of `sh` in the site's folder, without a token.
+    async fn script(&self, cluster: &Cluster, lines: &str) -> Result<Ran> {
+        let script = format!(
+            "telegraft() {{ \"$0\" \"$@\" --timeout 60s; }}\nexport TELEGRAFT_HOST={}\n{lines}",
+            cluster.client(1)?.address()
+        );
+        let mut command = Command::new("sh");
+        command.args(["-ec", &script]).arg(host::binary()?).current_dir(self.folder.path());
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        until_end_within(command, lines, LONG).await
+    }
+
+    /// Runs lines as the admin.
+    async fn try_sh(&self, cluster: &Cluster, lines: &str) -> Result<Ran> {
+        self.script(cluster, &format!("export TELEGRAFT_TOKEN=$(cat admin.token)\n{lines}")).await
+    }
+
+    /// Runs lines that must succeed, and returns their output.
+    async fn sh(&self, cluster: &Cluster, lines: &str) -> Result<String> {
+        let ran = self.try_sh(cluster, lines).await?;
+        ensure!(ran.code == 0, "{lines}: {ran:?}");
+        Ok(ran.stdout)
+    }
+
+    async fn json(&self, cluster: &Cluster, line: &str) -> Result<Value> {
+        self.try_sh(cluster, &format!("{line} --json")).await?.json()
+    }
+
+    /// Starts the other hosts, and waits until they vote for every machine.
+    async fn add_hosts(&self, cluster: &mut Cluster) -> Result<()> {
+        for id in cluster.ids().into_iter().skip(1) {
+            cluster.host_mut(id)?.start()?;
+        }
+        until("all hosts to vote", LONG, async || {
+            let listed = self.json(cluster, "telegraft cluster hosts").await?;
+            let hosts = listed["hosts"].as_array().context("no hosts")?;
+            ensure!(
+                hosts.iter().all(|host| host["state"] == "active" && host["votes"] == host["replicas"]),
+                "{listed}"
+            );
+            Ok(())
+        })
+        .await
+    }
+
+    /// Waits until the backups have all that the cluster has now, which changes nothing more.
+    async fn until_saved(&self, cluster: &Cluster, tokens: u64) -> Result<()> {
+        let live = self.json(cluster, "telegraft sql --machine '*' --consistency linearizable 'SELECT 1'").await?;
+        let live = live["machines"].as_array().context("no machines")?;
+        until("the backups", LONG, async || {
+            let listed = self.json(cluster, "telegraft backup list backups").await?;
+            ensure!(listed["clusters"][0]["records"]["token"] == tokens, "{listed}");
+            let mut saved = listed["clusters"][0]["machines"].as_array().context("no machines")?.clone();
+            saved.retain(|machine| machine["until"].is_null());
+            ensure!(saved.len() == live.len(), "{} machines", saved.len());
+            for (saved, live) in saved.iter().zip(live) {
+                let end = saved["ranges"].as_array().and_then(|ranges| ranges.last()?["to"]["index"].as_u64());
+                ensure!(end.is_some() && end >= live["index"].as_u64(), "{saved} {live}");
+            }
+            Ok(())
+        })
+        .await
+    }
+}
+
+async fn receive(request: Request<Incoming>, topics: Arc<Mutex<Vec<String>>>) -> Result<Response<Full<Bytes>>> {
+    let is_signed = request.headers().contains_key("webhook-signature");
+    let body: Value = serde_json::from_slice(&request.into_body().collect().await?.to_bytes())?;
+    let events = body["events"].as_array().into_iter().flatten().filter(|_| is_signed);
+    let new = events.filter_map(|event| Some(format!("{} {}", body["webhook"].as_str()?, event["topic"].as_str()?)));
+    topics.lock().unwrap_or_else(PoisonError::into_inner).extend(new);
+    Ok(Response::default())
+}
+
+fn emit(topic: &str) -> String {
+    format!(r#"telegraft call beacon.v1.Beacon/Run '{{"steps":[{{"emit":{{"topic":"{topic}"}}}}]}}'"#)
+}
+
+fn by<T>(token: &str, machine: &str, message: T) -> Result<tonic::Request<T>> {
+    let mut request = tonic::Request::new(message);
+    request.metadata_mut().insert("authorization", format!("Bearer {}", token.trim()).parse()?);
+    request.metadata_mut().insert(MACHINE_METADATA, machine.parse()?);
+    request.metadata_mut().insert("telegraft-consistency", "linearizable".parse()?);
+    request.set_timeout(PATIENCE);
+    Ok(request)
+}
+
+/// Has a client write a value to a machine. Returns the one that was there, if it `reads`.
+async fn swap(cluster: &Cluster, (token, machine): (&str, &str), value: &str, reads: bool) -> Result<String> {
+    let mut client = KvClient::new(cluster.client(1)?.channel());
+    let get = by(token, machine, GetRequest { key: "k".into() })?;
+    let old = if reads { client.get(get).await?.into_inner().value } else { Bytes::new() };
+    let put = PutRequest { key: "k".into(), value: value.to_owned().into() };
+    until("a write", PATIENCE, async || Ok(client.put(by(token, machine, put.clone())?).await?)).await?;
+    Ok(String::from_utf8(old.into())?)
+}
+
+/// Has a client write `round` and its name to each venue, and checks that it has the round before.
+async fn write_to_venues(cluster: &Cluster, token: &str, round: u32) -> Result<()> {
+    let client = async |first| {
+        for number in (first..VENUES).step_by(4) {
+            let name = format!("venue/{number}");
+            let old = swap(cluster, (token, &name), &format!("{round} {name}"), round > 0).await?;
+            ensure!(round == 0 || old == format!("{} {name}", round - 1), "{name} has {old:?}");
+        }
+        Ok(())
+    };
+    tokio::try_join!(client(0), client(1), client(2), client(3)).map(drop)
+}
+
+/// The blocks of commands in the runbook, with the site's paths.
+fn runbook() -> Result<Vec<String>> {
+    let page = fs::read_to_string(in_repository("docs/operating/repair/lost-cluster.md"))?;
+    let page = page.replace("/mnt/backups/telegraft", "backups").replace("/etc/telegraft/", "");
+    Ok(page.split("```").filter_map(|block| block.strip_prefix("sh\n")).map(str::to_owned).collect())
+}
+
+/// The commands that show all records but the webhooks.
+const RECORDS: &str = "telegraft token list; telegraft role list; telegraft grant list; telegraft signer list
+    telegraft destination list; telegraft secret list; telegraft setting list --machine 'venue/*'; telegraft template list
+    telegraft machine limits --defaults | grep rows";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_with_a_hundred_machines_comes_back_by_the_runbook() -> Result<()> {
+    let site = Site::new().await?;
+    let mut lost = site.first_host(3, true).await?;
+    site.sh(&lost, "telegraft cluster init").await?;
+    site.add_hosts(&mut lost).await?;
+    let url = &site.url;
+    site.sh(&lost, &format!("URL={url}\n{SETUP}")).await?;
+    let [shop, leaked] = ["shop", "leaked"].map(|name| fs::read_to_string(site.file(&format!("{name}.token"))));
+    let (shop, leaked) = (shop?, leaked?);
+    write_to_venues(&lost, &shop, 0).await?;
+    site.until_saved(&lost, 2).await?;
+    // These are only in the archived logs.
+    write_to_venues(&lost, &shop, 1).await?;
+    let changes = "telegraft machine drop gone --yes; telegraft machine rename old new; telegraft token revoke leaked";
+    site.sh(&lost, &format!("{changes}; {}", emit("before"))).await?;
+    until("the event", PATIENCE, async || Ok(ensure!(site.has_had("own before")))).await?;
+    site.until_saved(&lost, 1).await?;
+    let records = site.sh(&lost, RECORDS).await?;
+    for id in lost.ids() {
+        lost.kill(id)?;
+    }
+    lost.passed()?;
+    for file in fs::read_dir(site.file("backups/_cluster"))? {
+        let text = String::from_utf8_lossy(&fs::read(file?.path())?).into_owned();
+        ensure!([WEBHOOK_SECRET, "in-the-url", shop.trim()].iter().all(|secret| !text.contains(secret)));
+    }
+
+    let (mut cluster, mut exported) = (site.first_host(3, true).await?, String::new());
+    for block in runbook()? {
+        if block.contains("release") {
+            site.sh(
+                &cluster,
+                &format!("{}; telegraft webhook create probe {url} --secret-file webhook.key", emit("held")),
+            )
+            .await?;
+            site.sh(&cluster, &emit("probed")).await?;
+            until("an event of a new webhook", PATIENCE, async || Ok(ensure!(site.has_had("probe probed")))).await?;
+            ensure!(!site.has_had("own held") && !site.has_had("all held"), "a restored webhook has not waited");
+        }
+        let run = async || {
+            let ran = site.script(&cluster, &format!("{exported}{block}")).await?;
+            Ok(ensure!(ran.code == 0, "{block}: {ran:?}"))
+        };
+        if block.contains("status") {
+            until("health", LONG, run).await?
+        } else {
+            run().await?
+        }
+        exported.extend(block.lines().filter(|line| line.contains("export")).map(|line| format!("{line}\n")));
+        if block.contains("cluster init") {
+            site.add_hosts(&mut cluster).await?;
+        }
+    }
+    write_to_venues(&cluster, &shop, 2).await?;
+    let restored = site.sh(&cluster, RECORDS).await?;
+    ensure!(restored == records, "{restored}\ninstead of\n{records}");
+    ensure!(swap(&cluster, (&leaked, "venue/0"), "", true).await.is_err(), "a revoked token is valid again");
+    let listed = site.json(&cluster, "telegraft machine list").await?;
+    let machines = listed["machines"].as_array().context("no machines")?;
+    let others: Vec<_> = machines.iter().take(2).map(|machine| json!([machine["name"], machine["replicas"]])).collect();
+    ensure!(machines.len() == VENUES + 2 && others == [json!(["main", null]), json!(["new", 1])], "{listed}");
+    swap(&cluster, (&shop, "venue/next"), "by the restored template", false).await?;
+    until("the held events", PATIENCE, async || Ok(ensure!(site.has_had("own held") && site.has_had("all held"))))
+        .await?;
+    cluster.passed()
+}
+
+fn names(machines: &Value) -> Vec<&str> {
+    machines.as_array().into_iter().flatten().filter_map(|machine| machine["name"].as_str()).collect()
+}
+
+/// Checks who gets the records, and that a cluster's own backup brings back no revoked token and overwrites nothing unasked.
+async fn check_files(site: &Site, cluster: &Cluster) -> Result<()> {
+    let by_role =
+        "export TELEGRAFT_TOKEN=$(telegraft token create saver --role backup); telegraft backup plain.tar --json";
+    let plain = site.try_sh(cluster, by_role).await?;
+    ensure!(plain.json()?["records"].is_null() && plain.stderr.contains("permission `access`"), "{plain:?}");
+    let prefix = site.json(cluster, "telegraft backup --machine 'venue/*' venues.tar").await?;
+    ensure!(names(&prefix["machines"]) == ["venue/0"] && prefix["records"].is_null(), "{prefix}");
+    ensure!(site.json(cluster, "telegraft backup all.tar").await?["records"]["token"] == 3);
+    site.sh(cluster, "telegraft token revoke saver; telegraft role set customer --permissions read").await?;
+    let kept = site.sh(cluster, "telegraft restore all.tar --records").await?;
+    ensure!(
+        kept.contains("has its own: the role customer") && kept.contains("saver, because it was revoked"),
+        "{kept}"
+    );
+    let replaced =
+        site.sh(cluster, "telegraft restore all.tar --records --replace --yes; telegraft token list").await?;
+    ensure!(replaced.contains("replaced 1 role") && replaced.matches("saver").count() == 1, "{replaced}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_earlier_time_has_its_machines_and_settings_but_no_revoked_token() -> Result<()> {
+    let site = Site::new().await?;
+    let lost = site.first_host(1, true).await?;
+    site.sh(&lost, &format!("telegraft cluster init\nURL={}\n{SETUP}", site.url)).await?;
+    let shop = fs::read_to_string(site.file("shop.token"))?;
+    swap(&lost, (&shop, "venue/0"), "then", false).await?;
+    check_files(&site, &lost).await?;
+    site.until_saved(&lost, 2).await?;
+    let then = site.sh(&lost, "printf %s $(date -u +%FT%T.%6NZ)").await?;
+    swap(&lost, (&shop, "venue/0"), "later", false).await?;
+    swap(&lost, (&shop, "venue/later"), "later", false).await?;
+    let changes = "telegraft machine drop gone --yes; telegraft machine rename old new
+        telegraft setting set --machine 'venue/*' currency=USD; telegraft token revoke leaked";
+    site.sh(&lost, changes).await?;
+    site.until_saved(&lost, 1).await?;
+    lost.passed()?;
+
+    let cluster = site.first_host(1, false).await?;
+    let late = site.try_sh(&cluster, "telegraft cluster init --from backups --at 2999-01-01T00:00:00Z").await?;
+    ensure!(late.code == 1 && late.stderr.contains("--at latest"), "{late:?}");
+    // A damaged backup stands for any interruption.
+    let damage = "cp -r backups/gone whole; for file in backups/gone/*.tar; do printf x | dd of=$file bs=1 seek=9000 conv=notrunc; done";
+    site.sh(&cluster, damage).await?;
+    let begun =
+        site.try_sh(&cluster, &format!("telegraft cluster init --from backups --at {then} --hold-alarms")).await?;
+    ensure!(begun.code == 1 && begun.stderr.contains("1 of 4 machines failed"), "{begun:?}");
+    ensure!(
+        begun.stderr.contains("lacks the key") && !site.sh(&cluster, "telegraft template list").await?.contains("kv")
+    );
+    let again = begun.stderr.split("To continue, run `").nth(1).and_then(|rest| rest.split('`').next());
+    let again = again.filter(|again| again.ends_with("--hold-alarms")).with_context(|| format!("{begun:?}"))?;
+    let ended = site.try_sh(&cluster, &format!("cp whole/*.tar backups/gone; {again} --json")).await?;
+    let result: Value = serde_json::from_str(&ended.stdout).with_context(|| format!("{ended:?}"))?;
+    ensure!(names(&result["machines"]) == ["gone"] && result["kept"] == json!(["main", "old", "venue/0"]), "{result}");
+    ensure!(ended.code == 1 && ended.stderr.contains("the webhook own: this host lacks the key"), "{ended:?}");
+    ensure!(swap(&cluster, (&shop, "venue/0"), "", true).await? == "then");
+    let records = site.sh(&cluster, RECORDS).await?;
+    ensure!(records.contains("EUR") && records.contains("kv") && !records.contains("leaked"), "{records}");
+    until("the new cluster's own backups", PATIENCE, async || {
+        let unclear = site.try_sh(&cluster, "telegraft restore backups --all").await?;
+        Ok(ensure!(unclear.code == 2 && unclear.stderr.contains("--origin"), "{unclear:?}"))
+    })
+    .await?;
+    cluster.passed()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_survivor_gives_a_backup_that_is_marked_as_possibly_old() -> Result<()> {
+    let mut cluster = Cluster::start().await?;
+    cluster.install(telegraft_modules::KV).await?;
+    let folder = tempfile::tempdir()?;
+    let [all, main] = ["all.tar", "main.tar"].map(|name| folder.path().join(name).to_string_lossy().into_owned());
+    let host = cluster.client(1)?.clone();
+    // Each host gets one.
+    for name in ["a", "b", "c"] {
+        at(&host, &["--json", "machine", "create", name, "--replicas", "1"]).await?.json()?;
+    }
+    at(&host, &["--json", "call", "kv.v1.Kv/Put", r#"{"key":"saved"}"#]).await?.json()?;
+    at(&host, &["--json", "token", "create", "shop", "--role", "write"]).await?.json()?;
+    cluster.wait_until_applied().await?;
+    cluster.kill(2)?;
+    cluster.kill(3)?;
+    let address = host.address().to_string();
+    let refused = telegraft_tests::command::telegraft(&["backup", &all, "--host", &address, "--timeout", "2s"]).await?;
+    ensure!(refused.code == 1 && refused.stderr.contains("--survivor"), "{refused:?}");
+    let one = at(&host, &["--json", "backup", "--survivor", "--machine", "main", &main]).await?.json()?;
+    ensure!(one["possibly_old"] == true, "{one}");
+    let whole = at(&host, &["backup", "--survivor", &all]).await?;
+    ensure!(whole.code == 1 && whole.stderr.matches("is missing").count() == 2, "{whole:?}");
+    for arguments in [["verify", &all], ["inspect", &all], ["verify", &main], ["inspect", &main]] {
+        let shown = at(&host, &[&["backup"], &arguments[..]].concat()).await?;
+        ensure!(shown.code == 0 && shown.stdout.contains("possibly old"), "{shown:?}");
+    }
+    cluster.passed()?;
+
+    let cluster = Cluster::start_with(Plan { hosts: 1, ..Plan::default() }).await?;
+    let host = cluster.client(1)?;
+    for arguments in [["restore", &all, "--all", "--records"], ["restore", &main, "--into", "copy"]] {
+        let restored = at(host, &arguments).await?;
+        ensure!(restored.code == 0 && restored.stderr.contains("possibly old"), "{restored:?}");
+    }
+    ensure!(at(host, &["sql", "SELECT CAST(key AS TEXT) FROM pairs"]).await?.stdout.contains("saved"));
+    ensure!(at(host, &["token", "list"]).await?.stdout.contains("shop"));
+    cluster.passed()
+}
