@@ -66,12 +66,13 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
         1 | 2 => {
             let limits = if u.arbitrary()? { Some(limits(u)?) } else { None };
             let (digest, reuse, engine, only_first) = (digest(u)?, u.arbitrary()?, engine(u)?, u.ratio(1, 8)?);
-            Body::Activate(Activate { digest, reuse, limits, engine, only_first, step: step(u)? })
+            Body::Activate(Activate { digest, reuse, limits, engine, only_first, step: step(u)?, limits_grow: true })
         }
         3 => Body::SetLimits(SetLimits { limits: if u.ratio(7, 8)? { Some(limits(u)?) } else { None } }),
         4 | 5 => {
             let way = u.int_in_range(0..=2)?;
-            Body::Rollback(Rollback { digest: digest(u)?, way, engine: engine(u)?, from: digest(u)?, step: step(u)? })
+            let (digest, engine, from) = (digest(u)?, engine(u)?, digest(u)?);
+            Body::Rollback(Rollback { digest, way, engine, from, step: step(u)?, limits_grow: true })
         }
         6 => Body::EndReuse(EndReuse { digest: digest(u)?, index: u.int_in_range(0..=20)? }),
         7 => Body::Checkpoint(Checkpoint {

@@ -34,7 +34,7 @@
 //! | `snapshots` | the whole state in files, and its replacement; backups, and segments of the log |
 //! | `apply` | entries, transactions, halting, short reads between entries; in `apply/reuse`, the audit of reused instances and replays |
 //! | `open` | opening a machine |
-//! | [`trial`] | trials of another module, and explanations of entries, on copies of the state |
+//! | [`trial`] | trials of another module, explanations of entries, and shrinking, on copies of the state |
 //!
 //! Start reading at `apply_batch` in `apply`.
 //!

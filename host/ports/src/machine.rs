@@ -100,6 +100,12 @@ pub trait Machine: Send {
         Ok((self.apply_ahead(entries)?, false))
     }
 
+    /// Whether [`Machine::apply_until`] has stopped before the next entry because that may take long, like the migration of
+    /// much data. The next call applies it.
+    fn is_next_long(&self) -> bool {
+        false
+    }
+
     /// Answers some of the reads that were offered to the writing half, from all applied entries. Call it between batches.
     ///
     /// # Errors

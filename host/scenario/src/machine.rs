@@ -100,7 +100,7 @@ impl Machine {
             bodies.extend(parts.into_iter().zip(1..).map(|(body, part)| (words(part), body)));
         }
         let digest = bytes::Bytes::copy_from_slice(&module.digest.0);
-        let activate = Activate { digest, reuse: self.reuse, ..Activate::default() };
+        let activate = Activate { digest, reuse: self.reuse, limits_grow: true, ..Activate::default() };
         bodies.push_back((format!("activates {}", module.label()), Body::Activate(activate)));
         bodies
     }

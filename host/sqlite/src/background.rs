@@ -6,12 +6,29 @@ use std::{
     fs::File,
     io,
     marker::PhantomData,
+    path::Path,
     thread,
     time::{Duration, Instant},
 };
 
 /// The longest pause. A step that took longer has waited for others anyway.
 pub(crate) const PAUSE_MAX: Duration = Duration::from_millis(20);
+
+/// Bytes that [`sync_in_steps`] writes at a time.
+const SYNC_STEP_BYTES: u32 = 1 << 20;
+
+/// Syncs a file with many unwritten pages, without pauses. They go to the disk in steps, so that a sync of the log never waits
+/// behind all of them.
+///
+/// # Errors
+///
+/// If the file cannot be opened or written.
+pub fn sync_in_steps(path: &Path) -> io::Result<()> {
+    let file = File::open(path)?;
+    let bytes = i64::try_from(file.metadata()?.len()).unwrap_or(i64::MAX);
+    (0..bytes).step_by(SYNC_STEP_BYTES as usize).try_for_each(|offset| write_range(&file, offset, SYNC_STEP_BYTES))?;
+    file.sync_all()
+}
 
 /// As long as this exists, its thread has idle I/O priority.
 pub struct Background {
@@ -33,6 +50,11 @@ impl Background {
     pub fn pause(&mut self) {
         thread::sleep(self.step_began.elapsed().min(PAUSE_MAX));
         self.step_began = Instant::now();
+    }
+
+    /// How long the current step has taken.
+    pub(crate) fn step_time(&self) -> Duration {
+        self.step_began.elapsed()
     }
 
     /// Writes a file's changed pages to the disk. Unlike a sync, this does not make the file system commit its journal, for which

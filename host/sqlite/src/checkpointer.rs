@@ -141,6 +141,11 @@ impl Checkpointer {
                     copier.hurry();
                 }
             }
+            // One large transaction, such as a migration. If the writer copied its pages at once, the log's syncs would wait.
+            State::Idle if new >= self.sizes.max() => match self.start_copier(conn, 0) {
+                Some(copier) => self.state = State::Copying(copier, Some(Attempt { pages, copied: 0 })),
+                None => return self.take_over(conn, pages, new, false),
+            },
             _ if new >= self.sizes.max() => return self.take_over(conn, pages, new, false),
             _ if new >= self.sizes.begin => {
                 self.state = match self.start_copier(conn, new) {

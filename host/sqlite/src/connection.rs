@@ -68,6 +68,8 @@ pub struct Database {
 pub(crate) struct Transaction {
     /// Whether the transaction has changed the schema, even in an entry that was undone.
     pub(crate) schema_changed: bool,
+    /// See [`Database::ignore_pages`].
+    pub(crate) ignores_pages: bool,
 }
 
 /// State that lives as long as a guest's call.
@@ -326,6 +328,12 @@ impl Database {
     pub fn begin(&mut self) -> Result<(), MachineFault> {
         self.transaction = Transaction::default();
         self.transact("BEGIN IMMEDIATE -- _telegraft_")
+    }
+
+    /// Sets whether the next calls of the open transaction are charged without regard to the layout of pages
+    /// ([`crate::cost::pages`]). All replicas must agree on that, and hosts below feature level 10 never do it.
+    pub fn ignore_pages(&mut self, ignores: bool) {
+        self.transaction.ignores_pages = ignores;
     }
 
     /// Commits the open transaction.

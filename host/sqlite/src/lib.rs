@@ -37,6 +37,7 @@
 //! | `wal`, `checkpointer` | copying the write-ahead log into the database file; when, and on which thread |
 //! | `connection` | one connection: how it is opened, and lent to a guest |
 //! | `statement`, [`copy()`] | running a guest's statement; copying a database |
+//! | [`compact()`] | copying a database without its free space |
 //! | `settings` | a guest's lookup of a setting |
 //!
 //! There are two kinds of errors: a [`StoreError`] is reported to the guest, which may continue;
@@ -52,6 +53,7 @@ mod bounds;
 mod call;
 mod checkpointer;
 pub mod checksums;
+mod compact;
 mod connection;
 mod copy;
 mod cost;
@@ -74,8 +76,9 @@ mod trace;
 mod value;
 mod wal;
 
-pub use background::Background;
+pub use background::{Background, sync_in_steps};
 pub use bounds::SQL_BYTES_MAX;
+pub use compact::{Compacted, compact};
 pub use connection::{CallEnd, Database};
 pub use copy::{CopyOptions, copy};
 pub use cost::{keys::KEY_BYTES_MAX, offsets::copy_offsets, temporary::keep_in as keep_temporary_files_in};

@@ -3,6 +3,7 @@
 
 mod crashes;
 mod differing;
+mod large;
 mod names;
 mod outcomes;
 mod prefixes;

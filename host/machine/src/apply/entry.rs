@@ -61,16 +61,18 @@ fn body_hash(body: &Body) -> CallHash {
     match body {
         Body::Call(call) => call_hash(&[b"call", call.method.as_bytes(), &call.payload]),
         Body::ModuleChunk(chunk) => call_hash(&[b"chunk", &chunk.encode_to_vec()]),
-        // Leaves out the engine: a retry may come through a host with another one.
+        // Leaves out what the proposing host stamps: a retry may come through a host of another version.
         Body::Activate(activate) => {
-            call_hash(&[b"activate", &Activate { engine: String::new(), ..activate.clone() }.encode_to_vec()])
+            let asked = Activate { engine: String::new(), limits_grow: false, ..activate.clone() };
+            call_hash(&[b"activate", &asked.encode_to_vec()])
         }
         Body::SetLimits(set) => call_hash(&[b"limits", &set.encode_to_vec()]),
         Body::ChangeSettings(change) => call_hash(&[b"settings", &change.encode_to_vec()]),
         Body::RunSql(entry) => call_hash(&[b"sql", &entry.encode_to_vec()]),
         Body::InheritSettings(entry) => call_hash(&[b"inherit", &entry.encode_to_vec()]),
         Body::Rollback(rollback) => {
-            call_hash(&[b"rollback", &Rollback { engine: String::new(), ..rollback.clone() }.encode_to_vec()])
+            let asked = Rollback { engine: String::new(), limits_grow: false, ..rollback.clone() };
+            call_hash(&[b"rollback", &asked.encode_to_vec()])
         }
         Body::Remove(remove) => call_hash(&[b"remove", &remove.encode_to_vec()]),
         Body::SetEngine(set) => call_hash(&[b"engine", &set.encode_to_vec()]),

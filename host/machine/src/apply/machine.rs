@@ -29,6 +29,8 @@ pub struct SqliteMachine {
     pub(super) reuse: Reuse,
     /// The entry at which the last batch has stopped for lack of a module, and that module.
     pub(super) missing: Option<(Index, Digest)>,
+    /// The newest [long](super::long) entry before which a batch has ended, or 0.
+    pub(super) long: Index,
     /// The transaction that is left open for the next entries.
     pub(super) open: Option<Run>,
     pub(super) short_reads: Arc<Mutex<ShortReads>>,
@@ -36,7 +38,7 @@ pub struct SqliteMachine {
 
 impl SqliteMachine {
     pub(crate) fn new(core: Core, short_reads: Arc<Mutex<ShortReads>>) -> SqliteMachine {
-        SqliteMachine { core, reuse: Reuse::default(), missing: None, open: None, short_reads }
+        SqliteMachine { core, reuse: Reuse::default(), missing: None, long: 0, open: None, short_reads }
     }
 
     /// The machine's state in this process, read-only.

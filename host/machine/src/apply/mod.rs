@@ -20,6 +20,7 @@ mod deliveries;
 mod entry;
 mod halt;
 mod limits;
+mod long;
 pub(crate) mod machine;
 mod open;
 pub(crate) mod outputs;
@@ -67,6 +68,10 @@ impl Machine for SqliteMachine {
     fn apply_until(&mut self, entries: &[Entry], end: Instant) -> Result<(Vec<Outcome>, bool), MachineFault> {
         let begun = Instant::now();
         self.apply_batch(entries, Some(end)).inspect(|_| self.short_reads.lock().applied(begun, Instant::now()))
+    }
+
+    fn is_next_long(&self) -> bool {
+        self.long == self.applied_index() + 1
     }
 
     fn answer_reads(&mut self) -> Result<ReadsNeed, MachineFault> {
@@ -193,16 +198,13 @@ impl SqliteMachine {
                 // The end of reuse is proposed at the commit.
                 break run.is_complete() || self.reuse.must_end() || self.core.wal_awaits_commit();
             };
-            let now = run.batch.as_ref().map_or(self.core.committed(), Batch::now);
-            let expected = now.meta.applied + 1;
-            if entry.index != expected {
-                return Err(MachineFault::new(format!(
-                    "entry {} was passed to the machine, but entry {expected} is next: the log has a gap",
-                    entry.index
-                )));
-            }
-            set_entry_being_applied(entry.index);
             let decoded = Decoded::of(&entry);
+            if decoded.body().is_some_and(|body| self.stops_before(run, slice, entry.index, body)) {
+                break true;
+            }
+            let now = run.batch.as_ref().map_or(self.core.committed(), Batch::now);
+            check_next(entry.index, now.meta.applied + 1)?;
+            set_entry_being_applied(entry.index);
             if run.batch.is_some() && decoded.body().is_some_and(begins_a_transaction) {
                 break true;
             }
@@ -316,4 +318,13 @@ impl SqliteMachine {
         }
         Ok(halting)
     }
+}
+
+fn check_next(index: Index, expected: Index) -> Result<(), MachineFault> {
+    if index == expected {
+        return Ok(());
+    }
+    Err(MachineFault::new(format!(
+        "entry {index} was passed to the machine, but entry {expected} is next: the log has a gap"
+    )))
 }

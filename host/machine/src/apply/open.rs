@@ -52,6 +52,11 @@ impl Slice {
     pub fn new(end: Option<Instant>, reached: usize) -> Slice {
         Slice { end, reached }
     }
+
+    /// Whether the batch may end before all its entries are applied.
+    pub fn is_limited(&self) -> bool {
+        self.end.is_some()
+    }
 }
 
 impl Run {

@@ -101,6 +101,8 @@ impl SqliteMachine {
         if command.epoch < batch.now().fence && body.is_by_name() {
             return Ok(Applied::refused(Cause::Sealed));
         }
+        // Entries have an origin from feature level 10 on, and only then can replicas be shrunk.
+        self.core.database_mut()?.ignore_pages(command.origin != 0);
         let work = self.core.begin_work(batch, command, body)?;
         let room = batch.limits().database_bytes.saturating_sub(batch.meta().data_bytes);
         self.core.database()?.effects().begin(i64::try_from(room).unwrap_or(i64::MAX));

@@ -54,6 +54,7 @@ impl Core {
         // Write the limits before `init` runs, which may depend on them.
         limits::write(conn, &limits)?;
         if init {
+            let limits = if activate.limits_grow { limits.of_migration(batch.meta().data_bytes) } else { limits };
             let answer = self.ask_fresh(batch, &active, &limits, &Ask::Init { from_schema: last });
             answer.map_err(|ended| within(ended, Migration::Init, &active.label))?;
         }

@@ -18,7 +18,7 @@ use telegraft_raft::Index;
 use telegraft_sqlite::{
     Background, CopyOptions, Database, SQL_BYTES_MAX, checksums, copy, copy_offsets, fault,
     files::{file_fault, remove_database, sync_dir},
-    is_guests, is_without_rowid, on_large_stack, quote,
+    is_guests, is_without_rowid, on_large_stack, quote, sync_in_steps,
 };
 
 use crate::state::schema;
@@ -47,7 +47,12 @@ pub(crate) fn space_needed(conn: &Connection, dir: &Path, at: Index) -> Result<u
 
 /// The file of the state that is kept for the activation at `at`.
 pub(crate) fn path(dir: &Path, at: Index) -> PathBuf {
-    dir.join(format!("{}{at}{}", NAME.0, NAME.1))
+    dir.join(name(at))
+}
+
+/// The name of that file.
+pub(crate) fn name(at: Index) -> String {
+    format!("{}{at}{}", NAME.0, NAME.1)
 }
 
 /// The index of the activation whose state is kept in a file of this name; `None` if the name is another one.
@@ -71,11 +76,16 @@ fn has_state_before(path: &Path, at: Index) -> Result<bool, MachineFault> {
     Ok(checked.is_ok() && schema::read_meta(kept.host())?.applied == at.saturating_sub(1))
 }
 
+/// Whether the file at `path` stands for a state that was [lost](mark_lost).
+pub(crate) fn is_lost(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|file| file.len() == LOST.len() as u64)
+        && fs::read(path).is_ok_and(|text| text == LOST)
+}
+
 /// Checks that the file is undamaged, page by page and in the background, or stands for a state that was [lost](mark_lost).
 pub(crate) fn check(dir: &Path, at: Index) -> Result<(), MachineFault> {
     let path = path(dir, at);
-    let bytes = fs::metadata(&path).map_or(0, |file| file.len());
-    if bytes == LOST.len() as u64 && fs::read(&path).is_ok_and(|text| text == LOST) {
+    if is_lost(&path) {
         return Ok(());
     }
     let mut background = Background::begin();
@@ -115,7 +125,7 @@ pub(crate) fn keep(dir: &Path, from: &Path, at: Index) -> Result<(), MachineFaul
         MachineFault::new(what).caused_by(failed)
     })?;
     reader.close()?;
-    fs::File::open(&to).and_then(|file| file.sync_all()).map_err(|e| file_fault("sync", &to, e))?;
+    sync_in_steps(&to).map_err(|e| file_fault("sync", &to, e))?;
     sync_dir(dir)
 }
 

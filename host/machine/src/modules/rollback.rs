@@ -24,6 +24,7 @@ use crate::{
         active::ActiveModule,
         detail::{Detail, Part, words},
         history::{self, Happened},
+        limits::Limits,
         marks,
         published::CallChange,
         record::ModuleRecord,
@@ -55,7 +56,8 @@ impl Core {
         } else if schema == Some(active.record.schema) {
             ("unchanged", 0)
         } else {
-            self.downgrade(batch, &current, &active.record, &top, lost)?;
+            let limits = if rollback.limits_grow { limits.of_migration(batch.meta().data_bytes) } else { limits };
+            self.downgrade(batch, &current, (&active.record, &limits), &top, lost)?;
             ("downgraded", 0)
         };
         let conn = self.conn()?;
@@ -108,7 +110,7 @@ impl Core {
         &mut self,
         batch: &Batch,
         current: &ActiveModule,
-        to: &ModuleRecord,
+        (to, limits): (&ModuleRecord, &Limits),
         top: &Activation,
         lost: u64,
     ) -> Result<(), Ended> {
@@ -120,8 +122,7 @@ impl Core {
             }
             .into());
         }
-        let limits = batch.limits();
-        let answer = self.ask_fresh(batch, current, &limits, &Ask::Downgrade { to_schema: to.schema });
+        let answer = self.ask_fresh(batch, current, limits, &Ask::Downgrade { to_schema: to.schema });
         answer.map_err(|ended| within(ended, Migration::Downgrade, &current.label))?;
         Ok(catalog::set_schema_version(self.conn()?, &to.name, to.schema)?)
     }

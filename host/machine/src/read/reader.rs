@@ -257,6 +257,11 @@ impl MachineReader {
         self.inner.connections.path().parent()
     }
 
+    /// The connections of readers.
+    pub(crate) fn connections(&self) -> &Connections {
+        &self.inner.connections
+    }
+
     /// Whether the machine's database is to be replaced, and waits for long reads to end.
     pub(crate) fn is_in_the_way(&self) -> bool {
         self.inner.connections.is_awaited()

@@ -5,7 +5,7 @@
 //! | entry | what |
 //! |---|---|
 //! | `backup.json` | a [`BackupInfo`], with the size and the SHA-256 of each other entry |
-//! | `machine.db` | the database |
+//! | `machine.db` | the database, [without its free space](super::compact) |
 //! | `kept-N.db` | the states that are kept for rollbacks |
 //! | `modules/DIGEST.wasm` | the uploaded modules |
 
@@ -30,7 +30,8 @@ use telegraft_sqlite::{
 
 use super::{
     beside::mark,
-    files::{DamagedKept, check_space, checked, copy_state, is_a_state},
+    compact::copy_for_backup,
+    files::{check_space, checked, is_a_state},
 };
 use crate::{
     modules::{catalog, kept},
@@ -189,7 +190,7 @@ pub fn back_up_marked(
     to: impl Write,
     stop: &dyn Fn() -> bool,
 ) -> Result<BackupInfo, MachineFault> {
-    let Some((index, states)) = copy_state(live, folder, left, DamagedKept::GiveUp, stop)? else {
+    let Some((index, states)) = copy_for_backup(live, folder, left, stop)? else {
         return Err(MachineFault::new("the machine's state was replaced meanwhile: try again"));
     };
     // The live machine may have other modules by now.

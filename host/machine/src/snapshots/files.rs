@@ -427,15 +427,33 @@ pub(crate) fn copy_state(
         Ok(copied.then_some((meta.applied, activations::kept(database.host())?)))
     });
     let Some((index, kept_at)) = copied? else { return Ok(None) };
-    let mut files = vec![described(to, DATABASE_FILE)?];
-    for at in kept_at {
+    if !link_kept(live, to, &kept_at, if_damaged)? {
+        return Ok(None);
+    }
+    Ok(Some((index, all_described(to, &kept_at)?)))
+}
+
+/// Syncs and describes the database in `folder`, and its kept states.
+pub(super) fn all_described(folder: &Path, kept_at: &[Index]) -> Result<Vec<SnapshotFile>, MachineFault> {
+    let names = [DATABASE_FILE.to_owned()].into_iter().chain(kept_at.iter().map(|at| kept::name(*at)));
+    let files = names.map(|name| described(folder, &name)).collect::<Result<_, _>>()?;
+    sync_dir(folder).map(|()| files)
+}
+
+/// Links the machine's kept states of these activations into the folder `to`. Returns false if a rollback has removed one.
+pub(super) fn link_kept(
+    live: &MachineReader,
+    to: &Path,
+    kept_at: &[Index],
+    if_damaged: DamagedKept,
+) -> Result<bool, MachineFault> {
+    for &at in kept_at {
         let from = kept::path(live.folder().unwrap_or(to), at);
-        let Some(name) = from.file_name().and_then(|name| name.to_str()) else { continue };
-        let linked = match fs::hard_link(&from, to.join(name)) {
+        let linked = match fs::hard_link(&from, kept::path(to, at)) {
             // The new digest would hide damage from the hosts that get the copy.
             Ok(()) => kept::check(to, at),
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(file_fault("link", &from, error)),
-            Err(_) if !live.read(|database, _| activations::kept(database.host()))?.contains(&at) => return Ok(None),
+            Err(_) if !live.read(|database, _| activations::kept(database.host()))?.contains(&at) => return Ok(false),
             Err(_) => Err(kept::damaged(&from, "it is missing")),
         };
         match linked {
@@ -445,13 +463,11 @@ pub(crate) fn copy_state(
             }
             linked => linked?,
         }
-        files.push(described(to, name)?);
     }
-    sync_dir(to)?;
-    Ok(Some((index, files)))
+    Ok(true)
 }
 
-pub(super) fn check_space(folder: &Path, bytes: u64, left: u64) -> Result<(), MachineFault> {
+pub(crate) fn check_space(folder: &Path, bytes: u64, left: u64) -> Result<(), MachineFault> {
     let free = free_bytes(folder).map_err(|e| file_fault("find the free space for", folder, e))?;
     let needed = bytes.saturating_add(left);
     if free >= needed {

@@ -3,6 +3,7 @@
 pub mod backup;
 pub(crate) mod beside;
 pub mod cluster_backup;
+pub(crate) mod compact;
 pub mod files;
 pub(crate) mod restore;
 pub mod segment;

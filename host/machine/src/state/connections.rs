@@ -10,6 +10,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
+    time::Duration,
 };
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -85,6 +86,11 @@ impl Connections {
         self.waits.store(false, Relaxed);
         self.idle().connections.clear();
         alone
+    }
+
+    /// Like [`Self::keep_out`], but asks no read to end, and gives up if they take longer than `patience`.
+    pub(crate) fn try_keep_out(&self, patience: Duration) -> Option<RwLockWriteGuard<'_, ()>> {
+        self.gate.try_write_for(patience).inspect(|_| self.idle().connections.clear())
     }
 
     /// Whether the writing half waits for all reads to end.

@@ -12,6 +12,9 @@ use super::{detail::Part, schema::sql};
 /// Maximum bytes of a module, whatever the machine's limits say.
 pub const MODULE_BYTES_MAX: u64 = 256 << 20;
 
+/// Logical bytes of data for which a migration gets the fuel and the steps of a call once more. Decides results.
+pub(crate) const MIGRATION_UNIT_BYTES: u64 = 1 << 20;
+
 /// The limits of one call and of the machine's data. A field that is 0 takes its default. A field above its maximum or
 /// below its minimum is set to that bound, so that every replica has the same values whatever was requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -128,6 +131,16 @@ impl Limits {
     pub fn or(self, others: Limits) -> Limits {
         let all = self.zip(others, |asked, other| if asked == 0 { other } else { asked });
         all.zip(Limits::MAX, u64::min).zip(Limits::MIN, u64::max)
+    }
+
+    /// The limits of `init` and `downgrade` in a machine with `data_bytes`. A limit that was lowered grows more slowly, and one
+    /// that was raised no faster: nothing can end an endless migration but these. For the same reason fuel keeps its maximum.
+    #[must_use]
+    pub fn of_migration(self, data_bytes: u64) -> Limits {
+        let units = data_bytes / MIGRATION_UNIT_BYTES;
+        let grown = |limit: u64, default: u64| limit.saturating_add(limit.min(default).saturating_mul(units));
+        let fuel = grown(self.fuel, Limits::DEFAULT.fuel).min(Limits::MAX.fuel);
+        Limits { fuel, sql_steps: grown(self.sql_steps, Limits::DEFAULT.sql_steps), ..self }
     }
 
     /// The limits of an instance.
@@ -253,6 +266,18 @@ mod tests {
         assert_eq!(small.value_bytes, Limits::MIN.value_bytes);
         let later = Limits::from(&internal::Limits { rows: 7, ..Default::default() }).or(got);
         assert_eq!((later.fuel, later.memory_bytes, later.rows), (Limits::MAX.fuel, 1, 7));
+    }
+
+    #[test]
+    fn a_migration_gets_its_limits_once_more_for_each_mebibyte_but_no_more_than_the_defaults() {
+        let of = |limits: Limits, data_bytes| {
+            let Limits { fuel, sql_steps, .. } = limits.of_migration(data_bytes);
+            (fuel, sql_steps)
+        };
+        assert_eq!(Limits::DEFAULT.of_migration((1 << 20) - 1), Limits::DEFAULT);
+        assert_eq!(of(Limits::DEFAULT, 9 << 20), (10_000_000_000, 30_000_000));
+        assert_eq!(of(Limits { fuel: 7, sql_steps: 100_000_000, ..Limits::DEFAULT }, 9 << 20), (70, 127_000_000));
+        assert_eq!(of(Limits::MAX, u64::MAX), (Limits::MAX.fuel, u64::MAX));
     }
 
     #[test]

@@ -1,7 +1,10 @@
 //! The candidate: the module that a trial activates on a copy of the state, with an upload and an activation as
 //! entries.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use prost::Message;
@@ -26,6 +29,8 @@ pub struct Candidate {
     pub reuse: bool,
     /// The limits that the activation carries, as from the host that proposes it.
     pub limits: Option<Limits>,
+    /// Whether the limits of `init` grow with the data, likewise.
+    pub limits_grow: bool,
     /// Time of the activation in a dry run, in microseconds since the Unix epoch.
     pub time_us: u64,
     /// Entropy of the activation.
@@ -47,6 +52,8 @@ pub struct Activation {
     pub table_changes: BTreeMap<String, TableChanges>,
     /// The cost of `init`.
     pub cost: Cost,
+    /// How long its entry took, with the kept state and the commit. Writes wait so long.
+    pub wait: Duration,
 }
 
 /// Uploads and activates the candidate with the next entries, whose time is `time_us`. If `limits` are given, they hold
@@ -80,6 +87,7 @@ pub(super) fn activate(
         digest,
         reuse: candidate.reuse,
         limits: candidate.limits,
+        limits_grow: candidate.limits_grow,
         // The engine is left empty, which means that of this host.
         ..Activate::default()
     });
@@ -92,7 +100,10 @@ pub(super) fn activate(
     for body in [upload, activate] {
         let (entropy_high, entropy_low) = candidate.entropy;
         let command = Command { time_us, entropy_high, entropy_low, body: Some(body), ..Command::default() };
-        if let Err(rejection) = apply_one(machine, &command)? {
+        let begun = Instant::now();
+        let outcome = apply_one(machine, &command)?;
+        done.wait = begun.elapsed();
+        if let Err(rejection) = outcome {
             done.refused = Some(rejection);
             break;
         }

@@ -9,10 +9,11 @@
 //! - [`Trial::at`]: reads of an older state, which is rebuilt like that of a rehearsal.
 //! - [`Trial::explain`]: one entry, applied again to such a state, with a trace.
 //! - [`Trial::salvage`]: a backup with the whole log, also the entries that are not known to be committed.
+//! - [`Trial::shrink`]: a copy without free space, which follows the log and then replaces the live database.
 //! - [`RollForward`]: an older state from a backup and the archived log, without a live machine.
 //! - [`SqliteImport`]: a new machine from an ordinary SQLite file, also without one.
 //!
-//! The live machine is only read. It is copied in one read transaction ([`copy`]), while apply continues. During that
+//! Apart from that replacement, the live machine is only read. It is copied in one read transaction ([`copy`]), while apply continues. During that
 //! time frames of the write-ahead log cannot be reused, so the file grows. A failure in a trial, including a fault of
 //! its disk, is an error of the trial and not a fault of the machine.
 //!
@@ -31,6 +32,7 @@ mod rehearse;
 mod replay;
 mod schema_changes;
 mod setup;
+mod shrink;
 mod window;
 
 pub use self::{
@@ -43,4 +45,5 @@ pub use self::{
     replay::{Answer, Difference, ReplayCost},
     schema_changes::{Change, SchemaChange},
     setup::{Stop, Trial, TrialError, TrialFolder},
+    shrink::{Replaced, Shrunk, file_bytes},
 };

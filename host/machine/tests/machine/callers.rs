@@ -55,8 +55,14 @@ impl Logged {
 
     /// Rehearses all writes with this module.
     fn rehearse_module(&self, module: &'static [u8]) -> Rehearsal {
-        let candidate =
-            Candidate { bytes: Bytes::from_static(module), reuse: false, limits: None, time_us: 1, entropy: (1, 2) };
+        let candidate = Candidate {
+            bytes: Bytes::from_static(module),
+            reuse: false,
+            limits: None,
+            limits_grow: true,
+            time_us: 1,
+            entropy: (1, 2),
+        };
         let (folder, compiler) = (self.rig.dir.join("trials"), compiler());
         let trial = Trial { compiler: &compiler, live: &self.rig.reader, folder: &folder, stop: &|| false };
         trial.rehearse(&candidate, &self.log, 100, &mut |_| ()).unwrap()

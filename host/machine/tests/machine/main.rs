@@ -15,6 +15,7 @@ mod engines;
 mod failures;
 mod golden;
 mod guests;
+mod large;
 mod live;
 mod live_init;
 mod modules;

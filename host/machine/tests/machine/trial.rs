@@ -118,7 +118,14 @@ fn candidate(probe: &Probe) -> Candidate {
 }
 
 fn of_bytes(bytes: Vec<u8>) -> Candidate {
-    Candidate { bytes: bytes.into(), reuse: false, limits: None, time_us: 77_000_000, entropy: (7, 8) }
+    Candidate {
+        bytes: bytes.into(),
+        reuse: false,
+        limits: None,
+        limits_grow: true,
+        time_us: 77_000_000,
+        entropy: (7, 8),
+    }
 }
 
 /// Another version that replies differently to `x…`, and traps at `y…`.

@@ -5,7 +5,7 @@
 //! can expect that time for each call ahead of it. Each host estimates this for its own clients, wherever the leader is.
 
 use std::{
-    sync::atomic::{AtomicU64, Ordering::Relaxed},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
@@ -38,6 +38,8 @@ pub struct QueueTime {
     /// a machine answers a batch at once, so under overload all of its calls may be late.
     runs_late_calls: bool,
     waiting: AtomicU64,
+    /// Whether the machine answers nothing for a long time, so that there are no samples.
+    is_stalled: AtomicBool,
     /// The time that each waiting call adds, in nanoseconds. 0 while calls do not wait.
     each_ns: AtomicU64,
     /// Number of calls that this estimate comes from.
@@ -57,9 +59,19 @@ impl QueueTime {
 
     /// Creates the queue of a machine's reads.
     pub fn of_reads() -> Self {
-        let (waiting, each_ns, calls, outdated_ns, settled_ns) = Default::default();
+        let (waiting, is_stalled, each_ns, calls, outdated_ns, settled_ns) = Default::default();
         let created = Instant::now();
-        Self { runs_late_calls: false, waiting, each_ns, calls, outdated_ns, settled_ns, created }
+        Self { runs_late_calls: false, waiting, is_stalled, each_ns, calls, outdated_ns, settled_ns, created }
+    }
+
+    /// Whether the machine is busy with a migration.
+    pub fn is_stalled(&self) -> bool {
+        self.is_stalled.load(Relaxed)
+    }
+
+    /// Sets whether it is. Meanwhile the queue stays short, so that it leaves the host's memory to the other machines' calls.
+    pub fn set_stalled(&self, is_stalled: bool) {
+        self.is_stalled.store(is_stalled, Relaxed);
     }
 
     /// Admits a call, unless it would wait for more than half of its time, or comes from a heavy connection and would wait
@@ -92,6 +104,11 @@ impl QueueTime {
     ) -> Option<Refusal> {
         if ahead < SHORT_QUEUE {
             return None;
+        }
+        if ahead >= LONG_QUEUE && weight == Weight::Heavy && self.is_stalled() {
+            let message =
+                format!("the machine migrates its data, and {ahead} calls wait for it already: try again later");
+            return Some(Refusal::new(Cause::Overloaded, message).with_retry_after(ESTIMATE_LASTS_MIN));
         }
         let extrapolation = if self.is_settled(now) { EXTRAPOLATION_MAX } else { 1 };
         let calls = ahead.min(self.calls.load(Relaxed).saturating_mul(extrapolation));
@@ -230,6 +247,17 @@ mod tests {
         assert_eq!(admitted(&[(9, 70, false)], Weight::Light, 5), 16);
         assert_eq!(admitted(&[(99, 30, false)], Weight::Heavy, 1_000), 1_024);
         assert_eq!(admitted(&[(99, 30, false)], Weight::Light, 1_000), 1_667);
+    }
+
+    #[test]
+    fn a_migration_keeps_heavy_connections_from_filling_the_host_with_its_calls() {
+        let (queue, bounds) = (QueueTime::of_writes(), Bounds::new(OverloadSettings::default()));
+        let admit = |weight| queue.admit(&bounds, weight, Instant::now() + Duration::from_secs(60)).ok();
+        queue.set_stalled(true);
+        let waiting: Vec<_> = std::iter::from_fn(|| admit(Weight::Heavy)).take(5_000).collect();
+        assert!(waiting.len() == 1_024 && admit(Weight::Light).is_some());
+        queue.set_stalled(false);
+        assert!(admit(Weight::Heavy).is_some());
     }
 
     #[test]

@@ -28,7 +28,7 @@ use crate::{
         operation::Operation,
         rebuild, requests,
         resume::{self, Way},
-        select, survivor,
+        select, shrink, survivor,
     },
     refusal::Refusal,
     routing::reads::read_blocking,
@@ -183,6 +183,12 @@ impl MachinesApi for Service {
         let bytes = info.files.iter().map(|file| file.bytes).sum();
         let duration_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
         Ok(Response::new(TakenSnapshot { host_id, index: info.index, bytes, duration_ms, existed }))
+    }
+
+    async fn shrink(&self, request: Request<v1::ShrinkMachine>) -> Result<Response<v1::ShrunkMachine>, Status> {
+        let (by, asked) = self.open(request);
+        let machine = self.named(&by, Permission::Machines, &asked.machine).await?;
+        Ok(Response::new(shrink::shrink(&self.machines, machine, by.deadline()).await?))
     }
 
     async fn rebuild(&self, request: Request<RebuildMachine>) -> Result<Response<RebuiltMachine>, Status> {

@@ -79,7 +79,9 @@ impl GroupState {
         let (leader, lag) = (if self.is_cut_off(host) { 0 } else { self.leader() }, self.apply_lag());
         let cannot_follow = |doubt: &Contradiction| doubt.by_leader && (leader == 0 || leader == doubt.from);
         let no_leader = || (leader == 0).then(|| host.peers.refused().unwrap_or_else(|| "no leader is known".into()));
-        let lags = (lag > READY_LAG_MAX).then(|| format!("{lag} committed entries are not applied yet"));
+        // All replicas migrate at once, so no other host would be ready either, also for the other machines.
+        let lags = (lag > READY_LAG_MAX && !self.is_migrating())
+            .then(|| format!("{lag} committed entries are not applied yet"));
         vec![
             ("running", self.status.halted().map(|why| format!("the machine has halted: {why}"))),
             ("log", self.doubts.current().filter(cannot_follow).as_ref().map(doubts::describe)),

@@ -11,6 +11,7 @@
 //! | `first_write`, `setup`, `templates` | a machine that a write creates; how it gets its template's module; operators' changes of templates |
 //! | `beginning`, `limits`, `replacing` | what a new machine begins with; limits; whether a machine can replace another |
 //! | `settings`, `inheritance` | operators' changes of settings; how a machine takes those of its prefixes, and their limits |
+//! | `shrink` | how a replica gives its free pages back to the disk |
 //! | `survivor` | a replica that may have lost its majority |
 //! | `copies` | the voters that restored machines have so far |
 //! | `rebuild`, `resume`, `orders`, `engines` | replicas that start again: after damage, by an operator's order, with another engine |
@@ -53,6 +54,7 @@ pub mod sealing;
 pub mod select;
 pub mod settings;
 mod setup;
+pub mod shrink;
 pub mod survivor;
 pub mod templates;
 mod withheld;

@@ -215,7 +215,7 @@ impl Named {
             way: way.into(),
             engine: engine_name().to_owned(),
             from: from.map(|from| Bytes::copy_from_slice(&from.0)).unwrap_or_default(),
-            step: None,
+            ..Rollback::default()
         };
         Ok((to, Body::Rollback(rollback)))
     }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use futures::{Stream, StreamExt as _};
 use prost::Message as _;
+use telegraft_directory::CALLS_LEVEL;
 use telegraft_machine::{ActiveModule, ModuleRecord, trial::Candidate};
 use telegraft_ports::Digest;
 use telegraft_proto::{
@@ -154,7 +155,8 @@ pub async fn prune(of: &Named, by: &Requester<'_>, asked: PruneModules) -> Resul
 /// A module for a trial, with the limits, the time and the entropy of an activation now.
 pub fn candidate(host: &HostState, bytes: Bytes, reuse: bool) -> Candidate {
     let (limits, time_us) = (Some(host.initial_limits().into()), host.clock.now_us());
-    Candidate { bytes, reuse, limits, time_us, entropy: (rand::random(), rand::random()) }
+    let limits_grow = host.directory.current().level >= CALLS_LEVEL;
+    Candidate { bytes, reuse, limits, limits_grow, time_us, entropy: (rand::random(), rand::random()) }
 }
 
 /// Catches up if this host knows no active module, which a rehearsal needs.

@@ -379,7 +379,7 @@ impl<T> Listener<T> {
 }
 
 /// Cancels a trial when its call has ended or was canceled.
-struct CancelOnDrop(Cancellation);
+pub struct CancelOnDrop(pub Cancellation);
 
 impl Drop for CancelOnDrop {
     fn drop(&mut self) {

@@ -45,6 +45,13 @@ pub fn become_patient() {
     }
 }
 
+/// Gives this thread about a third of the share of a core that the others get, for the rest of its life.
+pub fn become_modest() {
+    if let Some(&usual) = USUAL_NICE.get() {
+        system::schedule(Policy::Batch, usual + 5);
+    }
+}
+
 /// A scheduling policy of Linux (sched(7)).
 enum Policy {
     Normal,

@@ -25,6 +25,7 @@ use telegraft_raft::{Entry, EntryKind, Snapshot};
 use tokio::{sync::mpsc, time::Sleep};
 
 use super::{
+    aside::aside,
     files::Asked,
     inbox::{Done, DoneSender, MachineWork},
     open::{OpenMachines, Place, Uncommitted},
@@ -95,7 +96,14 @@ pub async fn apply_loop(
             MachineWork::Apply(entries) => {
                 let mut entries = applier.after_replacement(inbox.with_more(entries))?;
                 group.mark_skipped(&mut entries);
-                match applier.apply(&entries)? {
+                let applied = if applier.machine.is_next_long() && !entries.is_empty() {
+                    let applied;
+                    (applier, entries, applied) = Box::pin(applier.apply_aside(entries)).await?;
+                    applied
+                } else {
+                    applier.apply(&entries)?
+                };
+                match applied {
                     (applied, true) => inbox.returned.push_front(MachineWork::Apply(entries.split_off(applied))),
                     (applied, false) => applier.hold(entries, applied),
                 }
@@ -189,6 +197,14 @@ impl Applier {
                 self.machine.apply(&[])?;
             }
             Asked::Open => {}
+            Asked::Pause => {
+                self.show()?;
+                self.machine.close()?;
+                self.group.files.stay_paused().await;
+                if self.place.is_some() {
+                    self.machine.apply(&[])?;
+                }
+            }
             Asked::Save => {
                 self.enter().await;
                 self.show()?;
@@ -222,6 +238,19 @@ impl Applier {
             self.done.send(Done::Applied(applied));
         }
         Ok((count, is_cut))
+    }
+
+    /// Like [`Self::apply`], for entries that begin with a long one. The task has no thread of the pool meanwhile.
+    async fn apply_aside(mut self, entries: Vec<Entry>) -> Result<(Self, Vec<Entry>, (usize, bool)), Fault> {
+        let group = self.group.clone();
+        group.set_migrating(true);
+        let applied = aside(move || {
+            let _blame = self.group.blame(Work::Apply);
+            self.apply(&entries).map(|applied| (self, entries, applied))
+        });
+        let applied = applied.await;
+        group.set_migrating(false);
+        applied?
     }
 
     /// Gives short reads a turn.

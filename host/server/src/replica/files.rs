@@ -6,7 +6,7 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 
 /// What a machine is asked to do with its files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,6 +17,14 @@ pub enum Asked {
     Close,
     /// The log is to be compacted, so what was applied must survive a power loss.
     Save,
+    /// They are to be replaced, and must stay closed meanwhile.
+    Pause,
+}
+
+/// Until this is dropped, the machine's files are closed, and it applies no entries.
+#[derive(Debug)]
+pub struct Paused {
+    _ends: oneshot::Sender<()>,
 }
 
 /// The files of one machine, as the rest of the host sees them.
@@ -27,6 +35,8 @@ pub struct Files {
     closing: AtomicBool,
     /// Whether the machine was asked to make its state durable, and has not begun to.
     saving: AtomicBool,
+    /// Who waits for the machine to pause.
+    pausing: Mutex<Option<oneshot::Sender<Paused>>>,
     /// Whether the machine is applying entries.
     busy: AtomicBool,
     asked: Notify,
@@ -89,6 +99,26 @@ impl Files {
         }
     }
 
+    /// Asks the machine to pause, and waits until it does. One whose task has ended never does. `None` if somebody else has
+    /// asked since.
+    pub async fn pause(&self) -> Option<Paused> {
+        let (tell, told) = oneshot::channel();
+        *self.pausing.lock() = Some(tell);
+        self.asked.notify_one();
+        told.await.ok()
+    }
+
+    /// Reports that the machine has paused, and waits until it may continue.
+    pub(super) async fn stay_paused(&self) {
+        let (_ends, ended) = oneshot::channel();
+        let paused = Paused { _ends };
+        match self.pausing.lock().take() {
+            Some(tell) => drop(tell.send(paused)),
+            None => drop(paused),
+        }
+        let _ = ended.await;
+    }
+
     /// Whether the machine was asked to close its files, and has not done so yet.
     pub(super) fn are_closing(&self) -> bool {
         self.closing.load(Relaxed)
@@ -101,6 +131,10 @@ impl Files {
             // It may have been asked for something else at the same time.
             self.asked.notify_one();
             return Asked::Save;
+        }
+        if self.pausing.lock().is_some() {
+            self.asked.notify_one();
+            return Asked::Pause;
         }
         if self.are_closing() { Asked::Close } else { Asked::Open }
     }

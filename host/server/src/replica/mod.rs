@@ -8,10 +8,11 @@
 //! | `start`, `tasks`, `groups` | how a node is prepared; its tasks; all groups by number |
 //! | `turn`, `ticks`, `inbox`, `queue` | a node's turns, their clock, and the queues into them |
 //! | `log`, `reader` | the log thread; the log as a node reads it |
-//! | `apply`, `pool`, `open` | a machine's task, its threads, and the limit on open machines |
+//! | `apply`, `pool`, `aside`, `open` | a machine's task, its threads, and the limit on open machines |
 //! | `integrity` | whether the replica is intact, and agrees with the others |
 
 mod apply;
+mod aside;
 pub mod engines;
 mod files;
 mod gate;

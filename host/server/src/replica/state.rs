@@ -211,6 +211,17 @@ impl GroupState {
         self.positions.commit.get().saturating_sub(self.applied_ahead())
     }
 
+    /// Whether the machine is applying an entry that takes long.
+    pub fn is_migrating(&self) -> bool {
+        self.write_queue.is_stalled()
+    }
+
+    /// Records whether it is.
+    pub(super) fn set_migrating(&self, migrates: bool) {
+        self.write_queue.set_stalled(migrates);
+        self.read_queue.set_stalled(migrates);
+    }
+
     /// Halts the machine because its data is damaged, and has it rebuilt.
     pub fn report_damage(&self, host: &HostState, fault: &MachineFault) {
         self.status.halt_for_data(|| host.damage.report(self.id, fault));

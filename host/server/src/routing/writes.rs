@@ -268,6 +268,12 @@ impl Writes {
             && command.body.as_ref().is_some_and(Body::needs_origin)
             && self.host.directory.current().level >= CALLS_LEVEL;
         command.origin = if has_origin { self.origin } else { 0 };
+        if let Some(Body::Activate(Activate { limits_grow, .. }) | Body::Rollback(Rollback { limits_grow, .. })) =
+            &mut command.body
+        {
+            // Both begin at the same feature level.
+            *limits_grow = has_origin;
+        }
         let data = Bytes::from(command.encode_to_vec());
         let span = Span::here("propose");
         entries::proposed(&data, &span, || {

@@ -123,6 +123,21 @@ async fn forget_modules(machines: &Arc<Machines>, machine: &Machine) -> Result<(
     Ok(())
 }
 
+/// Replaces all snapshots of a machine by a new one, and compacts the log up to it. The caller must have the turn for
+/// snapshots. Returns false if that was not possible at this moment.
+///
+/// # Errors
+///
+/// If the snapshot cannot be taken.
+pub async fn replace_all(machines: &Arc<Machines>, machine: &Machine) -> Result<bool, MachineFault> {
+    for _ in 0..ATTEMPTS_MAX {
+        if take_and_compact(machines, machine).await?.is_some() {
+            return compact(machines, machine, 1).await.map(|()| true);
+        }
+    }
+    Ok(false)
+}
+
 /// Takes a snapshot, and removes what is not needed after it. Returns `None` if that was not possible at this moment.
 async fn take_and_compact(machines: &Arc<Machines>, machine: &Machine) -> Result<Option<SnapshotInfo>, MachineFault> {
     let taken = match take(machine, machines.database_bytes(machine.group.id)).await {

@@ -134,6 +134,16 @@ fn a_large_last_transaction_is_left_to_a_second_thread_but_not_to_a_third_or_bey
 }
 
 #[test]
+fn the_pages_of_one_large_transaction_are_left_to_a_thread_that_pauses() {
+    let mut rig = Rig::new(dawdle);
+    rig.conn.execute("INSERT INTO t VALUES (zeroblob(?1))", [4 * CHECKPOINT_BYTES as i64]).unwrap();
+    assert!(!rig.checkpointer.after_commit(&rig.conn).unwrap() && !rig.write().unwrap());
+    assert!(rig.state() == "copying" && !rig.is_hurrying());
+    while !rig.write().unwrap() {}
+    assert!(rig.file_has_all_rows());
+}
+
+#[test]
 fn the_failure_of_a_second_thread_is_reported_instead_of_durability() {
     static IS_SECOND: AtomicBool = AtomicBool::new(false);
     let mut rig = Rig::new(|_, job| match IS_SECOND.swap(true, Relaxed) {

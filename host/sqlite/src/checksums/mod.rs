@@ -112,6 +112,11 @@ pub(crate) fn reserve(conn: &Connection) {
     }
 }
 
+/// The query of a URI with which VACUUM INTO creates a file with checksums.
+pub(crate) fn query_of_new_file() -> String {
+    format!("?reserve={SUM_BYTES}")
+}
+
 /// Whether the pages of this connection's file have checksums.
 #[must_use]
 pub fn are_in(conn: &Connection) -> bool {
@@ -185,7 +190,8 @@ unsafe extern "C" fn open(
             // The copy of the methods would not fit. SQLite closes the file.
             return ffi::SQLITE_CANTOPEN;
         }
-        place::<bool>(file).write(false);
+        // The target of VACUUM INTO gets pages before its header.
+        place::<bool>(file).write(ffi::sqlite3_uri_int64(name, c"reserve".as_ptr(), 0) == SUM_BYTES as i64);
         (*file).pMethods = &raw const methods.ours;
         code
     }

@@ -25,6 +25,8 @@ pub(crate) struct Meter {
     /// Whether a statement of the guest is running.
     counting: AtomicBool,
     ticks: AtomicI64,
+    /// Number of further ticks that do not count ([`super::pages`]).
+    skipped: AtomicI64,
     charged: AtomicI64,
     steps_max: AtomicI64,
     /// Bytes that this thread had written to temporary files when counting began.
@@ -67,6 +69,7 @@ impl Meter {
         self.offset.store(0, Relaxed);
         self.written.store(temporary::written(), Relaxed);
         self.ticks.store(0, Relaxed);
+        self.skipped.store(0, Relaxed);
         self.charged.store(0, Relaxed);
         self.exhausted.store(false, Relaxed);
         self.over_at_tick.store(false, Relaxed);
@@ -86,6 +89,11 @@ impl Meter {
     /// earlier steps.
     pub(crate) fn may_read_at(&self, offset: i64) {
         self.offset.fetch_max(offset, Relaxed);
+    }
+
+    /// Leaves out the statement's next `ticks`.
+    pub(crate) fn skip(&self, ticks: i64) {
+        self.skipped.fetch_add(ticks, Relaxed);
     }
 
     /// What each VM step of the statement costs.
@@ -126,6 +134,10 @@ impl Meter {
     /// When a statement that writes is interrupted, SQLite rolls back the whole transaction; when a function fails, it does
     /// not. So functions, which are charged ([`Meter::charge`]), have one more tick to end the statement.
     pub(crate) fn tick(&self) -> bool {
+        if self.skipped.load(Relaxed) > 0 {
+            self.skipped.fetch_sub(1, Relaxed);
+            return false;
+        }
         self.ticks.fetch_add(1, Relaxed);
         self.is_canceled() || (self.over() && self.over_at_tick.swap(true, Relaxed))
     }

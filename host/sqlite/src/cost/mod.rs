@@ -6,6 +6,7 @@ pub(crate) mod compiling;
 pub(crate) mod keys;
 pub(crate) mod meter;
 pub(crate) mod offsets;
+pub(crate) mod pages;
 pub(crate) mod reach;
 pub(crate) mod temporary;
 pub(crate) mod tokens;

@@ -5,7 +5,7 @@ use std::{
     collections::BTreeSet,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, Ordering::Relaxed},
     },
 };
 
@@ -78,6 +78,8 @@ pub(crate) struct Policy {
     created: Mutex<Option<Created>>,
     /// Whether this statement is ALTER TABLE.
     alters: AtomicBool,
+    /// The ticks that are skipped if it checks its table ([`crate::cost::pages`]).
+    page_ticks: AtomicI64,
     /// Whether this statement creates an index, alone or with a table.
     indexes: AtomicBool,
     /// Whether the host is checking foreign keys, which is charged to the running call.
@@ -134,6 +136,11 @@ impl Policy {
     /// The table that the last compiled statement alters; `None` if it is not ALTER TABLE.
     pub(crate) fn altered(&self) -> Option<String> {
         self.resized().into_iter().next().filter(|_| self.alters()).map(|(table, _)| table)
+    }
+
+    /// Has the meter skip so many ticks if the last compiled statement, an ALTER TABLE, checks its table.
+    pub(crate) fn expect_page_ticks(&self, ticks: i64) {
+        self.page_ticks.store(ticks, Relaxed);
     }
 
     /// Allows or refuses `PRAGMA foreign_key_check` from here on.
@@ -281,7 +288,10 @@ impl Policy {
             AuthAction::Transaction { .. } | AuthAction::Savepoint { .. } => {
                 self.deny("transactions are the host's: a command is one transaction as it is")
             }
-            AuthAction::Pragma { pragma_name, .. } if self.checks_rows(pragma_name) => Authorization::Allow,
+            AuthAction::Pragma { pragma_name, .. } if self.checks_rows(pragma_name) => {
+                self.call.meter.skip(self.page_ticks.swap(0, Relaxed));
+                Authorization::Allow
+            }
             AuthAction::Pragma { pragma_name: "foreign_key_check", .. } if self.checks_keys() => Authorization::Allow,
             AuthAction::Pragma { .. } => self.deny("PRAGMA is not available to a module"),
             AuthAction::Attach { .. } | AuthAction::Detach { .. } => {

@@ -4,7 +4,7 @@ use telegraft_ports::Cause;
 
 use super::context::Context;
 use crate::{
-    cost::{compiling::Compiled, keys::KEY_BYTES_MAX},
+    cost::{compiling::Compiled, keys::KEY_BYTES_MAX, pages},
     effects::{TableSize, table_size},
     errors::{SqlEnd, ends, fault},
     policy,
@@ -33,6 +33,10 @@ impl Resized {
         context.transaction.schema_changed = true;
         let tables = context.policy.resized();
         let before = sizes(context, &tables)?;
+        let altered = context.policy.altered().filter(|_| context.transaction.ignores_pages);
+        let ticks = altered.map_or(Ok(0), |table| context.policy.as_host(|| pages::ticks(context.conn, &table)));
+        let ticks = ticks.map_err(|e| SqlEnd::Ended(fault("cannot count the pages of a table", e).into()))?;
+        context.policy.expect_page_ticks(ticks);
         context.policy.effects().begin_ddl(tables.iter().map(|(table, _)| table.clone()));
         Ok(Resized { tables, before })
     }

@@ -13,6 +13,7 @@ use super::{
 use crate::{
     cost::{
         keys::KEY_BYTES_MAX,
+        meter::STEPS_PER_TICK,
         reach::{self, REACH_MIN},
     },
     effects::SoFar,
@@ -127,9 +128,11 @@ fn step(
     drop(limit);
     context.policy.effects().keep_to(None);
     let mut steps = i64::from(statement.reset_status(StatementStatus::VmStep)) * context.policy.call.meter.weight();
-    if kind.ddl {
-        // SQLite's own statements within DDL (such as a check of all rows) are counted only by ticks.
-        steps = steps.max(context.policy.call.meter.ticked());
+    let ticked = context.policy.call.meter.ticked();
+    // SQLite's own statements within DDL (such as a check of all rows) are counted only by ticks. And its counter has 32 bits,
+    // which the migration of a large machine may exceed.
+    if kind.ddl || ticked >= i64::from(i32::MAX) - STEPS_PER_TICK {
+        steps = steps.max(ticked);
     }
     context.charge(steps.saturating_add(charged));
     Ok(stepped)

@@ -9,6 +9,7 @@ pub mod held;
 pub mod lifecycle;
 mod list;
 mod resume;
+mod shrink;
 
 use std::str::FromStr;
 
@@ -84,6 +85,16 @@ Hosts take snapshots by themselves (`telegraft config`, [snapshots]). Take one t
 data of this moment later (`telegraft sql --at-index`). A host keeps the newest two, and its log from the older \
 one on: each new one gives up older states. The others are not affected.")]
     Snapshot(SnapshotArgs),
+    /// Give the machine's free pages back to the disk, on one host after the other, while it serves
+    #[command(after_help = "\
+Examples:
+  telegraft machine shrink orders
+  telegraft machine shrink 'venue/*'
+  telegraft machine shrink orders --here --host 10.0.0.2:7400
+
+Each host needs disk space for a copy of the data that is left. It also replaces its snapshots by a new one, so states from \
+before that can no longer be read (`telegraft sql --at-index`). No row, result or digest changes.")]
+    Shrink(shrink::ShrinkArgs),
     /// Rebuild the data of the machine on one host, which has halted it
     #[command(after_help = "\
 Examples:
@@ -272,6 +283,7 @@ pub async fn run(target: &Target, command: &MachineCommand, output: Output) -> R
         MachineCommand::Rename(args) => lifecycle::rename(target, args, output).await,
         MachineCommand::Drop(args) => lifecycle::drop(target, args, output).await,
         MachineCommand::Snapshot(args) => lifecycle::snapshot(target, args, output).await,
+        MachineCommand::Shrink(args) => shrink::run(target, args, output).await,
         MachineCommand::Resume(args) => resume(target, args, output).await,
         MachineCommand::Recover(args) => salvage::recover(target, args, output).await,
         MachineCommand::Rebuild(args) => lifecycle::rebuild(target, args, output).await,

@@ -27,9 +27,11 @@ use tonic::{Code, Streaming};
 
 use crate::cli::call::to_hex;
 
-/// Default deadline of a dry run: compiling a large module and copying a large state can each take
-/// minutes.
-const DRY_RUN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(600);
+/// Default deadline of a dry run: compiling a large module, and copying and migrating a large state, can each
+/// take minutes.
+const DRY_RUN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3600);
+/// The wait of writes from which a dry run advises a backfill, in microseconds.
+const LONG_WAIT_US: u64 = 1_000_000;
 /// Number of differences shown in the text output.
 const DIFFERENCES_SHOWN_MAX: usize = 20;
 /// Number of bytes shown of data that is not a known message.
@@ -266,7 +268,7 @@ pub fn dry_run_json(report: &DryRunReport) -> Value {
         "schema": report.schema, "from_schema": report.from_schema, "init_runs": report.init_runs,
         "schema_changes": schema, "table_changes": tables,
         "fuel": report.fuel, "sql_steps": report.sql_steps,
-        "init_us": report.init_us, "copy_us": report.copy_us, "compile_us": report.compile_us,
+        "init_us": report.init_us, "copy_us": report.copy_us, "compile_us": report.compile_us, "wait_us": report.wait_us,
         "index": report.index, "database_bytes": report.database_bytes,
     })
 }
@@ -295,6 +297,19 @@ fn print_dry_run(report: &DryRunReport, output: Output) {
         elapsed(report.copy_us.saturating_mul(1_000)),
         elapsed(report.compile_us.saturating_mul(1_000)),
     ));
+    wait_lines(report).iter().for_each(|line| output.line(line));
+}
+
+/// Says how long writes would wait for the activation, even for one that is refused. Hosts of earlier releases do not tell.
+fn wait_lines(report: &DryRunReport) -> Option<String> {
+    let wait = elapsed(report.wait_us.saturating_mul(1_000));
+    let advice = if report.wait_us < LONG_WAIT_US {
+        ""
+    } else {
+        "\n  Clients give up after 5 s by default. A backfill changes rows in small steps between writes: if `init` updates \
+         many rows, use one. A new index takes this long in any case"
+    };
+    (report.wait_us > 0).then(|| format!("writes to this machine will wait about {wait} during the activation{advice}"))
 }
 
 /// Prints how an activation changes the data.

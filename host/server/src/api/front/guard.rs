@@ -60,7 +60,7 @@ fn need_of_own(method: &str) -> Option<Need> {
         ("Modules", "Upload" | "Activate" | "DryRun" | "Rehearse" | "Rollback" | "Remove" | "Prune") => {
             OfMachine(Modules)
         }
-        ("Machines", "Create" | "Drop" | "Rename" | "SetLimits" | "Snapshot" | "Rebuild" | "Resume")
+        ("Machines", "Create" | "Drop" | "Rename" | "SetLimits" | "Snapshot" | "Shrink" | "Rebuild" | "Resume")
         | ("Cluster", "TransferLeader") => OfMachine(Machines),
         ("Rollouts", "Start" | "Revert" | "Change") => OfMachine(Modules),
         // They show the rollouts for which the caller has `Inspect` or `Modules`.

@@ -42,6 +42,7 @@ pub fn dry_run_report(report: DryRun) -> DryRunReport {
         fuel: activation.cost.fuel,
         sql_steps: activation.cost.sql_steps,
         init_us: micros(activation.cost.time),
+        wait_us: micros(activation.wait),
         copy_us: micros(copy_time),
         compile_us: micros(compile_time),
         index,

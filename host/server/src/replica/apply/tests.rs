@@ -216,3 +216,66 @@ fn checkpoints_and_their_answers_are_no_work() {
     note(&Entry { term: 2, index: 5, kind: EntryKind::Normal, data: Bytes::new() }, &group);
     assert_eq!(group.positions.work.get(), 4, "a new leader's empty entry");
 }
+
+/// A machine whose only entry is long: it ends when another task has run.
+struct Migrating {
+    applied: Index,
+    has_stopped: bool,
+    other_has_run: crossbeam_channel::Receiver<()>,
+}
+
+impl Machine for Migrating {
+    fn applied_index(&self) -> Index {
+        self.applied
+    }
+
+    fn apply(&mut self, _: &[Entry]) -> Result<Vec<Outcome>, MachineFault> {
+        let ran = self.other_has_run.recv_timeout(Duration::from_secs(30));
+        ran.map_err(|_| MachineFault::new("the migration has kept the only thread"))?;
+        self.applied = 1;
+        Ok(vec![Ok(Bytes::new())])
+    }
+
+    fn apply_until(&mut self, entries: &[Entry], _: Instant) -> Result<(Vec<Outcome>, bool), MachineFault> {
+        if mem::replace(&mut self.has_stopped, true) {
+            Ok((self.apply(entries)?, false))
+        } else {
+            Ok((Vec::new(), true))
+        }
+    }
+
+    fn is_next_long(&self) -> bool {
+        self.has_stopped && self.applied == 0
+    }
+
+    fn make_durable(&mut self) -> Result<Index, MachineFault> {
+        Ok(self.applied)
+    }
+
+    fn restore(&mut self, _: &Snapshot) -> Result<(), MachineFault> {
+        Err(MachineFault::new("there is no snapshot"))
+    }
+
+    fn restored_from(&self) -> Option<SnapshotMeta> {
+        None
+    }
+}
+
+#[tokio::test]
+async fn a_long_entry_leaves_the_thread_to_other_tasks() {
+    let (group, (has_run, other_has_run)) = (GroupState::new(1, 0), crossbeam_channel::bounded(1));
+    let ((done, _done), (proposals, _proposed)) = (done_channel(Bell::default()), mpsc::channel(8));
+    let (to_machine, inbox) = mpsc::unbounded_channel();
+    to_machine.send(entries(1..=1)).unwrap();
+    drop(to_machine);
+    let watched = group.clone();
+    tokio::spawn(async move {
+        while !watched.is_migrating() {
+            tokio::task::yield_now().await;
+        }
+        has_run.send(())
+    });
+    let machine = Box::new(Migrating { applied: 0, has_stopped: false, other_has_run });
+    apply_loop(machine, inbox, done, group.clone(), proposals, None, (OpenMachines::new(1), None)).await.unwrap();
+    assert!(group.applied_index() == 1 && !group.is_migrating());
+}

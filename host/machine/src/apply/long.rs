@@ -1,0 +1,37 @@
+//! Decides which entries may take long, because their work grows with the machine's data. A batch with a time limit ends
+//! before such an entry, so that the host can give it a thread that no other machine needs. That decides no result.
+
+use std::fs;
+
+use telegraft_proto::internal::command::Body;
+use telegraft_raft::Index;
+
+use super::{
+    machine::SqliteMachine,
+    open::{Run, Slice},
+};
+use crate::{core::batch::Batch, state::limits::MIGRATION_UNIT_BYTES};
+
+/// Size of a database's file from which a copy of it takes long, even if it has little data, in bytes.
+const LARGE_FILE_BYTES: u64 = 16 << 20;
+
+impl SqliteMachine {
+    /// Ends the batch before the next entry, at `index`, if that is long and no batch has ended there yet. Returns whether it
+    /// has.
+    pub(super) fn stops_before(&mut self, run: &mut Run, slice: &Slice, index: Index, body: &Body) -> bool {
+        let stops = matches!(body, Body::Activate(_) | Body::Rollback(_))
+            && slice.is_limited()
+            && self.long < index
+            && self.is_large(run);
+        if stops {
+            self.long = index;
+            run.entries.truncate(run.outcomes.len());
+        }
+        stops
+    }
+
+    fn is_large(&self, run: &Run) -> bool {
+        run.batch.as_ref().map_or(self.core.committed(), Batch::now).meta.data_bytes >= MIGRATION_UNIT_BYTES
+            || fs::metadata(self.core.connections().path()).is_ok_and(|file| file.len() >= LARGE_FILE_BYTES)
+    }
+}

@@ -1,0 +1,196 @@
+//! Shrinks a replica while it applies entries.
+//!
+//! 1. Its database and its kept states are copied [without their free space](crate::snapshots::compact).
+//! 2. A second machine is opened over the copy, and applies the entries that have come meanwhile.
+//! 3. The host closes the live machine. The second one applies the last entries, and must then have the same effect digest.
+//! 4. The copy is synced and renamed over the live file, which has no WAL by then. The host opens the machine again.
+//!
+//! Only the renaming changes the replica, and both files have the same state. So a crash or a full disk loses nothing.
+
+use std::{
+    fs::{self, File},
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use telegraft_ports::{Machine as _, MachineFault, chain};
+use telegraft_raft::{Index, Storage};
+use telegraft_sqlite::{
+    Compacted, Database,
+    files::{file_fault, sync_dir, with_suffix},
+    on_large_stack, sync_in_steps,
+};
+
+use super::{
+    past::advance,
+    setup::{Trial, TrialError, TrialFolder},
+};
+use crate::{
+    agree::checkpoints,
+    apply::machine::SqliteMachine,
+    load::restored_from,
+    modules::{activations, kept},
+    read::reader::MachineReader,
+    snapshots::compact::{copy_file, copy_live},
+    state::schema,
+};
+
+/// The copy has caught up if it took no longer than this to apply the entries that it lacked.
+const CAUGHT_UP_TIME: Duration = Duration::from_millis(50);
+/// Maximum number of attempts to catch up. Then the live machine waits for the rest.
+const ROUNDS_MAX: usize = 30;
+/// How long the replacement waits for the reads under way. New reads and entries wait meanwhile.
+const READS_PATIENCE: Duration = Duration::from_millis(100);
+
+/// A small copy of a replica, which can replace its files.
+pub struct Shrunk {
+    machine: SqliteMachine,
+    /// The activations whose kept states are copied.
+    kept_at: Vec<Index>,
+    /// Declared last, so that it is dropped after the machine that uses it.
+    folder: TrialFolder,
+}
+
+/// The files that were replaced. The system frees their space when this is dropped, which takes long for large ones.
+pub struct Replaced {
+    /// The applied index of the old database and of the new one.
+    pub index: Index,
+    _files: Vec<File>,
+}
+
+/// The sizes of the machine's database with its WAL, and of its kept states, in bytes.
+#[must_use]
+pub fn file_bytes(live: &MachineReader) -> (u64, u64) {
+    let bytes = |path: &Path| fs::metadata(path).map_or(0, |file| file.len());
+    let database = live.connections().path();
+    let files = live.folder().and_then(|folder| fs::read_dir(folder).ok()).into_iter().flatten().flatten();
+    let kept = files.filter(|file| file.file_name().to_str().and_then(kept::index_of).is_some());
+    (bytes(database) + bytes(&with_suffix(database, "-wal")), kept.map(|file| bytes(&file.path())).sum())
+}
+
+impl Trial<'_> {
+    /// Copies the live machine without its free space. At least `left` bytes of the disk stay free.
+    ///
+    /// # Errors
+    ///
+    /// If the state cannot be copied.
+    pub fn shrink(&self, left: u64) -> Result<Shrunk, TrialError> {
+        let _span = tracing::info_span!("trial").entered();
+        let folder = TrialFolder::new(self.folder)?;
+        let (dir, copies) = (folder.part("state")?, folder.part("kept")?);
+        done(copy_live(self.live, &dir, left, self.stop)?)?;
+        let (machine, _) = self.begin_at(None, &dir)?;
+        let (live_dir, mut kept_at) = (live_folder(self.live), Vec::new());
+        for at in activations::kept(machine.core().conn()?)? {
+            let (from, to) = (kept::path(live_dir, at), kept::path(&copies, at));
+            // A rollback may have removed it. Damage is left to the next snapshot, which reports it.
+            if !kept::is_lost(&from) && kept::check(live_dir, at).is_ok() {
+                done(copy_file(&from, &to, left, self.stop)?)?;
+                sync(&to)?;
+                kept_at.push(at);
+            }
+        }
+        Ok(Shrunk { machine, kept_at, folder })
+    }
+}
+
+impl Shrunk {
+    /// Applies the entries of `log` that the live machine has applied meanwhile, until few are left.
+    ///
+    /// # Errors
+    ///
+    /// If an entry cannot be applied again.
+    pub fn catch_up(&mut self, trial: &Trial<'_>, log: &dyn Storage) -> Result<(), TrialError> {
+        for _ in 0..ROUNDS_MAX {
+            let begun = Instant::now();
+            self.follow(trial, log)?;
+            self.machine.make_durable()?;
+            sync(&self.path())?;
+            if begun.elapsed() <= CAUGHT_UP_TIME {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the files of the live machine, which must be [closed](telegraft_ports::Machine::close) until this returns.
+    /// Returns `None` if a long read is in the way. Then it can be tried again.
+    ///
+    /// # Errors
+    ///
+    /// If the copy does not reach the live machine's state, or a file cannot be written. The machine can continue in any case.
+    pub fn replace(&mut self, trial: &Trial<'_>, log: &dyn Storage) -> Result<Option<Replaced>, TrialError> {
+        let connections = trial.live.connections();
+        let (from, to, dir) = (self.path(), connections.path(), live_folder(trial.live));
+        self.follow(trial, log)?;
+        self.machine.close()?;
+        sync(&from)?;
+        let Some(_alone) = connections.try_keep_out(READS_PATIENCE) else { return Ok(None) };
+        on_large_stack(|| self.compare(to))?;
+        // SQLite removes a WAL with its last connection. It would apply an old one to the new file.
+        if [&*from, to].iter().any(|path| with_suffix(path, "-wal").exists()) {
+            return Ok(None);
+        }
+        sync_dir(dir)?;
+        let kept =
+            self.kept_at.iter().map(|at| (kept::path(&self.folder.path().join("kept"), *at), kept::path(dir, *at)));
+        let mut files = Vec::new();
+        for (from, to) in [(from, to.to_owned())].into_iter().chain(kept.filter(|(_, to)| to.exists())) {
+            files.extend(File::open(&to));
+            fs::rename(&from, &to).map_err(|error| file_fault("rename", &from, error))?;
+            sync_dir(dir)?;
+        }
+        Ok(Some(Replaced { index: self.machine.applied_index(), _files: files }))
+    }
+
+    fn path(&self) -> PathBuf {
+        self.machine.core().connections().path().to_owned()
+    }
+
+    fn follow(&mut self, trial: &Trial<'_>, log: &dyn Storage) -> Result<(), TrialError> {
+        let _span = tracing::info_span!("trial").entered();
+        match advance(&mut self.machine, log, trial.live.applied_index(), trial.stop, &mut |_| ()) {
+            // It has no kept state to return to, for example.
+            Err(error @ (TrialError::Stalled { .. } | TrialError::Compacted { .. })) => {
+                tracing::info!(error = %chain(&error), "a shrunk copy cannot follow its machine");
+                Err(changed().into())
+            }
+            advanced => advanced,
+        }
+    }
+
+    /// Checks that the database at `live` has the state of the copy, and leaves it complete in its one file.
+    fn compare(&self, live: &Path) -> Result<(), MachineFault> {
+        let (database, copy) = (Database::open_writer(live)?, self.machine.core());
+        let conn = database.host();
+        let is_same = schema::read_meta(conn)? == copy.committed().meta
+            && restored_from(conn)?.as_ref() == copy.restored_from()
+            && checkpoints::halted(conn)?.is_none();
+        database.close()?;
+        if is_same { Ok(()) } else { Err(changed()) }
+    }
+}
+
+fn changed() -> MachineFault {
+    MachineFault::new(
+        "the copy cannot follow the machine, which may have been rolled back, restored or halted meanwhile: try again",
+    )
+}
+
+fn live_folder(live: &MachineReader) -> &Path {
+    live.folder().unwrap_or(Path::new("."))
+}
+
+fn sync(path: &Path) -> Result<(), MachineFault> {
+    sync_in_steps(path).map_err(|error| file_fault("sync", path, error))
+}
+
+fn done(compacted: Compacted) -> Result<(), TrialError> {
+    match compacted {
+        Compacted::Done => Ok(()),
+        Compacted::Stopped => Err(TrialError::Stopped),
+        Compacted::Impossible(why) => {
+            Err(MachineFault::new("the database cannot be copied without its free space").caused_by(why).into())
+        }
+    }
+}
