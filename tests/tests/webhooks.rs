@@ -1,6 +1,7 @@
 //! Whole-cluster tests of webhooks, with the module `beacon` and an endpoint that speaks HTTP on loopback.
 
 use std::{
+    collections::BTreeMap,
     fs,
     path::Path,
     sync::{
@@ -483,5 +484,79 @@ async fn two_secrets_sign_while_they_overlap() -> Result<()> {
     signed(&next, &[KEY]).await?;
     let audit = run(&cluster, 1, "audit").await?.stdout;
     ensure!(audit.contains("webhook.update") && !audit.contains(&next) && !audit.contains(SECRET), "{audit}");
+    cluster.passed()
+}
+
+/// Has a machine send a signal. If it is the first write, it creates the machine.
+async fn signal(cluster: &Cluster, machine: &str, steps: impl Into<Vec<Step>>) -> Result<Done> {
+    let (mut session, script) = (Session::with_machine("webhooks", machine), Script { steps: steps.into() });
+    Ok(session.write(cluster.clients(), 0, "beacon.v1.Beacon/Run", &script, PATIENCE).await?.message)
+}
+
+/// Waits until the endpoint has accepted exactly these signals, by machine. Each machine must have its own origin.
+async fn until_signals(endpoint: &Endpoint, expected: Value) -> Result<()> {
+    until("the signals of all machines", 2 * PATIENCE, async || {
+        let (mut signals, mut origins) = (BTreeMap::<String, Vec<Value>>::new(), BTreeMap::new());
+        for seen in endpoint.seen().iter().filter(|seen| seen.status == 204) {
+            let body: Value = serde_json::from_slice(&seen.body)?;
+            let machine = body["machine"].as_str().context("no machine")?.to_owned();
+            ensure!(*origins.entry(body["origin"].to_string()).or_insert(machine.clone()) == machine, "{body}");
+            let texts = signals.entry(machine).or_default();
+            for event in body["events"].as_array().context("no events")? {
+                let text = &event["payload"]["text"];
+                texts.extend((!texts.contains(text)).then(|| text.clone()));
+            }
+        }
+        ensure!(json!(signals) == expected, "{signals:?}");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_webhook_of_a_prefix_has_a_position_in_each_present_and_future_machine() -> Result<()> {
+    let (mut cluster, endpoint) = (Cluster::start().await?, Endpoint::start(None).await?);
+    let file = cluster.folder()?.join("beacon.wasm");
+    fs::write(&file, telegraft_modules::BEACON)?;
+    let set = format!("template set v* --module {} --create-on-write --quota 9 --json", file.display());
+    run(&cluster, 1, &set).await?.json()?;
+    signal(&cluster, "v/old", [send("before")]).await?;
+    let create = format!("webhook create all {}/in --prefix beacon. --machine v/* --json", endpoint.url);
+    ensure!(run(&cluster, 2, &format!("{create} --after 1")).await?.code != 0);
+    run(&cluster, 2, &create).await?.json()?;
+    for machine in ["v/old", "v/new", "v-other"] {
+        signal(&cluster, machine, [send("1")]).await?;
+    }
+    until_signals(&endpoint, json!({ "v/old": ["1"], "v/new": ["1"] })).await?;
+
+    run(&cluster, 1, "machine events --bytes 4KiB --machine v/old --json").await?.json()?;
+    endpoint.status.store(503, Relaxed);
+    let last = signal(&cluster, "v/new", [send("2")]).await?;
+    for step in [send("lost"), emit("large", vec![0; 8 << 10]), send("after the gap")] {
+        signal(&cluster, "v/old", [step]).await?;
+    }
+    let troubles = json!({ "count": 2, "failing": 1, "stopped": 1, "troubled": ["v/old", "v/new"] });
+    listed(&cluster, 3, "all", |all| all["machines"] == troubles && fails_with(all, "--skip-missed")).await?;
+    let metrics = get(cluster.host(3)?.addresses().http, "/metrics").await?.body;
+    ensure!(metrics.contains("telegraft_webhook_stopped{webhook=\"all\"} 1"), "{metrics}");
+    let status = run(&cluster, 1, "status --machine v/old").await?;
+    ensure!(status.stdout.contains("the webhook all has stopped"), "{status:?}");
+
+    cluster.kill(1)?;
+    endpoint.status.store(204, Relaxed);
+    until_signals(&endpoint, json!({ "v/old": ["1"], "v/new": ["1", "2"] })).await?;
+    until("the resumption", PATIENCE, async || {
+        run(&cluster, 2, "webhook resume all --skip-missed --json").await?.json()
+    })
+    .await?;
+    until_signals(&endpoint, json!({ "v/old": ["1", "after the gap"], "v/new": ["1", "2"] })).await?;
+    until("the position of one machine", PATIENCE, async || {
+        let own = run(&cluster, 2, "webhook list --machine v/new --json").await?.json()?;
+        ensure!(has_passed(&own["webhooks"][0], last.index), "{own}");
+        Ok(())
+    })
+    .await?;
+    let shown = run(&cluster, 2, "template show v* --json").await?.json()?;
+    ensure!(shown["webhooks"][0]["machine"] == "v/*", "{shown}");
     cluster.passed()
 }

@@ -105,6 +105,7 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
             secret: digest(u)?,
             progress: u.arbitrary::<bool>()?.then(|| progress(u)).transpose()?,
             origin: name(u)?,
+            machines: text(u, &["", "*", "a*"])?,
             ..WebhookRecord::default()
         }),
         15 if u.arbitrary()? => {
@@ -118,6 +119,22 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
                 _ => {}
             }
             Body::RestoreRecords(records)
+        }
+        15 if u.arbitrary()? => {
+            use telegraft_proto::internal::{ChangeTemplate, ClusterModule, DropTemplate, Limits};
+            let machines = format!("{}*", name(u)?);
+            let limits = |rows: Option<u64>| rows.map(|rows| Limits { rows, ..Limits::default() });
+            if u.ratio(1, 4)? {
+                return Ok(Body::DropTemplate(DropTemplate { machines }));
+            }
+            Body::ChangeTemplate(ChangeTemplate {
+                machines,
+                module: if u.arbitrary()? { Some(ClusterModule { digest: digest(u)?, ..Default::default() }) } else { None },
+                limits: limits(u.arbitrary()?),
+                unset_limits: limits(u.arbitrary()?),
+                quota: u.arbitrary()?,
+                replicas: u.int_in_range(0..=6)?,
+            })
         }
         15 => Body::DropWebhook(DropWebhook { name: name(u)? }),
         16 => Body::ReportWebhooks(ReportWebhooks { reports: vec![progress(u)?] }),
@@ -135,6 +152,8 @@ fn progress(u: &mut Unstructured<'_>) -> Result<WebhookProgress> {
         waiting_us,
         failure,
         stopped: u.arbitrary()?,
+        group: id(u)?,
+        skips_gap: u.arbitrary()?,
     })
 }
 

@@ -10,7 +10,7 @@ use telegraft_proto::{
         GetStatus, HostStatus, access_client::AccessClient, cluster_client::ClusterClient, data_client::DataClient,
         destinations_client::DestinationsClient, events_client::EventsClient, machines_client::MachinesClient,
         modules_client::ModulesClient, rollouts_client::RolloutsClient, secrets_client::SecretsClient,
-        settings_client::SettingsClient, webhooks_client::WebhooksClient,
+        settings_client::SettingsClient, templates_client::TemplatesClient, webhooks_client::WebhooksClient,
     },
 };
 use tonic::{
@@ -225,6 +225,11 @@ impl Connection {
     /// A client for statements that write, and for imports of rows.
     pub fn data(&self) -> DataClient<Channel> {
         DataClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+    }
+
+    /// A client for templates.
+    pub fn templates(&self) -> TemplatesClient<Channel> {
+        TemplatesClient::new(self.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
     }
 
     /// A client for destinations.

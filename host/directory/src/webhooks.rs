@@ -343,6 +343,41 @@ mod tests {
     }
 
     #[test]
+    fn a_webhook_of_a_prefix_has_positions_only_in_its_machines() {
+        let mut state = State::default();
+        for (group, name) in [(1, "a/1"), (2, "b")] {
+            state.put_machine(MachineRecord { group, name: name.into(), ..MachineRecord::default() });
+        }
+        let add = |state: &mut State, machines: &str| {
+            state.index += 1;
+            let webhook =
+                WebhookRecord { name: state.index.to_string(), machines: machines.into(), ..Default::default() };
+            create(state, webhook).map(drop).map_err(|refused| refused.code())
+        };
+        add(&mut state, "a/*").unwrap();
+        let stop = |group| WebhookProgress { id: 1, group, index: 50, stopped: true, ..Default::default() };
+        report(&mut state, (0..=3).map(stop).collect());
+        assert_eq!([1, 2].map(|group| state.machines[&group].webhooks.len()), [1, 0]);
+        assert_eq!(["a/2", "c"].map(|name| kept_as(&state, &state.machines[&1], name).len()), [1, 0]);
+        state.index += 1;
+        change(&mut state, ChangeWebhook { name: "1".into(), skip_missed: true, ..Default::default() }).unwrap();
+        report(&mut state, vec![stop(1)]);
+        assert_eq!(
+            state.machines[&1].webhooks,
+            [WebhookProgress { id: 2, stopped: false, skips_gap: true, ..stop(1) }]
+        );
+        remove(&mut state, "1").unwrap();
+        assert!(state.machines[&1].webhooks.is_empty());
+
+        (0..OF_PREFIXES_MAX).for_each(|_| add(&mut state, "a/*").unwrap());
+        let full = Err(Code::ResourceExhausted);
+        assert_eq!(
+            ["*", "a/1*", "b*", "b"].map(|machines| add(&mut state, machines)),
+            [full, full, Ok(()), Err(Code::InvalidArgument)]
+        );
+    }
+
+    #[test]
     fn webhooks_are_limited_and_last_as_long_as_their_machine() {
         let mut state = with_machines();
         add(&mut state, "a", 1).unwrap();

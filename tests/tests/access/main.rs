@@ -8,6 +8,7 @@ mod repair;
 mod revocation;
 mod rotation;
 mod rules;
+mod templates;
 
 use std::{fs, time::Duration};
 
@@ -64,6 +65,7 @@ async fn no_method_serves_a_stranger_or_the_admin_of_another_machine() -> Result
         "Telegraft/ClientStream",
         "Access/WhoAmI",
         "Monitor/Replicas",
+        "Templates/List",
     ];
     for path in own
         .chain(["/kv.v1.Kv/Put", "/kv.v1.Kv/Get", "/no.Such/Method", "/grpc.reflection.v1.No/Such"].map(str::to_owned))

@@ -49,6 +49,7 @@ pub async fn all(driver: &Driver, cluster: &mut Cluster) -> Result<()> {
     writes_go_to_the_leader(driver, cluster).await?;
     each_machine_has_its_own_index(driver, cluster).await?;
     clients_continue_when_their_name_gets_another_machine(driver, cluster).await?;
+    a_first_write_creates_its_machine(driver, cluster).await?;
     each_write_is_applied_once_while_leaders_fail(driver, cluster).await?;
     subscriptions::all(driver, cluster).await?;
     tokens::all(driver, cluster).await?;
@@ -162,6 +163,27 @@ async fn each_machine_has_its_own_index(driver: &Driver, cluster: &mut Cluster) 
         .await?;
         for answer in [driver.put(&client, "leader").await?, driver.get(&client, "leader").await?] {
             ensure!(answer["version"] == version && answer["index"].as_u64() < Some(of_main), "{answer}");
+        }
+    }
+    Ok(())
+}
+
+/// The same client creates the machine again after it was dropped.
+async fn a_first_write_creates_its_machine(driver: &Driver, cluster: &Cluster) -> Result<()> {
+    let (host, file) = (cluster.client(1)?, cluster.folder()?.join("kv.wasm"));
+    fs::write(&file, telegraft_modules::KV)?;
+    let set =
+        ["template", "set", "new/*", "--create-on-write", "--quota", "1", "--replicas", "1", "--json", "--module"];
+    at(host, &[&set[..], &[&file.to_string_lossy()]].concat()).await?.json()?;
+    for stream in [false, true] {
+        let client = json!({ "hosts": addresses(cluster), "stream": stream, "machine": "new/1" });
+        let read = driver.get(&client, "k").await?;
+        ensure!(read["code"] == Code::NotFound as i32 && read["reason"] == "BAD_CALL", "{read}");
+        for _ in 0..2 {
+            for answer in [driver.put(&client, "k").await?, driver.get(&client, "k").await?] {
+                ensure!(answer["version"] == 1, "{answer}");
+            }
+            at(host, &["machine", "drop", "new/1", "--yes", "--json"]).await?.json()?;
         }
     }
     Ok(())

@@ -273,3 +273,40 @@ fn a_replaced_host_whose_vote_is_missing_leaves_a_vacancy_until_a_host_joins_or_
     set(&mut state, 2, HostState::Removed).unwrap();
     assert_eq!(state.vacancies().count(), 0);
 }
+
+#[test]
+fn first_writes_create_one_machine_for_a_name_and_no_more_than_the_quota() {
+    use telegraft_proto::internal::{ChangeTemplate, ClusterModule, DirectoryState};
+
+    let (mut state, digest) = (new_cluster(), Bytes::from(vec![7; 32]));
+    let write = |state: &mut State, name: &str| {
+        let create = CreateMachine { name: name.into(), by_write: true, ..CreateMachine::default() };
+        let created = run(state, Body::CreateMachine(create)).map_err(|refused| refused.code())?;
+        Ok(MachineRecord::decode(created).map(|machine| (machine.group, machine.takes_module)).unwrap())
+    };
+    let module = Some(ClusterModule { digest: digest.clone(), ..ClusterModule::default() });
+    let set = ChangeTemplate { machines: "a/*".into(), module, quota: Some(2), ..ChangeTemplate::default() };
+    assert_eq!(refused(run(&mut state, Body::ChangeTemplate(set.clone()))).0, Code::FailedPrecondition);
+    assert_eq!(write(&mut state, "a/1"), Err(Code::NotFound));
+    run(&mut state, Body::StoreModule(StoreModule { digest: digest.clone(), size: 1, offset: 0, data: "x".into() }))
+        .unwrap();
+    run(&mut state, Body::ChangeTemplate(set)).unwrap();
+    let created = ["a/1", "a/2", "a/3", "a/1", "b"].map(|name| write(&mut state, name));
+    assert_eq!(
+        created,
+        [Ok((2, true)), Ok((3, true)), Err(Code::ResourceExhausted), Ok((2, true)), Err(Code::NotFound)]
+    );
+    assert!(run(&mut state, Body::RemoveModule(RemoveModule { digest, retired: 0 })).is_err());
+    assert_eq!(State::from(DirectoryState::from(&state)), state);
+}
+
+#[test]
+fn a_role_gets_a_new_permission_only_when_all_hosts_know_it() {
+    let mut state = new_cluster();
+    let kind = telegraft_proto::internal::AccessKind::Role.into();
+    let role = AccessRecord { kind, name: "r".into(), permissions: vec!["create".into()], ..AccessRecord::default() };
+    state.level = 9;
+    assert!(refused(run(&mut state, Body::PutAccess(role.clone()))).1.contains("upgrade"));
+    state.level = 10;
+    run(&mut state, Body::PutAccess(role)).unwrap();
+}

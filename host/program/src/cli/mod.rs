@@ -131,6 +131,9 @@ enum Command {
     /// Watch, pause, resume and roll back the activation of a module on many machines
     #[command(subcommand, after_help = "`telegraft module activate FILE --machine 'PREFIX*'` starts a rollout.")]
     Rollout(rollout::RolloutCommand),
+    /// Give the present and future machines of a prefix a module, limits and settings, and let writes create them
+    #[command(subcommand)]
+    Template(machine::template::TemplateCommand),
     /// Create, list and drop machines, take their snapshots, set their limits, show their history, and explain entries
     #[command(subcommand)]
     Machine(machine::MachineCommand),
@@ -298,6 +301,7 @@ pub fn run() -> ExitCode {
         Command::Host(command) => block_on(repair::run(target, command, output)),
         Command::Module(command) => block_on(module::run(target, command, output)),
         Command::Rollout(command) => block_on(rollout::run(target, command, output)),
+        Command::Template(command) => block_on(machine::template::run(target, command, output)),
         Command::Machine(command) => block_on(machine::run(target, command, output)),
         Command::Backup(args) => block_on(backup::backup(target, args, output)),
         Command::Restore(args) => block_on(backup::restore(target, args, output)),

@@ -3,35 +3,26 @@
 //! of several such requests.
 
 use std::{
-    collections::BTreeMap,
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
 use prost_reflect::DynamicMessage;
 use telegraft_directory::{Permission, bad_name, has_replica};
-use telegraft_ports::Digest;
 use telegraft_proto::internal::{Call, ClusterModule, CreateMachine, MachineRecord, directory_command::Body};
-use telegraft_wasm::{InstanceLimits, Service, describe};
-use tokio::{sync::Mutex, task::spawn_blocking};
+use telegraft_wasm::Service;
+use tokio::task::spawn_blocking;
 use tonic::Code;
 
 use super::Machines;
 use crate::{
     access::who::Who,
-    modules::json::check_maps,
+    modules::{cluster::digest_of, json::check_maps},
     refusal::{Applied, Cause, Refusal},
 };
 
-/// Maximum number of modules whose services are kept.
-const KEPT_MAX: usize = 64;
 /// Pause before the directory is asked again, after its leader has changed.
 const PAUSE: Duration = Duration::from_millis(20);
-
-/// The services of templates' modules, by digest. One is described at a time, because that may need its compilation.
-#[derive(Default)]
-pub struct TemplateServices(Mutex<BTreeMap<Digest, Arc<Service>>>);
 
 /// What is known of a machine that a first write would create.
 pub struct Awaited {
@@ -94,28 +85,8 @@ impl Machines {
     /// Fails if this host cannot describe the module.
     pub async fn of_template(&self, name: &str) -> Result<Option<Awaited>, Refusal> {
         let Some(module) = self.shared.host.directory.current().template_module(name).cloned() else { return Ok(None) };
-        Ok(Some(Awaited { service: self.service_of(&module.digest).await?, module }))
-    }
-
-    async fn service_of(&self, digest: &Bytes) -> Result<Arc<Service>, Refusal> {
-        let digest = Digest::try_from(&**digest).map_err(|e| Refusal::defect("a template is invalid").caused_by(e))?;
-        let mut kept = self.template_services.0.lock().await;
-        if let Some(service) = kept.get(&digest) {
-            return Ok(service.clone());
-        }
-        let (compiler, files) = (self.compiler.clone(), self.module_files().clone());
-        let described = spawn_blocking(move || {
-            let unusable =
-                |bad| Refusal::new(Cause::ReadFailed, "this host cannot run a template's module").caused_by(bad);
-            let prepared =
-                compiler.prepare(&digest, || files.bytes(&digest)).map_err(Refusal::unread)?.map_err(unusable)?;
-            describe(&prepared, InstanceLimits::DEFAULT).map_err(Refusal::unread)?.map_err(unusable)
-        });
-        let (_, service) = described.await.map_err(|e| Refusal::panicked("the description of a module", e))??;
-        if kept.len() >= KEPT_MAX {
-            kept.clear();
-        }
-        Ok(kept.entry(digest).or_insert(service).clone())
+        let service = self.template_services.of(digest_of(&module)?, &self.compiler, self.module_files()).await?;
+        Ok(Some(Awaited { module, service }))
     }
 
     /// Refuses a caller whose write would not create the missing machine `name`. `unknown` is the refusal of a call to it.

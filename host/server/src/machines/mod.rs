@@ -8,7 +8,8 @@
 //! | `calls`, `select` | the checks that every write and read passes; SQL statements of people |
 //! | `rows` | operators' statements that write, and the batches of imports |
 //! | `operation` | how a machine is created, restored, renamed and dropped |
-//! | `first_write`, `setup`, `templates` | a machine that a write creates; how it gets its template's module; operators' changes of templates |
+//! | `templates`, `setup` | operators' changes of templates; how a new machine gets its template's module |
+//! | `first_write`, `template_services` | the machine that a write creates; the methods that it will have |
 //! | `beginning`, `limits`, `replacing` | what a new machine begins with; limits; whether a machine can replace another |
 //! | `settings`, `inheritance` | operators' changes of settings; how a machine takes those of its prefixes, and their limits |
 //! | `shrink` | how a replica gives its free pages back to the disk |
@@ -56,6 +57,7 @@ pub mod settings;
 mod setup;
 pub mod shrink;
 pub mod survivor;
+mod template_services;
 pub mod templates;
 mod withheld;
 
@@ -78,7 +80,7 @@ use telegraft_raft::Storage;
 use telegraft_wasm::Compiler;
 use tokio::{sync::OwnedMutexGuard, task::spawn_blocking};
 
-use self::{first_write::TemplateServices, inheritance::Heir, withheld::Withheld};
+use self::{inheritance::Heir, template_services::TemplateServices, withheld::Withheld};
 use crate::{
     backup::restores,
     events::{

@@ -23,6 +23,7 @@ use super::{
 };
 use crate::{
     access::requester::Requester,
+    modules::cluster,
     refusal::{Cause, Refusal},
     transport::peers::{identity::introduced, refusals},
 };
@@ -44,7 +45,7 @@ pub async fn set(machines: &Machines, by: &Requester<'_>, asked: SetTemplate) ->
         "" => None,
         digest => {
             by.permit(Permission::Modules, &pattern)?;
-            Some(ClusterModule { reuse, ..find_module(digest)? })
+            Some(ClusterModule { reuse, ..cluster::find(machines, &machines.compiler, by, (digest, &pattern)).await? })
         }
     };
     let change = ChangeTemplate { machines: pattern.clone(), module, limits, unset_limits, quota, replicas };
@@ -60,10 +61,6 @@ pub async fn set(machines: &Machines, by: &Requester<'_>, asked: SetTemplate) ->
         machines: directory.named(prefix, None).map(|machine| machine.name.clone()).collect(),
         version,
     })
-}
-
-fn find_module(_: &str) -> Result<ClusterModule, Refusal> {
-    Err(Refusal::new(Cause::NoSuchModule, "no module was uploaded for this prefix"))
 }
 
 /// The limits with these names, each as 1. None of them may be `set` too.

@@ -1,5 +1,5 @@
 //! `telegraft machine`: shows a machine's limits, sets them through the log, and shows its history. `lifecycle` creates,
-//! renames and drops machines, takes their snapshots, and rebuilds their data.
+//! renames and drops machines, takes their snapshots, and rebuilds their data. `template` is `telegraft template`.
 
 mod alarms;
 mod calls;
@@ -10,6 +10,7 @@ pub mod lifecycle;
 mod list;
 mod resume;
 mod shrink;
+pub mod template;
 
 use std::str::FromStr;
 

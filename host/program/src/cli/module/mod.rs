@@ -204,14 +204,14 @@ pub async fn run(target: &Target, command: &ModuleCommand, output: Output) -> Re
 
 /// The module that `activate` should activate.
 #[derive(Debug)]
-enum Wanted {
+pub enum Wanted {
     Digest(String),
     File(Bytes),
 }
 
 impl Wanted {
     /// Interprets the argument as a file if one with this name exists, otherwise as a digest.
-    fn new(text: &str) -> Result<Self, Failure> {
+    pub fn new(text: &str) -> Result<Self, Failure> {
         if Path::new(text).is_file() || files::is_stream(Path::new(text)) {
             return read(Path::new(text)).map(Self::File);
         }

@@ -1,8 +1,8 @@
 //! `telegraft rollout`, and the rollouts that `module activate` and `module rollback` start for a prefix. The cluster carries
 //! them out: `watch` only follows one, and `shown` prints it.
 
-mod shown;
-mod watch;
+pub mod shown;
+pub mod watch;
 
 use std::{
     io::{BufRead as _, IsTerminal as _, Write as _},

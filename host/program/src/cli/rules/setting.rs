@@ -52,7 +52,8 @@ A machine's own value wins, then that of the longest prefix. Values are in logs 
     List,
 }
 
-fn setting(text: &str) -> Result<Setting, String> {
+/// Parses `NAME=VALUE`.
+pub fn setting(text: &str) -> Result<Setting, String> {
     let (name, value) = text.split_once('=').ok_or("write NAME=VALUE")?;
     Ok(Setting { name: name.to_owned(), value: value.to_owned(), source: String::new() })
 }

@@ -1,0 +1,379 @@
+//! `telegraft template`: what the machines of a prefix get (docs/operating/templates.md). Owns the order in which the parts of a
+//! change are made: a machine that is created meanwhile finds its settings and limits before its module.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand, value_parser};
+use comfy_table::Cell;
+use serde_json::{Map, Value, json};
+use telegraft_cli_base::{
+    connect::{Connection, Target},
+    failure::Failure,
+    machines,
+    modules::{UPLOAD_TIMEOUT, upload},
+    operation::Operation,
+    output::{Output, counted, grouped, number, short_digest},
+};
+use telegraft_directory::check_machines;
+use telegraft_proto::v1::{
+    self, AwaitSettings, ChangePrefixSettings, ChangedTemplate, DropTemplate, GetPrefixSettings, Limits, ListTemplates,
+    ModuleInfo, SetTemplate, StartRollout, Template, Webhook, rollout::State,
+};
+use tonic::Code;
+
+use super::{LIMITS, Setting as LimitValue, lifecycle::replicas};
+use crate::cli::{
+    many::{Done, Selection, is_prefix},
+    module::Wanted,
+    rollout::{shown, watch},
+    rules::setting::setting,
+    sql::printable,
+    webhook,
+};
+
+/// Number of machines that are waited for at once, and the default time limit for each. Those of a large prefix take turns.
+const AT_ONCE: usize = 32;
+const WAIT_TIME: Duration = Duration::from_secs(30);
+
+/// `telegraft template`
+#[derive(Subcommand, Debug)]
+pub enum TemplateCommand {
+    /// Create the template of a prefix, or change some of its parts
+    #[command(after_help = "\
+Examples:
+  telegraft template set 'venue/*' --module venue.wasm --limit database_bytes=1GiB --setting currency=EUR
+  telegraft template set 'venue/*' --create-on-write --quota 5000
+  telegraft webhook create mail https://mail.example.com/in --machine 'venue/*'
+
+The machines that have the prefix now get the change too: limits and settings at once, and a module by a rollout.")]
+    Set(Box<SetArgs>),
+    /// Show a template, with the settings and the webhooks of its prefix
+    Show(Prefix),
+    /// List the templates
+    List,
+    /// Remove a template. Its machines stay as they are, and so do the prefix's settings and webhooks
+    Drop(Prefix),
+}
+
+/// The machines of a template.
+#[derive(Args, Debug)]
+pub struct Prefix {
+    /// The template's machines, like --machine
+    #[arg(value_name = "PREFIX*")]
+    prefix: Option<String>,
+}
+
+/// `telegraft template set`
+#[derive(Args, Debug)]
+pub struct SetArgs {
+    #[command(flatten)]
+    prefix: Prefix,
+    /// The module: a file, or the digest of one that the cluster has
+    #[arg(long, value_name = "FILE|DIGEST")]
+    module: Option<String>,
+    /// Keep one guest instance for many entries, as with `module activate --reuse`
+    #[arg(long, requires = "module")]
+    reuse: bool,
+    /// Start the module's rollout, and do not wait for its end
+    #[arg(long, requires = "module")]
+    detach: bool,
+    /// Set a limit, as with `machine limits --set`; may be given several times
+    #[arg(long = "limit", value_name = "NAME=VALUE")]
+    limits: Vec<LimitValue>,
+    /// No longer set a limit. Machines keep their values
+    #[arg(long = "unset-limit", value_name = "NAME")]
+    unset_limits: Vec<String>,
+    /// Set a setting of the prefix; may be given several times
+    #[arg(long = "setting", value_name = "NAME=VALUE", value_parser = setting)]
+    settings: Vec<v1::Setting>,
+    /// Remove a setting of the prefix
+    #[arg(long = "unset-setting", value_name = "NAME")]
+    unset_settings: Vec<String>,
+    /// Let a write to a missing name create its machine, if the caller has the permission `create`
+    #[arg(long, requires = "quota")]
+    create_on_write: bool,
+    /// Let writes create no more machines
+    #[arg(long, conflicts_with_all = ["create_on_write", "quota"])]
+    no_create_on_write: bool,
+    /// Writes create machines only while the prefix has fewer than N
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
+    quota: Option<u32>,
+    /// Number of replicas of the machines that writes create: 1, 3 or 5 [at first: 3]
+    #[arg(long, value_name = "N", value_parser = replicas)]
+    replicas: Option<u32>,
+}
+
+impl Prefix {
+    /// The prefix, and a connection whose calls name no machine.
+    async fn connect(&self, target: &Target) -> Result<(String, Connection), Failure> {
+        let machines = match (self.prefix.as_deref(), &*target.machine) {
+            (None, machines) | (Some(machines), "") => machines,
+            (Some(one), other) if one == other => one,
+            (Some(one), other) => {
+                return Err(Failure::usage(format!("name one prefix, not both {one:?} and {other:?}")));
+            }
+        };
+        if !is_prefix(machines) {
+            return Err(Failure::usage("a template is for a prefix: write 'PREFIX*' in quotes, such as 'venue/*'"));
+        }
+        check_machines(machines).map_err(Failure::usage)?;
+        Ok((machines.to_owned(), Connection::to_any(&target.hosts, target.timeout).await?))
+    }
+}
+
+/// Runs a `template` command.
+pub async fn run(target: &Target, command: &TemplateCommand, output: Output) -> Result<(), Failure> {
+    match command {
+        TemplateCommand::Set(args) => set(target, args, output).await,
+        TemplateCommand::Show(prefix) => {
+            let (machines, connection) = prefix.connect(target).await?;
+            show(&connection, &machines, output).await
+        }
+        TemplateCommand::List => {
+            let mut all = list(&Connection::to_any(&target.hosts, target.timeout).await?).await?;
+            let (wanted, is_wide) = (target.machine.trim_end_matches('*'), is_prefix(&target.machine));
+            all.retain(|one| {
+                let prefix = one.machines.trim_end_matches('*');
+                target.machine.is_empty() || wanted.starts_with(prefix) || (is_wide && prefix.starts_with(wanted))
+            });
+            print_list(&all, output)
+        }
+        TemplateCommand::Drop(prefix) => {
+            let (machines, connection) = prefix.connect(target).await?;
+            let request = connection.request(DropTemplate { machines: machines.clone() });
+            let operation = Operation::new("dropping the template", "template list");
+            let dropped = operation.run(connection.templates().drop(request)).await?;
+            let told = format!(
+                "the template of {machines} is dropped. Its {} stay as they are, and so do the prefix's settings and webhooks",
+                counted(dropped.machine_count.into(), "machine")
+            );
+            Done::new(told, to_json(&dropped)).print(output)
+        }
+    }
+}
+
+async fn list(connection: &Connection) -> Result<Vec<Template>, Failure> {
+    let listed = connection.templates().list(connection.request(ListTemplates {})).await;
+    Ok(listed.map_err(|status| Failure::of_read("listing the templates", &status))?.into_inner().templates)
+}
+
+impl SetArgs {
+    /// The request without its module.
+    fn request(&self, machines: &str) -> Result<SetTemplate, Failure> {
+        let mut limits = Limits::default();
+        for LimitValue { limit, value } in &self.limits {
+            if (limit.of)(&limits) != 0 {
+                return Err(Failure::usage(format!("{} is set twice", limit.name)));
+            }
+            (limit.set)(&mut limits, *value);
+        }
+        Ok(SetTemplate {
+            machines: machines.to_owned(),
+            limits: Some(limits),
+            unset_limits: self.unset_limits.clone(),
+            quota: self.quota.or(self.no_create_on_write.then_some(0)),
+            replicas: self.replicas.unwrap_or(0),
+            reuse: self.reuse,
+            module: String::new(),
+        })
+    }
+
+    /// Refuses a quota that would have no effect, or one that the user may not expect.
+    async fn check_quota(&self, connection: &Connection, machines: &str) -> Result<(), Failure> {
+        if self.quota.is_none() || (self.create_on_write && self.module.is_some()) {
+            return Ok(());
+        }
+        let all = list(connection).await?;
+        if !self.create_on_write && !all.iter().any(|one| one.machines == machines && one.quota > 0) {
+            return Err(Failure::usage("--quota limits the machines that writes create: add --create-on-write"));
+        }
+        let gives_module =
+            |one: &Template| one.module.is_some() && machines.starts_with(one.machines.trim_end_matches('*'));
+        if self.module.is_none() && !all.iter().any(gives_module) {
+            return Err(Failure::usage("a machine that a write creates needs a module: add --module FILE"));
+        }
+        Ok(())
+    }
+}
+
+async fn set(target: &Target, args: &SetArgs, output: Output) -> Result<(), Failure> {
+    let wanted = args.module.as_deref().map(Wanted::new).transpose()?;
+    let (machines, connection) = args.prefix.connect(target).await?;
+    let mut asked = args.request(&machines)?;
+    args.check_quota(&connection, &machines).await?;
+    let digest = match wanted {
+        None => None,
+        Some(Wanted::Digest(digest)) => Some(digest),
+        Some(Wanted::File(bytes)) => Some(upload(&connection.to_machine(&machines), bytes, !output.json).await?.digest),
+    };
+    // Otherwise the rollout changes the template, when the module has passed the first machines.
+    if let Some(digest) = &digest
+        && machines::selected(&connection, machines.trim_end_matches('*')).await?.is_empty()
+    {
+        asked.module.clone_from(digest);
+    }
+    let has_settings = !args.settings.is_empty() || !args.unset_settings.is_empty();
+    if has_settings {
+        let (set, unset) = (args.settings.clone(), args.unset_settings.clone());
+        let request = connection.request(ChangePrefixSettings { machines: machines.clone(), set, unset });
+        Operation::repeatable("changing the settings").run(connection.settings().change_of_prefix(request)).await?;
+    }
+    let request = connection.request_within(asked, UPLOAD_TIMEOUT);
+    let changed = Operation::repeatable("setting the template").run(connection.templates().set(request)).await;
+    let ChangedTemplate { template, machines: names, version } = changed
+        .map_err(|failure| if has_settings { failure.after("the prefix's settings were changed") } else { failure })?;
+    match digest.filter(|_| !names.is_empty()) {
+        Some(digest) => {
+            let start = StartRollout { machines, digest, reuse: args.reuse, ..StartRollout::default() };
+            roll_out(target, &connection, start, args.detach, output).await
+        }
+        None => {
+            until_taken(Selection::named(connection, &machines, names), &template.unwrap_or_default(), version, output)
+                .await
+        }
+    }
+}
+
+/// Gives the template and its machines a module, and reports that.
+async fn roll_out(
+    target: &Target,
+    connection: &Connection,
+    start: StartRollout,
+    detaches: bool,
+    output: Output,
+) -> Result<(), Failure> {
+    let request = connection.request_within(start, UPLOAD_TIMEOUT);
+    let started = Operation::repeatable("starting the rollout").run(connection.rollouts().start(request)).await;
+    let started = started.map_err(|failure| failure.after("the template has the other changes, but not the module"))?;
+    let rollout = if detaches { started } else { watch::until_over(target, started).await? };
+    // The first host may have gone meanwhile.
+    let all = list(&Connection::to_any(&target.hosts, target.timeout).await?).await?;
+    let template = all.into_iter().find(|one| one.machines == rollout.machines).unwrap_or_default();
+    if output.json {
+        output.json(&json!({ "template": to_json(&template), "rollout": shown::summary_json(&rollout) }))?;
+    } else {
+        print(&template, output);
+        output.line("");
+        shown::print(&rollout, output)?;
+    }
+    if detaches || rollout.state() == State::Done { Ok(()) } else { Err(shown::failure(&rollout)) }
+}
+
+/// Waits until machines have taken a change of their template, and reports that.
+async fn until_taken(selection: Selection, template: &Template, version: u64, output: Output) -> Result<(), Failure> {
+    let wait = async |own: Connection| {
+        let request = own.request_within(AwaitSettings { machine: own.machine.clone(), version }, WAIT_TIME);
+        match own.settings().wait(request).await {
+            Ok(_) => Ok(Done::new("has the change", json!({ "gone": false }))),
+            Err(status) if status.code() == Code::NotFound => {
+                Ok(Done::new("was dropped or renamed", json!({ "gone": true })))
+            }
+            Err(status) => Err(Failure::of_read("waiting for the change", &status)),
+        }
+    };
+    let outcomes = selection.at_once(AT_ONCE).each("changing the machines", wait).await;
+    if !output.json {
+        print(template, output);
+    }
+    outcomes
+        .report_with(json!({ "template": to_json(template) }), output)
+        .map_err(|failure| failure.after("the template has the change, and these machines take it as soon as they can"))
+}
+
+async fn show(connection: &Connection, machines: &str, output: Output) -> Result<(), Failure> {
+    let request = connection.request(GetPrefixSettings { machines: machines.to_owned() });
+    let settings = connection.settings().get_of_prefix(request).await;
+    let settings = settings.map_err(|status| Failure::of_read("getting the template", &status))?.into_inner().settings;
+    let Some(template) = list(connection).await?.into_iter().find(|one| one.machines == machines) else {
+        return Err(Failure::refused(format!("there is no template for {machines}: see `telegraft template list`")));
+    };
+    // Only a caller who may inspect the whole cluster sees webhooks.
+    let webhooks: Option<Vec<Webhook>> = match webhook::selected(connection, machines).await {
+        Ok(all) => Some(all.into_iter().filter(|one| is_prefix(&one.machine)).collect()),
+        Err(status) if status.code() == Code::PermissionDenied => None,
+        Err(status) => return Err(Failure::of_read("listing the webhooks", &status)),
+    };
+    if output.json {
+        let mut shown = to_json(&template);
+        let object = |v1::Setting { name, value, source }| json!({ "name": name, "value": value, "source": source });
+        shown["settings"] = settings.into_iter().map(object).collect();
+        shown["webhooks"] = webhooks.map(|all| all.iter().map(webhook::to_json).collect::<Vec<_>>()).into();
+        return output.json(&shown);
+    }
+    print(&template, output);
+    for v1::Setting { name, value, source } in &settings {
+        let source = if source == machines { String::new() } else { format!(" (from {source})") };
+        output.line(&format!("setting    {name}={}{source}", printable(value)));
+    }
+    match webhooks.as_deref() {
+        None => output.line("webhooks   not shown: that needs the permission `inspect` for the whole cluster"),
+        Some([]) => {}
+        Some(webhooks) => {
+            output.line("");
+            webhook::print(webhooks, output);
+        }
+    }
+    Ok(())
+}
+
+/// The limits that a template sets: their names, values and texts.
+fn limits_of(template: &Template) -> impl Iterator<Item = (&'static str, u64, String)> {
+    let limits = template.limits.unwrap_or_default();
+    let all = LIMITS.iter().map(move |limit| (limit.name, (limit.of)(&limits), limit.text((limit.of)(&limits))));
+    all.filter(|(_, value, _)| *value > 0)
+}
+
+fn module_of(template: &Template) -> String {
+    let label =
+        |ModuleInfo { name, version, digest, .. }: &ModuleInfo| format!("{name} {version} {}", short_digest(digest));
+    template.module.as_ref().map_or_else(|| "none".to_owned(), label)
+}
+
+fn print(template: &Template, output: Output) {
+    let Template { machines, quota, replicas, machine_count, .. } = template;
+    output.line(&format!("template   {machines}, with {}", counted((*machine_count).into(), "machine")));
+    output.line(&format!("module     {}", module_of(template)));
+    output.line(&match quota {
+        0 => "creation   not by writes".to_owned(),
+        _ => {
+            let (quota, replicas) = (counted((*quota).into(), "machine"), counted((*replicas).into(), "replica"));
+            format!("creation   by the first write, up to {quota} with {replicas} each")
+        }
+    });
+    limits_of(template).for_each(|(name, _, text)| output.line(&format!("limit      {name}={text}")));
+}
+
+fn print_list(all: &[Template], output: Output) -> Result<(), Failure> {
+    if output.json {
+        return output.json(&json!({ "templates": all.iter().map(to_json).collect::<Vec<_>>() }));
+    }
+    if all.is_empty() {
+        output.line("there are no templates");
+        return Ok(());
+    }
+    let mut table = output.table(&["template", "module", "machines", "quota", "limits"]);
+    for template in all {
+        let limits: Vec<String> = limits_of(template).map(|(name, _, text)| format!("{name}={text}")).collect();
+        table.add_row([
+            Cell::new(&template.machines),
+            Cell::new(module_of(template)),
+            number(grouped(template.machine_count.into())),
+            number(if template.quota == 0 { String::new() } else { grouped(template.quota.into()) }),
+            Cell::new(limits.join(" ")),
+        ]);
+    }
+    output.print_table(&table);
+    Ok(())
+}
+
+fn to_json(template: &Template) -> Value {
+    let Template { machines, module, quota, replicas, machine_count, .. } = template;
+    let module = module.as_ref().map(|ModuleInfo { digest, name, version, schema, size, reuse, .. }| {
+        json!({ "digest": digest, "name": name, "version": version, "schema": schema, "size": size, "reuse": reuse })
+    });
+    let limits: Map<_, _> = limits_of(template).map(|(name, value, _)| (name.to_owned(), json!(value))).collect();
+    json!({
+        "machines": machines, "module": module, "limits": limits, "create_on_write": *quota > 0,
+        "quota": (*quota > 0).then_some(quota), "replicas": replicas, "machine_count": machine_count,
+    })
+}
