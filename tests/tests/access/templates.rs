@@ -154,6 +154,11 @@ async fn every_path_creates_a_machine_that_has_everything(closed: &Closed, signu
         ensure!(balance(closed, machine).await? == expected, "{machine}");
         ensure!(limits(closed, machine).await? == json!([500, 77_000_000]), "{machine}");
     }
+    let history = closed.run(1, ADMIN, "machine history --machine t/race").await?;
+    ensure!(
+        history.stdout.contains("rows from 100,000 to 500, by a template, with the settings opening"),
+        "{history:?}"
+    );
     let audit = closed.audit(1).await?;
     ensure!(audit.iter().filter(|line| *line == "web machine.create t/race done").count() == 1, "{audit:?}");
     Ok(())

@@ -18,16 +18,18 @@ impl Core {
     pub(crate) fn set_limits(&mut self, batch: &mut Batch, set: &SetLimits) -> Result<Bytes, Ended> {
         let before = batch.limits();
         let limits = set.limits.as_ref().map_or(before, |asked| Limits::from(asked).or(before));
-        self.replace_limits(batch, before, limits)?;
+        self.replace_limits(batch, before, limits, None)?;
         Ok(internal::Limits::from(limits).encode_to_vec().into())
     }
 
-    /// Takes those limits of templates that were set by the version `first` or a later one.
+    /// Takes those limits of templates that were set by the version `first` or a later one. An entry has one line in the
+    /// history, so that also names the `settings` which it has changed.
     pub(super) fn inherit_limits(
         &mut self,
         batch: &mut Batch,
         given: &InheritedLimits,
         first: u64,
+        settings: &str,
     ) -> Result<(), Ended> {
         let [values, set_at, defaults] = [given.values, given.set_at, given.defaults].map(Option::unwrap_or_default);
         let new = values.zip(set_at, |value, version| if version >= first { value } else { 0 });
@@ -35,10 +37,17 @@ impl Core {
             return Ok(());
         }
         let before = batch.now().limits.unwrap_or_else(|| Limits::from(&defaults).effective());
-        self.replace_limits(batch, before, Limits::from(&new).or(before))
+        let remark = if settings.is_empty() { String::new() } else { format!(", with the settings {settings}") };
+        self.replace_limits(batch, before, Limits::from(&new).or(before), Some(format!("by a template{remark}")))
     }
 
-    fn replace_limits(&mut self, batch: &mut Batch, before: Limits, limits: Limits) -> Result<(), Ended> {
+    fn replace_limits(
+        &mut self,
+        batch: &mut Batch,
+        before: Limits,
+        limits: Limits,
+        remark: Option<String>,
+    ) -> Result<(), Ended> {
         let conn = self.conn()?;
         limits::write(conn, &limits)?;
         let changed = before.named().into_iter().zip(limits.named()).filter(|(before, after)| before != after);
@@ -47,7 +56,8 @@ impl Core {
             .collect();
         if !changed.is_empty() {
             let active = batch.active().map(|active| &active.record);
-            history::add(conn, batch.meta(), Happened::LimitsSet, active, Detail::list(changed))?;
+            let detail = Detail::list(changed.into_iter().chain(remark.map(|remark| vec![words(remark)])));
+            history::add(conn, batch.meta(), Happened::LimitsSet, active, detail)?;
         }
         batch.set_limits(limits);
         Ok(())

@@ -39,10 +39,6 @@ impl Core {
             return Ok(Bytes::new());
         }
         let is_restored = known.as_ref().is_some_and(|known| known.origin != entry.origin);
-        if let Some(limits) = &entry.limits {
-            let taken = |known: &Inherited| if is_restored { 0 } else { known.version.saturating_add(1) };
-            self.inherit_limits(batch, limits, known.map_or(0, |known| taken(&known).max(limits.after)))?;
-        }
         let before = settings::read(self.conn()?)?;
         let mut values = Values::new();
         for ((name, source), value) in before.clone() {
@@ -53,7 +49,11 @@ impl Core {
             };
         }
         put(&mut values, &entry.settings, Source::Prefix);
-        self.replace_settings(batch, &before, &values, "by a prefix: ")?;
+        let changed = self.replace_settings(batch, &before, &values, "by a prefix: ")?;
+        if let Some(limits) = &entry.limits {
+            let taken = |known: &Inherited| if is_restored { 0 } else { known.version.saturating_add(1) };
+            self.inherit_limits(batch, limits, known.map_or(0, |known| taken(&known).max(limits.after)), &changed)?;
+        }
         let inherited = Inherited::of(entry);
         inherited.write(self.conn()?)?;
         batch.inherit(inherited);
@@ -61,13 +61,14 @@ impl Core {
     }
 
     /// Stores the values. The history gets the names of those that have changed for the module, after `cause`.
+    /// Returns these names.
     fn replace_settings(
         &mut self,
         batch: &mut Batch,
         before: &Values,
         after: &Values,
         cause: &str,
-    ) -> Result<(), MachineFault> {
+    ) -> Result<String, MachineFault> {
         let conn = self.conn()?;
         if !sql("the settings", || has_settings(conn))? {
             sql("the settings", || conn.execute_batch(SETTINGS_TABLES))?;
@@ -83,12 +84,13 @@ impl Core {
         });
         let changed = changed.collect::<Vec<_>>().join(", ");
         if changed.is_empty() {
-            return Ok(());
+            return Ok(changed);
         }
         // A reused instance may remember a value.
         batch.discard_instance();
         let active = batch.active().map(|active| &active.record);
-        history::add(self.conn()?, batch.meta(), Happened::SettingsChanged, active, format!("{cause}{changed}"))
+        history::add(self.conn()?, batch.meta(), Happened::SettingsChanged, active, format!("{cause}{changed}"))?;
+        Ok(changed)
     }
 }
 

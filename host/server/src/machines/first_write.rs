@@ -9,7 +9,7 @@ use std::{
 
 use prost_reflect::DynamicMessage;
 use telegraft_directory::{Permission, bad_name, has_replica};
-use telegraft_proto::internal::{Call, ClusterModule, CreateMachine, MachineRecord, directory_command::Body};
+use telegraft_proto::internal::{Actor, Call, ClusterModule, CreateMachine, MachineRecord, directory_command::Body};
 use telegraft_wasm::Service;
 use tokio::task::spawn_blocking;
 use tonic::Code;
@@ -131,8 +131,11 @@ impl Machines {
         }
         let create =
             CreateMachine { name: name.to_owned(), down: host.suspects(), by_write: true, ..CreateMachine::default() };
+        // An open host does not note where anonymous writes come from, and an empty actor would stand for a host.
+        let unknown = || Actor { address: "unknown".to_owned(), ..Actor::default() };
+        let actor = who.actor().map(|actor| if actor == Actor::default() { unknown() } else { actor });
         let created: MachineRecord = loop {
-            match self.ask_directory(who.actor(), Body::CreateMachine(create.clone()), deadline).await {
+            match self.ask_directory(actor.clone(), Body::CreateMachine(create.clone()), deadline).await {
                 Err(refusal) if refusal.cause == Cause::LeaderChanged && Instant::now() + PAUSE < deadline => {
                     tokio::time::sleep(PAUSE).await;
                 }
