@@ -89,7 +89,7 @@ impl Permission {
     /// The feature level from which on a custom role may list this permission.
     #[must_use]
     pub fn level(self) -> u32 {
-        if matches!(self, Create) { 10 } else { 0 }
+        if matches!(self, Create | Repair) { 10 } else { 0 }
     }
 
     /// Whether only a grant for the whole cluster gives this permission.
