@@ -115,6 +115,11 @@ bench-calls: measured ## Calls between machines and of HTTP servers, compared wi
 	$(MEASURED) bench calls --own-cluster --module $(MODULES)/teller.wasm --data $(TARGET_DIR)/bench \
 	  --report $(TARGET_DIR)/bench-calls.html $(ARGS)
 
+.PHONY: bench-rollout
+bench-rollout: measured ## A migration of 1,000 machines under writes [ARGS="--machines 5000"]
+	$(MEASURED) bench rollout --own-cluster --module tests/modules/contract-0.1/chat.wasm --next $(MODULES)/chat.wasm \
+	  --data $(TARGET_DIR)/bench --report $(TARGET_DIR)/bench-rollout.html $(ARGS)
+
 ETCD ?= etcd
 
 .PHONY: bench-etcd

@@ -155,6 +155,15 @@ groups:
           summary: "The webhook {{ $labels.webhook }} has stopped, and its endpoint misses events."
           description: "It does not continue by itself. `telegraft webhook list` says why, and what to do."
 
+      - alert: TelegraftRolloutStopped
+        expr: max by (job) (telegraft_rollouts_stopped) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A rollout has stopped, and its machines may have different modules."
+          description: "`telegraft rollout show` names the machines that have failed. Resume it, roll it back, or cancel it."
+
       - alert: TelegraftBackupFailing
         expr: telegraft_backups_failed + telegraft_archives_failed > 0
         for: 10m

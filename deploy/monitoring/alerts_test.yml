@@ -207,6 +207,18 @@ tests:
         eval_time: 20m
         exp_samples: [{labels: '{alertname="TelegraftWebhookStopped"}', value: 1}]
 
+  - name: a rollout stays stopped
+    interval: 1m
+    input_series:
+      - {series: 'telegraft_rollouts_stopped{job="telegraft",instance="a"}', values: '0 1x14'}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 9m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 12m
+        exp_samples: [{labels: '{alertname="TelegraftRolloutStopped"}', value: 1}]
+
   - name: a clock drifts
     interval: 1m
     input_series:

@@ -395,6 +395,13 @@ async fn the_benchmark_measures_snapshots_restarts_and_catching_up() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_benchmark_upgrades_machines_under_writes() -> Result<()> {
+    let found = bench(CHAT, "rollout --own-cluster --cluster-size 1 --machines 4 --rate 20").await?.remove(0);
+    ensure!(found["upgraded"] == 4 && found["writes"].as_u64() > Some(0) && found["failed_writes"] == 0, "{found}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_benchmark_compares_calls_with_writes() -> Result<()> {
     let arguments = "calls --own-cluster --cluster-size 1 --clients 2 --rounds 1 --pending 150";
     let found = bench(telegraft_modules::TELLER, arguments).await?.remove(0);

@@ -136,9 +136,32 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
                 replicas: u.int_in_range(0..=6)?,
             })
         }
+        15 if u.arbitrary()? => rollout(u)?,
         15 => Body::DropWebhook(DropWebhook { name: name(u)? }),
         16 => Body::ReportWebhooks(ReportWebhooks { reports: vec![progress(u)?] }),
         _ => Body::BalanceReplicas(BalanceReplicas {}),
+    })
+}
+
+fn rollout(u: &mut Unstructured<'_>) -> Result<Body> {
+    use telegraft_proto::internal::{
+        ChangeRollout, ClusterModule, FailedMachines, PrefixUpload, ReportRollout, RolloutOutcomes, RolloutRecord, WayBack,
+    };
+    let (machines, number) = (text(u, &["*", "a*", "m*"])?, id(u)?);
+    let back = u.arbitrary::<Option<(bool, bool)>>()?.map(|(of_all, discards)| WayBack { of_all, discards });
+    Ok(match u.int_in_range(0..=3)? {
+        0 => Body::NoteUpload(PrefixUpload { machines, digest: digest(u)? }),
+        1 => {
+            let module = Some(ClusterModule { digest: digest(u)?, ..ClusterModule::default() });
+            Body::StartRollout(RolloutRecord { machines, module, back, ..RolloutRecord::default() })
+        }
+        2 => Body::ChangeRollout(ChangeRollout { number, state: u.int_in_range(0..=7)?, back, ..ChangeRollout::default() }),
+        _ => {
+            let failed = vec![FailedMachines { groups: vec![id(u)?], reason: name(u)?, are_unavailable: u.arbitrary()? }];
+            let outcomes = Some(RolloutOutcomes { changed: vec![id(u)?], unchanged: vec![id(u)?], failed });
+            let (turn, stage) = (u.int_in_range(0..=32)?, u.int_in_range(0..=5)?);
+            Body::ReportRollout(ReportRollout { number, turn, outcomes, stage, ..ReportRollout::default() })
+        }
     })
 }
 

@@ -60,6 +60,8 @@ pub enum Scenario {
     Neighbors,
     /// Calls of modules: their rate between two machines, the delay of an HTTP request, and the cost of pending ones
     Calls,
+    /// Writes at a fixed rate while many machines get another module, and before
+    Rollout,
 }
 
 /// `telegraft bench`
@@ -106,7 +108,7 @@ pub struct BenchArgs {
     #[arg(long, visible_alias = "users", value_name = "N,…", value_delimiter = ',',
           value_parser = value_parser!(u32).range(1..=100_000))]
     clients: Vec<u32>,
-    /// Calls a second; for ramp at most so many, and 0 for no limit [default: throttle, snapshot: 1000; join: 300; ramp: 0,130]
+    /// Calls a second; for ramp at most so many, and 0 for no limit [default: throttle, snapshot: 1000; join, rollout: 300; ramp: 0,130]
     #[arg(long, value_name = "N,…", value_delimiter = ',', value_parser = value_parser!(u32).range(..=1_000_000))]
     rate: Vec<u32>,
     /// The hosts that get the calls
@@ -118,10 +120,10 @@ pub struct BenchArgs {
     /// Number of chats [default: one per client, at most 256; 200 if preloaded]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     chats: Option<u32>,
-    /// Duration of a run [default: 10; ramp: 20; many, calls: 4; starved: 120; subscribers: 5]
+    /// Duration of a run [default: 10; ramp: 20; many, calls, rollout: 4; starved: 120; subscribers: 5]
     #[arg(long, value_name = "SECONDS", value_parser = value_parser!(u64).range(1..=86_400))]
     seconds: Option<u64>,
-    /// Duration of the load before a run [default: 2; ramp, many, join and starved: 0; subscribers, calls: 1]
+    /// Duration of the load before a run [default: 2; ramp, many, join, rollout and starved: 0; subscribers, calls: 1]
     #[arg(long, value_name = "SECONDS", value_parser = value_parser!(u64).range(0..=3_600))]
     warmup: Option<u64>,
     /// Bytes of a message's content, or of a value
@@ -149,7 +151,7 @@ pub struct BenchArgs {
     #[arg(long, value_name = "SECONDS", requires = "own_cluster", value_parser = value_parser!(u64).range(1..=86_400),
           conflicts_with_all = ["scenario", "kill_leader", "stop_leader", "machines", "report", "restart"])]
     pub(crate) idle: Option<u64>,
-    /// Number of machines [default: many: 1000; join: 100; restart: 10]
+    /// Number of machines [default: many, rollout: 1000; join: 100; restart: 10]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     pub(crate) machines: Option<u32>,
     /// Size of the data of the scenarios snapshot and join [default: 1000]
@@ -158,6 +160,9 @@ pub struct BenchArgs {
     /// The module of the other machines of the scenario neighbors: `endless_loop.wasm` of the hostile test modules
     #[arg(long, value_name = "FILE", required_if_eq("scenario", "neighbors"))]
     pub(crate) greedy: Option<PathBuf>,
+    /// The module that the scenario rollout activates [default: --module with another digest, so without a migration]
+    #[arg(long, value_name = "FILE")]
+    pub(crate) next: Option<PathBuf>,
     /// Number of measurements of the scenarios overload, snapshot, restart, join, neighbors and calls, whose median counts [default: 3]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=100))]
     rounds: Option<u32>,
@@ -227,7 +232,7 @@ impl BenchArgs {
         let preload = self.preload.unwrap_or(match self.scenario.filter(|_| self.own_cluster) {
             // Memory that a host has freed after preloading would hide that of subscribers.
             None | Some(Scenario::Subscribers | Scenario::Starved | Scenario::Snapshot | Scenario::Join) => 0,
-            Some(Scenario::Calls) => 0,
+            Some(Scenario::Calls | Scenario::Rollout) => 0,
             Some(Scenario::Restart) => 1_000_000,
             Some(_) => 100_000,
         });
@@ -249,27 +254,28 @@ impl BenchArgs {
     /// Refuses options that contradict each other.
     fn check(&self) -> Result<(), Failure> {
         use Scenario::{
-            Calls, CatchUp, Join, Many, Neighbors, Overload, Ramp, Restart, Snapshot, Subscribers, Throttle,
+            Calls, CatchUp, Join, Many, Neighbors, Overload, Ramp, Restart, Rollout, Snapshot, Subscribers, Throttle,
         };
         let (scenario, loses) = (self.scenario(), self.loss().is_some());
         let has_lists = self.clients.len() > 1 || self.cluster_size.len() > 1;
         let mistakes = [
             (
-                !matches!(scenario, Many | Join | Restart) && self.machines.is_some(),
-                "--machines is only for many, join and restart",
+                !matches!(scenario, Many | Join | Restart | Rollout) && self.machines.is_some(),
+                "--machines is only for many, join, restart and rollout",
             ),
             (
                 !matches!(scenario, Snapshot | Join) && self.megabytes.is_some(),
                 "--megabytes is only for snapshot and join",
             ),
             (scenario != Calls && self.pending.is_some(), "--pending is only for the scenario calls"),
+            (scenario != Rollout && self.next.is_some(), "--next is only for the scenario rollout"),
             (scenario != Neighbors && self.greedy.is_some(), "--greedy is only for the scenario neighbors"),
             (
                 !matches!(scenario, Overload | Snapshot | Restart | Join | Neighbors | Calls) && self.rounds.is_some(),
                 "--rounds is only for overload, snapshot, restart, join, neighbors and calls",
             ),
             (
-                matches!(scenario, Snapshot | Restart | CatchUp | Join | Neighbors | Calls)
+                matches!(scenario, Snapshot | Restart | CatchUp | Join | Neighbors | Calls | Rollout)
                     && (!self.own_cluster || loses || self.restart || has_lists || self.rate.len() > 1),
                 "this scenario needs --own-cluster, and takes no --kill-leader, --stop-leader, --restart, or lists",
             ),
@@ -293,10 +299,13 @@ impl BenchArgs {
                 scenario == Scenario::Starved && (!self.own_cluster || loses),
                 "the scenario starved needs --own-cluster, and takes no --kill-leader or --stop-leader",
             ),
-            (matches!(scenario, Many | Ramp | Calls) && self.reads.is_some(), "many, ramp and calls take no --reads"),
             (
-                !matches!(scenario, Ramp | Throttle | Snapshot | Join) && !self.rate.is_empty(),
-                "--rate is only for ramp, throttle, snapshot and join",
+                matches!(scenario, Many | Ramp | Calls | Rollout) && self.reads.is_some(),
+                "many, ramp, calls and rollout take no --reads",
+            ),
+            (
+                !matches!(scenario, Ramp | Throttle | Snapshot | Join | Rollout) && !self.rate.is_empty(),
+                "--rate is only for ramp, throttle, snapshot, join and rollout",
             ),
             (scenario != Ramp && self.rate.contains(&0), "this scenario needs a --rate above 0"),
             (
@@ -326,7 +335,7 @@ impl BenchArgs {
             Scenario::Mixed => Plan { reads_percent: 50, ..Plan::STRESS },
             Scenario::Stream => Plan::STREAM,
             Scenario::Overload => Plan { clients: 256, ..Plan::STRESS },
-            Scenario::Many => cold(4),
+            Scenario::Many | Scenario::Rollout => cold(4),
             Scenario::Calls => Plan { warmup: Duration::from_secs(1), ..cold(4) },
             Scenario::Starved => cold(120),
             Scenario::Subscribers => Plan { warmup: Duration::from_secs(1), ..cold(5) },
@@ -346,7 +355,7 @@ impl BenchArgs {
         let paces = match scenario {
             Scenario::Ramp => or(&self.rate, &[0, 130]).into_iter().map(ramp).collect(),
             Scenario::Throttle | Scenario::Snapshot => or(&self.rate, &[1_000]).into_iter().map(Pace::Open).collect(),
-            Scenario::Join => or(&self.rate, &[300]).into_iter().map(Pace::Open).collect(),
+            Scenario::Join | Scenario::Rollout => or(&self.rate, &[300]).into_iter().map(Pace::Open).collect(),
             Scenario::Starved => vec![Pace::Open(STARVED_RATE)],
             _ => vec![Pace::Closed],
         };

@@ -93,7 +93,7 @@ async fn until_settled(cluster: &Cluster) {
 }
 
 /// The p99 of all calls of these runs.
-fn p99_ms(runs: &[Run]) -> f64 {
+pub fn p99_ms(runs: &[Run]) -> f64 {
     let all = runs.iter().map(|run| run.latencies.clone()).reduce(|all, more| all + more);
     milliseconds(Duration::from_micros(all.map_or(0, |all| all.value_at_percentile(99.0))))
 }

@@ -13,6 +13,7 @@
 //! | `starved` | the scenario with a busy computer |
 //! | `subscribers` | the scenario with subscribers of events |
 //! | `calls` | the scenario with calls of other machines and of HTTP servers |
+//! | `rollout` | the scenario with a new module for many machines |
 //! | `compare` | the comparisons: with etcd, with PostgreSQL, and of the poll's languages |
 //! | `etcd`, `postgres` | the processes of these systems |
 //! | `bank`, `pgbench`, `bank.sql` | the bank's calls and their checks, and the same for PostgreSQL |
@@ -41,6 +42,7 @@ mod postgres;
 mod processes;
 mod progress;
 mod report;
+mod rollout;
 mod starved;
 mod subscribers;
 mod tally;
@@ -237,8 +239,16 @@ impl Bench<'_> {
         let (args, plan, timeout) = (self.args, self.plans[0], self.timeout);
         let (data, rounds) = (args.data(&self.plans), args.rounds());
         Ok(Some(match args.scenario() {
-            Scenario::Many if api != Api::Chat => {
-                return Err(Failure::usage("the scenario many needs the chat module"));
+            Scenario::Many | Scenario::Rollout if api != Api::Chat => {
+                return Err(Failure::usage(format!(
+                    "the scenario {} needs the chat module",
+                    name_of(&args.scenario())
+                )));
+            }
+            Scenario::Rollout => {
+                let next = args.next.as_deref().map(read).transpose()?;
+                let next = next.unwrap_or_else(|| rollout::variant(self.module.as_deref().unwrap_or_default()));
+                rollout::run(cluster, (args.machines.unwrap_or(1_000), next), plan, timeout).await?
             }
             Scenario::Many => many::run(cluster, args.machines.unwrap_or(1_000), plan, timeout, self.created).await?,
             Scenario::Snapshot | Scenario::Join if api != Api::Kv => {

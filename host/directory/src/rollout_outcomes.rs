@@ -4,7 +4,9 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use telegraft_ports::cut;
-use telegraft_proto::internal::{FailedMachines, MachineRecord, RolloutOutcomes, RolloutRecord};
+use telegraft_proto::internal::{
+    FailedMachines, MachineRecord, RolloutOutcomes, RolloutRecord, rollout_record::State as Standing,
+};
 
 use crate::{cluster_modules::prefix_covers, state::State};
 
@@ -96,7 +98,10 @@ impl State {
         let renamed = rollout.renamed.iter().filter_map(|group| self.machines.get(group));
         let outside = renamed.filter(|machine| !prefix_covers(&rollout.machines, &machine.name));
         let all = self.named(rollout.machines.trim_end_matches('*'), None).chain(outside);
-        all.map(|machine| (machine, Reached::of(rollout.outcomes.as_ref(), machine.group)))
+        // Machines that have come after its end are not its own.
+        let is_over = matches!(rollout.state(), Standing::Done | Standing::RolledBack);
+        let all = all.map(|machine| (machine, Reached::of(rollout.outcomes.as_ref(), machine.group)));
+        all.filter(move |(_, reached)| !is_over || *reached != Reached::Pending)
     }
 
     /// Counts the machines of a rollout.

@@ -275,3 +275,6 @@ pub(crate) fn describe(before: &State, after: &State, number: u64) -> Option<(St
     }
     Some((action.to_owned(), new.machines.clone(), detail))
 }
+
+#[cfg(test)]
+mod tests;

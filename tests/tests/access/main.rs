@@ -6,6 +6,7 @@ mod closed;
 mod issuers;
 mod repair;
 mod revocation;
+mod rollouts;
 mod rotation;
 mod rules;
 mod templates;

@@ -4,7 +4,11 @@
 use std::{collections::BTreeSet, fs, path::Path, process::Stdio, time::Duration};
 
 use telegraft_proto::beacon::{Emit, step::Action};
-use telegraft_tests::{alarms, process};
+use telegraft_tests::{
+    alarms,
+    probe::{PROBE, Probe},
+    process,
+};
 use tokio::process::{Child, Command};
 
 use super::*;
@@ -162,6 +166,7 @@ async fn every_panel_has_data_and_every_alert_is_fired_by_a_fault() -> Result<()
     prometheus.fires(&["CertificateExpiring"], async || with_certificate(&certs, "1d").await.map(drop)).await?;
     break_logins(&cluster, &issuer, &mut prometheus).await?;
     park_an_alarm(&cluster, &mut prometheus).await?;
+    stop_a_rollout(&cluster, &mut prometheus).await?;
     let_calls_wait(&cluster, &mut prometheus).await?;
     break_hosts(&mut cluster, &mut prometheus).await?;
     prometheus.fires(&["DiskLow"], async || disk.fill_below(disk.free_alarm)).await?;
@@ -206,6 +211,14 @@ async fn park_an_alarm(cluster: &Cluster, prometheus: &mut Prometheus) -> Result
     lose_a_webhook(cluster, prometheus).await?;
     at(cluster.client(1)?, &["--json", "machine", "drop", "beacon", "--yes"]).await?.json()?;
     alarms::set_clocks_ahead(cluster, 0)
+}
+
+async fn stop_a_rollout(cluster: &Cluster, prometheus: &mut Prometheus) -> Result<()> {
+    let module = cluster.folder()?.join("refused.wasm");
+    fs::write(&module, Probe { init: "no statement", ..PROBE }.build()?)?;
+    let start = ["--json", "module", "activate", &module.to_string_lossy(), "--machine", "main*", "--detach"];
+    prometheus.fires(&["RolloutStopped"], async || at(cluster.client(1)?, &start).await?.json().map(drop)).await?;
+    at(cluster.client(1)?, &["--json", "rollout", "cancel", "1"]).await?.json().map(drop)
 }
 
 async fn let_calls_wait(cluster: &Cluster, prometheus: &mut Prometheus) -> Result<()> {

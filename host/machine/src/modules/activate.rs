@@ -132,6 +132,7 @@ impl Core {
             Body::Rollback(rollback) => (Happened::RollbackRefused, &rollback.digest),
             _ => return Ok(()),
         };
+        self.note_refused_step(body)?;
         // The activation may have left a kept state.
         batch.leave_kept_states();
         // A skipped entry has its line already.

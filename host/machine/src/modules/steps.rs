@@ -72,6 +72,17 @@ impl Core {
         Ok(answer(row.outcome, &reply))
     }
 
+    /// Notes that an entry was refused, if it is a step. A migration that takes longer than its driver waits is not run again.
+    pub(super) fn note_refused_step(&self, body: &Body) -> Result<(), MachineFault> {
+        let Some(step) = step_of(body) else { return Ok(()) };
+        let (fence, known) = read(self.conn()?, step)?;
+        // Any entry may be skipped, also a late or a repeated one.
+        if step.turn < fence || step.turn == known.turn {
+            return Ok(());
+        }
+        write(self.conn()?, step, Row { turn: step.turn, outcome: Outcome::Refused, ..known })
+    }
+
     fn plan(&self, now: &Volatile, index: Index, step: &RolloutStep, body: &Body) -> Result<Plan, MachineFault> {
         let (fence, known) = read(self.conn()?, step)?;
         let active = now.active.as_ref().map(|active| &active.record);
@@ -135,7 +146,7 @@ fn read(conn: &Connection, step: &RolloutStep) -> Result<(u64, Row), MachineFaul
     })
 }
 
-/// Writes the row of a step's rollout, and removes old ones. Those of another origin came with a backup.
+/// Writes the row of a step's rollout, and removes old ones. Those of another origin are from before a recovery of the cluster.
 fn write(conn: &Connection, step: &RolloutStep, row: Row) -> Result<(), MachineFault> {
     sql("the rollouts", || {
         if !has_rollouts_table(conn)? {
@@ -151,4 +162,9 @@ fn write(conn: &Connection, step: &RolloutStep, row: Row) -> Result<(), MachineF
         .execute([origin, ROWS_MAX])
         .map(drop)
     })
+}
+
+/// Removes all rows from a state with which another log begins.
+pub(crate) fn forget_all(conn: &Connection) -> Result<(), MachineFault> {
+    sql("the rollouts", || conn.execute_batch("DROP TABLE IF EXISTS _telegraft_rollouts"))
 }

@@ -415,6 +415,7 @@ fn found_database(folder: &Path, info: &BackupInfo, founder: NodeId, index: Inde
     let conf_state = ConfState { voters: vec![founder], ..ConfState::default() };
     mark(conn, &SnapshotMeta { conf_state, index, term: 1 })?;
     fence::remove(conn)?;
+    crate::modules::steps::forget_all(conn)?;
     if index > info.index {
         // A subscriber with a position among the skipped indexes has had events that are undone, and must read the state again.
         let mut live = Live::read(conn)?;

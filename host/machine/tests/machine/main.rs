@@ -32,6 +32,7 @@ mod sessions;
 mod short_reads;
 mod snapshots;
 mod stack;
+mod steps;
 mod stored_schemas;
 mod transfer;
 mod trial;

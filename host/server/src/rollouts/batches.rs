@@ -58,6 +58,7 @@ impl Attempt {
             Some(Outcome::Activated | Outcome::RolledBack) => Self::Passed(Reached::Changed),
             Some(Outcome::Unchanged) => Self::Passed(Reached::Unchanged),
             Some(Outcome::Covered) => refused("another module was activated after the rollout's: roll that back first"),
+            Some(Outcome::Refused) => refused("`telegraft machine history` says why"),
             Some(Outcome::Late) => refused("a later rollout has reached the machine"),
             Some(Outcome::Outdated | Outcome::Unspecified) => Self::Failed("its module keeps changing".to_owned()),
         }

@@ -35,7 +35,7 @@ mod tests {
             (group, SurveyedMachine { group, data_bytes, module, applied_index: 1 })
         };
         let all = [(1, 10, "a"), (2, 50, "a"), (3, 99, "new"), (4, 2, "b"), (5, 30, "a"), (6, 40, "a"), (7, 1, "b")];
-        let surveyed = all.map(machine).into();
+        let surveyed = BTreeMap::from(all.map(machine));
         assert_eq!(choose(&[1, 2, 3, 4, 5, 6, 7, 8], &surveyed, b"new"), [2, 6, 5, 4]);
         assert_eq!(choose(&[8, 3, 7], &surveyed, b"new"), [7, 8]);
         assert!(choose(&[3], &surveyed, b"new").is_empty());

@@ -11,7 +11,7 @@ use prost::Message as _;
 use telegraft_ports::chain;
 use telegraft_proto::internal::{
     Activate, ClusterModule, Command, Rollback, RolloutRecord, RolloutStep, RolloutTask, RolloutTaskReply,
-    SurveyedMachine, TakenStep, WayBack, command::Body, rollback::Way, rollout_task::Task,
+    SurveyedMachine, TakenStep, WayBack, command::Body, rollback::Way, rollout_task::Task, taken_step::Outcome,
 };
 use telegraft_wasm::Compiler;
 use tokio::task::spawn_blocking;
@@ -30,6 +30,8 @@ use crate::{
 /// How long a task waits for this host's directory, and for a machine's majority. A machine without one keeps a place among
 /// those that are changed at a time, so this is short.
 const CATCH_UP_TIME: Duration = Duration::from_secs(2);
+/// Number of a machine's newest history entries that are searched for a refusal.
+const HISTORY_MAX: usize = 16;
 
 /// The parts of a host that carry out tasks. Cheap to clone.
 #[derive(Clone)]
@@ -142,7 +144,8 @@ impl Worker {
         let (_, reply) =
             of.submit(Command { body: Some(body), ..Command::default() }, of.writes.deadline(timeout)).await?;
         let taken = TakenStep::decode(reply).map_err(|e| Refusal::undecodable("the machine's", e))?;
-        Ok(RolloutTaskReply { taken: Some(taken), ..RolloutTaskReply::default() })
+        let why = if taken.outcome() == Outcome::Refused { last_refusal(of)? } else { String::new() };
+        Ok(RolloutTaskReply { taken: Some(taken), ..refused(why) })
     }
 }
 
@@ -152,6 +155,13 @@ fn module_of(rollout: &RolloutRecord) -> ClusterModule {
 
 fn refused(why: String) -> RolloutTaskReply {
     RolloutTaskReply { refused: why, ..RolloutTaskReply::default() }
+}
+
+/// Why the machine has refused an earlier attempt, whose answer was lost. Empty if its newest entries do not say.
+fn last_refusal(of: &Named) -> Result<String, Refusal> {
+    let newest = read_blocking(|| of.reader.history(HISTORY_MAX))?;
+    let line = newest.into_iter().find(|line| matches!(&*line.what, "activation-refused" | "rollback-refused"));
+    Ok(line.map(|line| line.detail.to_string()).unwrap_or_default())
 }
 
 async fn dry_run(of: &Named, module: &ClusterModule) -> Result<RolloutTaskReply, Refusal> {
