@@ -62,14 +62,8 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
             let was_member = before.hosts.get(&host.id).is_some_and(|known| known.state() != HostState::Invited);
             (!was_member).then(|| ("host.join", host.id.to_string(), host.peer_address))?
         }
-        Body::SetHostState(set) => {
-            let action = match set.state() {
-                HostState::Draining => "host.drain",
-                HostState::Removed => "host.remove",
-                _ => "host.resume",
-            };
-            (before.hosts != after.hosts).then(|| (action, set.host_id.to_string(), String::new()))?
-        }
+        Body::SetHostState(_) if before.hosts == after.hosts => return None,
+        Body::SetHostState(set) => (host_action(set.state()), set.host_id.to_string(), String::new()),
         // The reply is empty if no replica moves.
         Body::BalanceReplicas(_) => {
             (!reply.is_empty()).then(|| ("cluster.balance", after.name.clone(), String::new()))?
@@ -129,6 +123,14 @@ fn describe(before: &State, after: &State, body: Body, reply: &Bytes) -> Option<
         | Body::EndAction(_) => return None,
     };
     Some((action.to_owned(), target, detail))
+}
+
+fn host_action(to: HostState) -> &'static str {
+    match to {
+        HostState::Draining => "host.drain",
+        HostState::Removed => "host.remove",
+        _ => "host.resume",
+    }
 }
 
 /// The limits that are set, for the audit log.
