@@ -6,6 +6,7 @@
 extern crate self as telegraft_guest;
 
 mod alarms;
+mod backfills;
 pub mod bindings;
 mod call;
 mod caller;
@@ -38,6 +39,7 @@ mod system;
 mod testing;
 
 pub use alarms::{Alarm, ON_ALARM};
+pub use backfills::{Backfill, BackfillStep};
 pub use bindings::telegraft::machine::{
     store::{Error as StoreError, ValueParam as Param, ValueResult as Value},
     types::{Caller, CallerKind, Context, Failure, FailureCode},
@@ -54,9 +56,9 @@ pub use dispatch::{answer, unknown_method};
 pub use events::{Selection, Stream};
 pub use http::{Header, HttpRequest, HttpResponse, Retry};
 pub use log::{Level, log};
+pub use migrations::{Migration, Step, continue_backfills, downgrade, migrate};
 #[doc(hidden)]
-pub use migrations::schema_of;
-pub use migrations::{Migration, Step, downgrade, migrate};
+pub use migrations::{has_backfills, schema_of};
 #[cfg(target_family = "wasm")]
 pub use module::Component;
 pub use module::{Downgrade, Module};

@@ -1,7 +1,7 @@
 //! Migrations: a list of a module's tables and their changes, with one [`Migration`] for each schema version, the
 //! oldest first. Its length is the module's schema version.
 
-use crate::{Command, Failure, params};
+use crate::{Backfill, Command, Failure, ON_ALARM, backfills::Backfills, params};
 
 /// The change from one schema version to the next, in SQL, and in code if SQL does not suffice.
 ///
@@ -21,6 +21,7 @@ pub struct Migration {
     up: &'static [&'static str],
     then: Option<Step>,
     down: Option<&'static [&'static str]>,
+    backfills: Option<Backfills>,
 }
 
 /// Code that is part of a [`Migration`].
@@ -29,13 +30,21 @@ pub type Step = fn(&Command<'_>) -> Result<(), Failure>;
 impl Migration {
     /// A migration that runs these statements in order. Each must be a single statement.
     pub const fn new(up: &'static [&'static str]) -> Self {
-        Self { up, then: None, down: None }
+        Self { up, then: None, down: None, backfills: None }
     }
 
     /// Adds code that runs after the statements.
     #[must_use]
     pub const fn then(mut self, then: Step) -> Self {
         self.then = Some(then);
+        self
+    }
+
+    /// Adds work on the rows of large tables, which runs after the activation, one backfill after the other. If a later
+    /// migration finds any unfinished, it first finishes them.
+    #[must_use]
+    pub const fn backfills(mut self, backfills: &'static [Backfill]) -> Self {
+        self.backfills = Some(Backfills::new(backfills));
         self
     }
 
@@ -51,6 +60,33 @@ impl Migration {
 #[doc(hidden)]
 pub const fn schema_of(migrations: &[Migration]) -> u32 {
     migrations.len() as u32
+}
+
+/// Whether the newest migration has backfills. Only these can be unfinished.
+#[doc(hidden)]
+pub const fn has_backfills(migrations: &[Migration]) -> bool {
+    matches!(migrations.last(), Some(Migration { backfills: Some(_), .. }))
+}
+
+/// Takes the next step of a backfill, if that is what a call of [`Module::apply`](crate::Module::apply) with this `method` and
+/// `request` is for; otherwise `None`. (Not needed with [`module!`](macro@crate::module).)
+pub fn continue_backfills(
+    command: &Command<'_>,
+    method: &str,
+    request: &[u8],
+    migrations: &[Migration],
+) -> Option<Result<Vec<u8>, Failure>> {
+    let backfills = migrations.last()?.backfills.filter(|_| method == ON_ALARM)?;
+    Some(backfills.on_alarm(command, request)?.map(|()| Vec::new()))
+}
+
+/// Refuses backfills with one name, which could not be told apart.
+fn check_names(migrations: &[Migration]) -> Result<(), Failure> {
+    let names = || migrations.iter().filter_map(|migration| migration.backfills.as_ref()).flat_map(Backfills::names);
+    match names().enumerate().find(|(position, name)| names().take(*position).any(|earlier| earlier == *name)) {
+        Some((_, name)) => Err(Failure::failed_precondition(format!("two backfills have the name {name}"))),
+        None => Ok(()),
+    }
 }
 
 /// Migrates the tables of the module `name` from schema version `from_schema`, or from an empty
@@ -80,12 +116,20 @@ pub fn migrate(
             )));
         }
     };
+    check_names(migrations)?;
+    let mut earlier = migrations.iter().take(done as usize).next_back();
     for migration in migrations.iter().skip(done as usize) {
+        if let Some(backfills) = earlier.replace(migration).and_then(|earlier| earlier.backfills) {
+            (backfills.finish)(&backfills, command)?;
+        }
         for statement in migration.up {
             command.execute(statement, params![])?;
         }
         if let Some(then) = migration.then {
             then(command)?;
+        }
+        if let Some(backfills) = migration.backfills {
+            (backfills.start)(&backfills, command)?;
         }
     }
     Ok(())
@@ -114,6 +158,9 @@ pub fn downgrade(command: &Command<'_>, to_schema: u32, migrations: &[Migration]
         };
         for statement in down {
             command.execute(statement, params![])?;
+        }
+        if let Some(backfills) = migration.backfills {
+            (backfills.abandon)(&backfills, command)?;
         }
     }
     Ok(())

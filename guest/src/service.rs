@@ -106,6 +106,14 @@ macro_rules! module {
                 command: &[u8],
             ) -> ::core::result::Result<::std::vec::Vec<u8>, $crate::Failure> {
                 let call = $crate::Command::new(store, context);
+                let step = if const { $crate::has_backfills($migrations) } {
+                    $crate::continue_backfills(&call, method, command, $migrations)
+                } else {
+                    ::core::option::Option::None
+                };
+                if let ::core::option::Option::Some(step) = step {
+                    return step;
+                }
                 $(if method == $crate::ON_ALARM {
                     let on_alarm: fn(&$crate::Command<'_>, $crate::Alarm) -> ::core::result::Result<(), $crate::Failure> = $on_alarm;
                     return $crate::answer(command, |alarm| on_alarm(&call, alarm));

@@ -5,7 +5,7 @@ use std::{path::Path, process::ExitCode};
 use telegraft_components::Guests;
 
 /// The package of each guest, and the name of its component.
-const GUESTS: [(&str, &str); 9] = [
+const GUESTS: [(&str, &str); 10] = [
     ("guest-bank", "bank"),
     ("guest-beacon", "beacon"),
     ("guest-chat", "chat"),
@@ -13,6 +13,7 @@ const GUESTS: [(&str, &str); 9] = [
     ("guest-greetings", "greetings"),
     ("guest-kv", "kv"),
     ("guest-mirror", "mirror"),
+    ("guest-orders", "orders"),
     ("guest-poll", "poll"),
     ("guest-teller", "teller"),
 ];
@@ -53,6 +54,10 @@ const SOURCES: &[&str] = &[
     "tests/modules/mirror/build.rs",
     "tests/modules/mirror/proto",
     "tests/modules/mirror/src",
+    "tests/modules/orders/Cargo.toml",
+    "tests/modules/orders/build.rs",
+    "tests/modules/orders/proto",
+    "tests/modules/orders/src",
     "tests/modules/poll/Cargo.toml",
     "tests/modules/poll/build.rs",
     "tests/modules/poll/proto",

@@ -235,6 +235,31 @@ fn check_bell(rig: &mut Rig) -> Result<()> {
     Ok(())
 }
 
+/// A machine with the table on which the mirror's backfills work.
+fn rig_with_cells() -> Result<Rig> {
+    let mut rig = Rig::new(telegraft_modules::BEACON)?;
+    let script = serde_json::json!({ "steps": [
+        { "sql": "CREATE TABLE cells (sheet TEXT, n INTEGER, visits INTEGER, PRIMARY KEY (sheet, n)) WITHOUT ROWID" },
+        { "sql": "WITH RECURSIVE s(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM s WHERE i < 1049)
+                  INSERT INTO cells SELECT i % 3, i, 0 FROM s" },
+    ]});
+    rig.call("Run", &script.to_string())?.answer.map_err(|refusal| anyhow!("{refusal:?}"))?;
+    Ok(rig)
+}
+
+/// Checks that the mirror's backfills take their steps, and handle each cell once.
+fn check_backfills(rig: &mut Rig) -> Result<()> {
+    // The first counts in one step and works in two. The second counts in two and works in eleven.
+    for _ in 0..16 {
+        ensure!(rig.reader.alarm_summary().count == 1 && rig.has_table("telegraft_backfills")?);
+        rig.succeed(Body::FireAlarm(FireAlarm {}))?;
+    }
+    ensure!(rig.reader.alarm_summary().count == 0 && !rig.has_table("telegraft_backfills")?);
+    let done: i64 = rig.database()?.query_row("SELECT count(*) FROM cells WHERE visits = 11", [], |row| row.get(0))?;
+    ensure!(done == 1_050, "{done} cells");
+    Ok(())
+}
+
 /// Changes the project to a module that returns its requests, and checks its replies, services and migrations. The project's
 /// first component had `first_len` bytes. (Each component costs a minute of CPU time, so this one serves for all of it.)
 fn check_mirror(project: &Scaffolded, tests: &[&str], main: &str, first_len: usize) -> Result<()> {
@@ -257,10 +282,12 @@ fn check_mirror(project: &Scaffolded, tests: &[&str], main: &str, first_len: usi
     }
     edit(project, "telegraft.toml", "proto/poll.proto", "proto/mirror.proto")?;
     // Activate the module as a newer version of the poll, whose first migration step has run.
-    let mut rig = Rig::new(telegraft_modules::POLL)?;
+    let mut rig = rig_with_cells()?;
+    rig.install(telegraft_modules::POLL)?;
     let mirror = component(project)?;
     ensure!(first_len < mirror.len() / 20 * 21, "the first has {first_len} bytes, the next one {}", mirror.len());
     rig.install(&mirror)?;
+    check_backfills(&mut rig)?;
     let create = rig.pool.get_message_by_name("Odd_Names.V1.Shapes").context("no Shapes")?;
     let failing = json_to_bytes(create, r#"{"string": "fail"}"#)?;
     let refusal = rig.ask_by_path("Odd_Names.V1.Users/Create".to_owned(), false, failing)?.unwrap_err();
@@ -271,7 +298,7 @@ fn check_mirror(project: &Scaffolded, tests: &[&str], main: &str, first_len: usi
     check_replies(&mut rig, include_str!("mirror/extended.json"))?;
     ensure!(visits(&mut rig)? == visits(&mut Rig::new(telegraft_modules::MIRROR)?)?, "{:#?}", visits(&mut rig)?);
     check_bell(&mut rig)?;
-    run_tests(&project.folder, tests, 5)?;
+    run_tests(&project.folder, tests, 6)?;
     // The services of imported files do not belong to the module.
     let services: Vec<String> = rig.pool.services().map(|service| service.name().to_owned()).collect();
     ensure!(services == ["Users", "Rooms"], "{services:?}");

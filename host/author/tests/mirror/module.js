@@ -2,11 +2,25 @@
 
 import { create, getExtension, hasExtension, setExtension } from "@bufbuild/protobuf";
 
-import { Failure, Module } from "./telegraft/index.js";
+import { Backfill, Failure, Module } from "./telegraft/index.js";
 
 const schema1 = (store) => store.execute("CREATE TABLE first (n INTEGER) STRICT");
-const schema2 = (store) => store.execute("CREATE TABLE second (n INTEGER) STRICT");
+const schema2 = (store) => {
+  store.execute("CREATE TABLE second (n INTEGER) STRICT");
+  store.execute("CREATE TABLE IF NOT EXISTS cells (sheet TEXT, n INTEGER, visits INTEGER, PRIMARY KEY (sheet, n)) WITHOUT ROWID");
+};
 const backTo1 = (store) => store.execute("DROP TABLE second");
+
+export const ones = new Backfill({ name: "ones", table: "cells", key: "sheet, n", set: "visits = visits + 1" });
+
+const addTen = (store, _context, batch) => {
+  if (store.first(`SELECT 1 FROM cells WHERE visits < 1 AND ${batch}`)) {
+    throw new Failure("ABORTED", "a bad cell");
+  }
+  store.execute(`UPDATE cells SET visits = visits + 10 WHERE ${batch}`);
+};
+
+export const tens = new Backfill({ name: "tens", table: "cells", key: "sheet, n", run: addTen });
 
 // Without what makes it a message.
 const answer = (_store, _context, request) =>
@@ -60,7 +74,7 @@ const onAlarm = (store, _context, { name, payload, atUs }) => {
 };
 
 const module = new Module({
-  migrations: [schema1, [schema2, backTo1]],
+  migrations: [schema1, { up: schema2, down: backTo1, backfills: [ones, tens] }],
   commands: { extend, name: answer, "Users/Create": createUser, "Rooms/Create": answer, import: answer, enter: look, ring },
   queries: { getURL: answer, look, hear },
   onAlarm,

@@ -13,7 +13,7 @@ from google.protobuf import (
     wrappers_pb2,
 )
 
-from telegraft import Failure, Module
+from telegraft import Backfill, Failure, Migration, Module
 
 # The build must find the downgrade even if only the component can import the sources.
 assert sys.platform == "wasi" or "unittest" in sys.modules
@@ -25,13 +25,23 @@ def schema_1(store):
 
 def schema_2(store):
     store.execute("CREATE TABLE second (n INTEGER) STRICT")
+    store.execute("CREATE TABLE IF NOT EXISTS cells (sheet TEXT, n INTEGER, visits INTEGER, PRIMARY KEY (sheet, n)) WITHOUT ROWID")
 
 
 def back_to_1(store):
     store.execute("DROP TABLE second")
 
 
-module = Module(migrations=[schema_1, (schema_2, back_to_1)])
+def add_ten(store, context, batch):
+    if store.first(f"SELECT 1 FROM cells WHERE visits < 1 AND {batch}"):
+        raise Failure("ABORTED", "a bad cell")
+    store.execute(f"UPDATE cells SET visits = visits + 10 WHERE {batch}")
+
+
+ONES = Backfill("ones", table="cells", key="sheet, n", set="visits = visits + 1")
+TENS = Backfill("tens", table="cells", key="sheet, n", run=add_ten)
+
+module = Module(migrations=[schema_1, Migration(schema_2, back_to_1, backfills=[ONES, TENS])])
 
 GOOGLES = {
     message_class.DESCRIPTOR.full_name: message_class

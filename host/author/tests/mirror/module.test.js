@@ -3,8 +3,8 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import module from "./module.js";
-import { Caller } from "./telegraft/index.js";
+import module, { ones, tens } from "./module.js";
+import { Caller, Module } from "./telegraft/index.js";
 import { Machine } from "./telegraft/testing.js";
 
 test("a test chooses the caller", () => {
@@ -42,6 +42,35 @@ test("a name that every object has is given with or without its $, at every dept
     assert.deepEqual([names.constructor$, names.oneOf, names.Proto], ["a", "b", "c"]);
   }
   assert.equal(new Machine(module).apply("Name", {}).hasOwnProperty$, undefined);
+});
+
+test("backfills run in steps, stop at a bad row, end with a rollback, and are finished by a later migration", () => {
+  const machine = new Machine(module);
+  const { store } = machine;
+  const count = (visits) => store.first("SELECT count(*) n FROM cells WHERE visits = ?", visits).n;
+  assert.deepEqual([tens.isDone(store), machine.alarms()], [true, []]);
+  store.execute(`WITH RECURSIVE s(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM s WHERE i < 249)
+    INSERT INTO cells SELECT i / 100, (1 << 62) + i, iif(i = 170, -5, 0) FROM s`);
+  machine.downgrade(1);
+  machine.upgrade(1);
+  assert.deepEqual([ones.isDone(store), count(0)], [false, 249n]);
+  machine.advance(3_600);
+  assert.deepEqual([ones.isDone(store), tens.isDone(store), count(11)], [true, false, 170n]);
+  assert.deepEqual(machine.alarms().map(({ dueUs, failure }) => [dueUs, failure.code]), [[undefined, "ABORTED"]]);
+  machine.downgrade(1);
+  assert.deepEqual([tens.isDone(store), machine.alarms()], [true, []]);
+
+  store.execute("UPDATE cells SET visits = 0");
+  machine.upgrade(1);
+  const nothing = () => {};
+  const functions = (names) => Object.fromEntries(names.split(" ").map((name) => [name, nothing]));
+  const newer = new Module({
+    migrations: [nothing, { up: nothing, backfills: [ones, tens] }, () => assert.equal(count(11), 250n)],
+    commands: functions("extend name Users/Create Rooms/Create import enter ring"),
+    queries: functions("getURL look hear"),
+  });
+  new Machine(newer, store).upgrade(2);
+  assert.deepEqual([tens.isDone(store), machine.alarms()], [true, []]);
 });
 
 /** A module whose `init` calls a function with the store. */

@@ -2,8 +2,8 @@
 
 import unittest
 
-from module import module
-from telegraft import Caller, Failure
+from module import ONES, TENS, module
+from telegraft import Caller, Failure, Migration, Module
 from telegraft.testing import Machine
 
 
@@ -46,6 +46,33 @@ class Names(unittest.TestCase):
         for names in reply, reply.has_own_property, reply.is_prototype_of[0], reply.to_locale_string["self"]:
             self.assertEqual([names.self, names.self_, names.Clear__, names.Clear_, names._fields_], list("aabcd"))
         self.assertEqual(Machine(module).apply("Name", self_="e").self, "e")
+
+
+class Backfills(unittest.TestCase):
+    def test_they_run_in_steps_stop_at_a_bad_row_end_with_a_rollback_and_are_finished_by_a_later_migration(self):
+        machine = Machine(module)
+        store = machine.store
+
+        def count(visits):
+            return store.first("SELECT count(*) FROM cells WHERE visits = ?", visits)[0]
+
+        self.assertEqual((TENS.is_done(store), machine.alarms()), (True, []))
+        store.execute("""WITH RECURSIVE s(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM s WHERE i < 249)
+            INSERT INTO cells SELECT i / 100, (1 << 62) + i, iif(i = 170, -5, 0) FROM s""")
+        machine.downgrade(1)
+        machine.upgrade(1)
+        self.assertEqual((ONES.is_done(store), count(0)), (False, 249))
+        machine.advance(3_600)
+        self.assertEqual((ONES.is_done(store), TENS.is_done(store), count(11)), (True, False, 170))
+        self.assertEqual([(alarm.due_us, alarm.failure.code) for alarm in machine.alarms()], [(None, "ABORTED")])
+        machine.downgrade(1)
+        self.assertEqual((TENS.is_done(store), machine.alarms()), (True, []))
+
+        store.execute("UPDATE cells SET visits = 0")
+        machine.upgrade(1)
+        newer = Module([id, Migration(id, backfills=[ONES, TENS]), lambda _: self.assertEqual(count(11), 250)])
+        Machine(newer, store).upgrade(2)
+        self.assertEqual((TENS.is_done(store), machine.alarms()), (True, []))
 
 
 class Steps:

@@ -1,5 +1,6 @@
 // The library of a module, for TypeScript and JavaScript. A module is one `Module` with a function for each method of its service.
 
+export { Backfill, type BackfillStep } from "./backfills.js";
 export { Caller, Context } from "./context.js";
 export { AlarmSchema, SelectionSchema } from "./descriptors.js";
 export { encode } from "./encode.js";

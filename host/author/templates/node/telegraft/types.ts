@@ -1,6 +1,7 @@
 // The types of a module's functions. They follow from the tables that `telegraft module build` generates from the .proto file.
 
 import type { Callees, CommandMethods, FieldsOf, Methods, QueryMethods } from "../.telegraft/service.js";
+import type { Backfill } from "./backfills.js";
 import type { Context } from "./context.js";
 import type { ReplyOrError } from "./results.js";
 import type { Store } from "./store.js";
@@ -66,6 +67,13 @@ export type ValueFor<H, Name extends keyof H> = [Name] extends [never]
 
 export type Migration = (store: Store) => unknown;
 
+/** A migration with the function that undoes it, and the backfills that it starts. */
+export interface MigrationParts {
+  up: Migration;
+  down?: Migration;
+  backfills?: readonly Backfill[];
+}
+
 /** An alarm that fires. */
 export interface Alarm {
   name: string;
@@ -119,9 +127,10 @@ type Functions<Key extends string, Given, Wanted> = [keyof Wanted] extends [neve
 export type Definition<C, Q, H> = {
   /**
    * The first creates the tables of schema version 1 in an empty store, the second migrates from 1 to 2, and so on. An element can
-   * also be an array of two: the migration, and a function that undoes it for a rollback to the version before.
+   * also be an array of two: the migration, and a function that undoes it for a rollback to the version before. Or it
+   * is an object, which can also have `backfills`.
    */
-  migrations: (Migration | [up: Migration, down?: Migration])[];
+  migrations: (Migration | [up: Migration, down?: Migration] | MigrationParts)[];
   /** Runs as a write when an alarm fires. If it throws, the alarm fires again later. */
   onAlarm?: (store: Store, context: Context, alarm: Alarm) => unknown;
   /**

@@ -10,11 +10,13 @@ from collections.abc import Callable, Mapping
 from typing import Any, overload
 
 # `entry` replaces the clocks, before a module's sources can keep one as a default value.
-from . import calls, codec, entry, stacks  # noqa: F401
+from . import backfills, calls, codec, entry, stacks  # noqa: F401
+from .backfills import Backfill, Migration
 from .calls import Callback, CallError, CallResult, Handler, HttpResult, Reply, Value, Write
 from .http import HttpResponse, Retry, Secret, checked, host_request, secret
 
 __all__ = [
+    "Backfill",
     "CallError",
     "CallResult",
     "Caller",
@@ -22,6 +24,7 @@ __all__ = [
     "Failure",
     "HttpResponse",
     "HttpResult",
+    "Migration",
     "Module",
     "Retry",
     "Store",
@@ -253,7 +256,8 @@ class Module:
 
     `migrations` are functions that take a `Store`: the first creates the tables of schema version 1 in an empty store, the
     second migrates from 1 to 2, and so on. The module's schema version is the number of migrations. An element can also be a
-    pair: the migration, and a function that undoes it for a rollback to the version before.
+    pair: the migration, and a function that undoes it for a rollback to the version before. Or it is a `Migration`, which can
+    also have backfills.
     """
 
     def __init__(self, migrations):
@@ -264,9 +268,11 @@ class Module:
         self.version = description.VERSION
         self.service = description.SERVICE
         self.schema = len(migrations)
-        pairs = [step if isinstance(step, tuple) else (step, None) for step in migrations]
-        self._migrations = [up for up, _ in pairs]
-        self._downgrades = [down for _, down in pairs]
+        steps = [Migration(*step) if isinstance(step, tuple) else Migration(step) for step in migrations]
+        self._migrations = [step.up for step in steps]
+        self._downgrades = [step.down for step in steps]
+        #: The backfills of the migration to each schema version.
+        self._backfills = backfills.by_schema(steps)
         #: Whether the module can migrate its data back. Read during the build: hosts ask only such a module.
         self.is_reversible = any(self._downgrades)
         self._methods = codec.methods_of(description.SERVICE)
@@ -385,15 +391,16 @@ class Module:
     def functions(self):
         """The author's functions that the module calls."""
         found = [*self._migrations, *self._downgrades, self._on_alarm, *(function for _, function in self._handlers.values())]
+        found += [backfill.run for listed in self._backfills.values() for backfill in listed]
         return [*filter(None, found), *(handler.function for handler in self.result_handlers.values())]
 
     def init(self, store, context, from_schema):
         """Migrates the tables from `from_schema` (None: the store is empty) to this module's schema."""
-        return self._guarded(lambda: self._migrate(store, from_schema))
+        return self._guarded(lambda: self._migrate(store, context, from_schema))
 
     def downgrade(self, store, context, to_schema):
         """Migrates the tables back from this module's schema to an earlier one."""
-        return self._guarded(lambda: self._migrate_back(store, to_schema))
+        return self._guarded(lambda: self._migrate_back(store, context, to_schema))
 
     def apply(self, store, context, path, request):
         """Applies one command, bytes in and bytes out; raises only `Failure`."""
@@ -403,12 +410,21 @@ class Module:
         """Answers one query, bytes in and bytes out; raises only `Failure`."""
         return self._guarded(lambda: self._answer(True, store, context, path, request))
 
-    def _migrate(self, store, from_schema):
-        for migration in self._migrations[from_schema or 0 :]:
+    def _backfills_of(self, schema, store, context):
+        listed = self._backfills.get(schema)
+        return listed and backfills.Backfills(listed, store, context, self.tracker.enter)
+
+    def _migrate(self, store, context, from_schema):
+        for schema in range(from_schema or 0, self.schema):
+            if earlier := self._backfills_of(schema, store, context):
+                earlier.finish()
+            migration = self._migrations[schema]
             self.tracker.enter(migration)
             migration(store)
+            if own := self._backfills_of(schema + 1, store, context):
+                own.start()
 
-    def _migrate_back(self, store, to_schema):
+    def _migrate_back(self, store, context, to_schema):
         if not 1 <= to_schema < self.schema:
             problem = f"a downgrade goes from schema {self.schema} to an earlier one, not to schema {to_schema}"
             raise Failure("FAILED_PRECONDITION", problem)
@@ -418,12 +434,19 @@ class Module:
                 raise Failure("FAILED_PRECONDITION", f"there is no downgrade from schema {schema} to schema {schema - 1}")
             self.tracker.enter(down)
             down(store)
+            if own := self._backfills_of(schema, store, context):
+                own.abandon()
 
     def _answer(self, is_query, store, context, path, request):
-        if path == ON_ALARM and self._on_alarm and not is_query:
-            self.tracker.enter(self._on_alarm)
-            self._on_alarm(store, context, codec.decode(codec.Alarm, request))
-            return b""
+        if path == ON_ALARM and not is_query:
+            alarm = codec.decode(codec.Alarm, request)
+            if alarm.name == backfills.ALARM and (own := self._backfills_of(self.schema, store, context)):
+                own.on_alarm(alarm.failures)
+                return b""
+            if self._on_alarm:
+                self.tracker.enter(self._on_alarm)
+                self._on_alarm(store, context, alarm)
+                return b""
         if path == ON_RESULT and not is_query:
             self._take_result(store, context, codec.decode(codec.Result, request))
             return b""

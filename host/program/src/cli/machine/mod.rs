@@ -2,6 +2,7 @@
 //! renames and drops machines, takes their snapshots, and rebuilds their data. `template` is `telegraft template`.
 
 mod alarms;
+mod backfills;
 mod calls;
 mod events;
 mod explain;
@@ -131,6 +132,15 @@ Examples:
 An alarm whose command fails is tried again after growing pauses. After ten failures it is parked: it fires only when you retry \
 it, for example after you have activated a corrected module.")]
     Alarms(AlarmsArgs),
+    /// Show how far the backfills of the module's newest migration are
+    #[command(after_help = "\
+Examples:
+  telegraft machine backfills
+  telegraft machine backfills --machine 'venue/*' --json | jq .done
+
+A backfill changes the rows of a table in small steps, between clients' writes. A machine whose backfills are all done lists \
+none. The exit code is 1 if one does not continue by itself. It needs the permissions `sql` and `inspect`.")]
+    Backfills,
     /// List the calls that the machine's module has made; retry or cancel them, or release a restored machine
     #[command(after_help = "\
 Examples:
@@ -291,6 +301,7 @@ pub async fn run(target: &Target, command: &MachineCommand, output: Output) -> R
         MachineCommand::Events(args) => events::run(target, args, output).await,
         MachineCommand::Limits(args) => limits(target, args, output).await,
         MachineCommand::Alarms(args) => alarms::run(target, args, output).await,
+        MachineCommand::Backfills => backfills::run(target, output).await,
         MachineCommand::Calls(args) => calls::run(target, args, output).await,
         MachineCommand::Explain(args) => explain::run(target, args, output).await,
         MachineCommand::History(args) => {

@@ -99,8 +99,9 @@ pub async fn release(target: &Target, pattern: &str, yes: bool, output: Output) 
 /// Has the user confirm the release of these machines, which have this many pending calls.
 fn confirm(held: &[String], pending: u64) -> Result<(), Failure> {
     let (names, pending) = (some_of(held.iter().map(String::as_str)), counted(pending, "pending call"));
-    let question =
-        format!("This lets these machines send their {pending}: {names}.\nFirst {BEFORE_RELEASE}.\nType `release`");
+    let question = format!(
+        "This lets these machines fire their held alarms, and send their {pending}: {names}.\nFirst {BEFORE_RELEASE}.\nType `release`"
+    );
     match confirmed(&question, "release") {
         true => Ok(()),
         false => {

@@ -1,0 +1,284 @@
+//! Backfills: work on all rows of a table that a migration leaves to later entries. Owns their order, their progress, and the
+//! size of their steps; `cursor` owns which rows a step gets.
+//!
+//! While any is unfinished, the table `telegraft_backfills` has a row for each backfill of the newest migration, and the alarm
+//! `telegraft/backfill` is set. `telegraft machine backfills` reads both. The libraries for the other languages use the same.
+
+mod cursor;
+#[cfg(test)]
+mod tests;
+
+use prost::Message as _;
+
+use self::cursor::Cursor;
+use crate::{Alarm, Command, Failure, Query, StoreError, Value, params};
+
+/// The alarm that takes the next step.
+const ALARM: &str = "telegraft/backfill";
+/// Default numbers of rows in a step. Either takes a few milliseconds.
+const UPDATE_ROWS: u32 = 1_000;
+const FUNCTION_ROWS: u32 = 100;
+/// Before the work begins, steps count the rows. They take this many times as many.
+const COUNT_FACTOR: u32 = 10;
+
+/// `phase` is 'waiting', 'counting', 'running' or 'done'. `step_rows` is the size of the next step.
+const CREATE: &str = "CREATE TABLE IF NOT EXISTS telegraft_backfills (position INTEGER PRIMARY KEY, name TEXT NOT NULL UNIQUE, \
+                      phase TEXT NOT NULL, rows_done INTEGER NOT NULL, rows_total INTEGER NOT NULL, step_rows INTEGER NOT NULL)";
+const UNFINISHED: &str =
+    "SELECT name, phase, step_rows FROM telegraft_backfills WHERE phase <> 'done' ORDER BY position";
+
+/// Work on every row that a table has, in small steps between clients' writes. A [`Migration`](crate::Migration) starts it.
+///
+/// ```
+/// use telegraft_guest::{Backfill, Migration};
+///
+/// const TOTALS: Backfill = Backfill::update("totals", "orders", "id", "total = price * quantity");
+///
+/// const MIGRATIONS: &[Migration] = &[
+///     Migration::new(&["CREATE TABLE orders (id INTEGER PRIMARY KEY, price INTEGER, quantity INTEGER)"]),
+///     Migration::new(&["ALTER TABLE orders ADD COLUMN total INTEGER"]).backfills(&[TOTALS]),
+/// ];
+/// ```
+///
+/// The module's own writes must keep the rows right that they insert or change, and the work must be right for these rows too:
+/// it may or may not reach them.
+#[derive(Clone, Copy)]
+pub struct Backfill {
+    name: &'static str,
+    table: &'static str,
+    key: &'static str,
+    work: Work,
+    step_rows: u32,
+}
+
+#[derive(Clone, Copy)]
+enum Work {
+    Update(&'static str),
+    Function(BackfillStep),
+}
+
+/// The code of a [`Backfill`]. It gets a condition in SQL for the rows of one step, which may be none:
+/// `format!("SELECT id, name FROM users WHERE {batch}")`. The condition names the table, so give that no alias.
+pub type BackfillStep = fn(&Command<'_>, batch: &str) -> Result<(), Failure>;
+
+impl Backfill {
+    /// A backfill that runs `UPDATE table SET set`, on 1,000 rows in each step.
+    ///
+    /// `name` is unique in the module. `key` has the columns of the table's primary key (`"chat, id"`), or `"rowid"`.
+    pub const fn update(name: &'static str, table: &'static str, key: &'static str, set: &'static str) -> Self {
+        Self { name, table, key, work: Work::Update(set), step_rows: UPDATE_ROWS }
+    }
+
+    /// A backfill that calls `step` for 100 rows at a time; otherwise as [`Backfill::update`].
+    pub const fn run(name: &'static str, table: &'static str, key: &'static str, step: BackfillStep) -> Self {
+        Self { name, table, key, work: Work::Function(step), step_rows: FUNCTION_ROWS }
+    }
+
+    /// Sets the maximum number of rows in a step.
+    ///
+    /// # Panics
+    ///
+    /// If `rows` is 0.
+    #[must_use]
+    pub const fn step_rows(mut self, rows: u32) -> Self {
+        assert!(rows > 0, "a step of a backfill has at least one row");
+        self.step_rows = rows;
+        self
+    }
+
+    /// Whether all rows have been handled.
+    ///
+    /// # Errors
+    ///
+    /// The store's errors.
+    pub fn is_done(&self, query: &Query<'_>) -> Result<bool, Failure> {
+        Ok(unfinished(query)?.iter().all(|progress| progress.name != self.name))
+    }
+
+    fn cursor<'a>(&self, command: &'a Command<'a>) -> Cursor<'a> {
+        Cursor::new(command, self.table, self.key)
+    }
+
+    fn work(&self, command: &Command<'_>, batch: &str) -> Result<(), Failure> {
+        match self.work {
+            Work::Update(set) => {
+                command.execute(&format!("UPDATE {} SET {set}\nWHERE {batch}", self.table), params![])?;
+                Ok(())
+            }
+            Work::Function(step) => step(command, batch),
+        }
+    }
+
+    fn enter(&self, command: &Command<'_>, phase: &str) -> Result<(), Failure> {
+        command.execute("UPDATE telegraft_backfills SET phase = ?2 WHERE name = ?1", params![self.name, phase])?;
+        Ok(())
+    }
+
+    /// Counts the next rows. After the last ones, the work begins with the first.
+    fn count(&self, command: &Command<'_>, rows: u32) -> Result<(), Failure> {
+        let cursor = self.cursor(command);
+        let sql = "UPDATE telegraft_backfills SET rows_total = rows_total + ?2, step_rows = ?3 WHERE name = ?1";
+        command
+            .execute(sql, params![self.name, cursor.select(rows.saturating_mul(COUNT_FACTOR))?, self.grown(rows)])?;
+        if cursor.advance()? { Ok(()) } else { cursor.rewind().and_then(|()| self.enter(command, "running")) }
+    }
+
+    /// The size of the step after one of `rows`. One that failures have made small grows slowly, because each costs a pause.
+    fn grown(&self, rows: u32) -> u32 {
+        rows.saturating_add(rows / 16 + 1).min(self.step_rows)
+    }
+
+    /// Handles the next rows.
+    fn step(&self, command: &Command<'_>, rows: u32) -> Result<(), Failure> {
+        let cursor = self.cursor(command);
+        let handled = cursor.select(rows)?;
+        self.work(command, &cursor.batch())?;
+        let sql = "UPDATE telegraft_backfills SET rows_done = rows_done + ?2, step_rows = ?3 WHERE name = ?1";
+        command.execute(sql, params![self.name, handled, self.grown(rows)])?;
+        if cursor.advance()? { Ok(()) } else { self.enter(command, "done") }
+    }
+}
+
+/// How far an unfinished backfill is.
+struct Progress {
+    name: String,
+    phase: String,
+    step_rows: u32,
+}
+
+/// The unfinished backfills, in their order.
+fn unfinished(query: &Query<'_>) -> Result<Vec<Progress>, Failure> {
+    let values = match query.query_rows(UNFINISHED, params![]) {
+        // The table exists only while there are any.
+        Err(StoreError::Invalid(_)) => return Ok(Vec::new()),
+        rows => rows?.values,
+    };
+    let (mut values, mut all) = (values.into_iter(), Vec::new());
+    while let Some(Value::Text(name)) = values.next() {
+        all.push(Progress { name, phase: crate::column(2, &mut values)?, step_rows: crate::column(3, &mut values)? });
+    }
+    Ok(all)
+}
+
+/// The backfills of one migration. Its functions are pointers, so that a module without backfills has none of this code, and
+/// does not import alarms.
+#[derive(Clone, Copy)]
+pub(crate) struct Backfills {
+    all: &'static [Backfill],
+    /// Leaves the work to alarms.
+    pub start: Action,
+    /// Does all work that is left, now.
+    pub finish: Action,
+    /// Gives up the work that is left.
+    pub abandon: Action,
+}
+
+type Action = fn(&Backfills, &Command<'_>) -> Result<(), Failure>;
+
+impl Backfills {
+    pub(crate) const fn new(all: &'static [Backfill]) -> Self {
+        Self { all, start: Self::start_all, finish: Self::finish_all, abandon: Self::abandon_all }
+    }
+
+    pub(crate) fn names(&self) -> impl Iterator<Item = &'static str> {
+        self.all.iter().map(|backfill| backfill.name)
+    }
+
+    fn start_all(&self, command: &Command<'_>) -> Result<(), Failure> {
+        for progress in unfinished(command)? {
+            self.named(&progress.name)?;
+        }
+        command.execute(CREATE, params![])?;
+        command.execute("DELETE FROM telegraft_backfills", params![])?;
+        for (position, backfill) in self.all.iter().enumerate() {
+            // So a mistake in the SQL refuses the activation, and shows in every test.
+            backfill.work(command, &backfill.cursor(command).no_rows())?;
+            let sql = "INSERT INTO telegraft_backfills VALUES (?1, ?2, 'waiting', 0, 0, ?3)";
+            command.execute(sql, params![position, backfill.name, backfill.step_rows])?;
+        }
+        self.schedule(command)
+    }
+
+    fn finish_all(&self, command: &Command<'_>) -> Result<(), Failure> {
+        if !self.is_unfinished(command)? {
+            return Ok(());
+        }
+        while let Some((backfill, progress)) = self.current(command)? {
+            if progress.phase == "counting" {
+                backfill.cursor(command).rewind()?;
+                backfill.enter(command, "running")?;
+            }
+            let rows = if matches!(backfill.work, Work::Update(_)) { u32::MAX } else { progress.step_rows };
+            backfill.step(command, rows).map_err(|Failure { code, message }| {
+                Failure::new(
+                    code,
+                    format!("the backfill {} must end before the next migration: {message}", backfill.name),
+                )
+            })?;
+        }
+        command.cancel_alarm(ALARM);
+        drop_tables(command)
+    }
+
+    fn abandon_all(&self, command: &Command<'_>) -> Result<(), Failure> {
+        if !self.is_unfinished(command)? {
+            return Ok(());
+        }
+        command.cancel_alarm(ALARM);
+        drop_tables(command)
+    }
+
+    fn is_unfinished(&self, query: &Query<'_>) -> Result<bool, Failure> {
+        Ok(unfinished(query)?.iter().any(|progress| self.names().any(|name| name == progress.name)))
+    }
+
+    /// Takes a step if `alarm` is the one for that; otherwise `None`.
+    pub(crate) fn on_alarm(&self, command: &Command<'_>, alarm: &[u8]) -> Option<Result<(), Failure>> {
+        let failures = Alarm::decode(alarm).ok().filter(|alarm| alarm.name == ALARM)?.failures;
+        // A step may have exceeded a limit. If it has a bad row instead, the rows before that get done.
+        let reduced = |rows: u32| rows.checked_shr(failures.saturating_mul(2)).unwrap_or(0).max(1);
+        let step = || {
+            if let Some((backfill, progress)) = self.current(command)? {
+                let take = if progress.phase == "counting" { Backfill::count } else { Backfill::step };
+                take(backfill, command, reduced(progress.step_rows.min(backfill.step_rows)))?;
+            }
+            self.schedule(command)
+        };
+        Some(step())
+    }
+
+    /// Asks for the next step, or cleans up after the last one.
+    fn schedule(&self, command: &Command<'_>) -> Result<(), Failure> {
+        if self.current(command)?.is_none() {
+            return drop_tables(command);
+        }
+        command.set_alarm(ALARM, command.now_us(), &[]);
+        Ok(())
+    }
+
+    /// The backfill whose turn it is. One that has waited begins, and is done at once if its table is empty.
+    fn current(&self, command: &Command<'_>) -> Result<Option<(&Backfill, Progress)>, Failure> {
+        while let Some(progress) = unfinished(command)?.into_iter().next() {
+            let backfill = self.named(&progress.name)?;
+            if progress.phase != "waiting" {
+                return Ok(Some((backfill, progress)));
+            }
+            backfill.enter(command, if backfill.cursor(command).begin()? { "counting" } else { "done" })?;
+        }
+        Ok(None)
+    }
+
+    fn named(&self, name: &str) -> Result<&Backfill, Failure> {
+        self.all.iter().find(|backfill| backfill.name == name).ok_or_else(|| {
+            Failure::failed_precondition(format!(
+                "the backfill {name} is unfinished, and this module does not have it: let the module that began it finish it"
+            ))
+        })
+    }
+}
+
+fn drop_tables(command: &Command<'_>) -> Result<(), Failure> {
+    command.execute("DROP TABLE IF EXISTS telegraft_backfills", params![])?;
+    command.execute(cursor::DROP, params![])?;
+    Ok(())
+}
