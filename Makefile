@@ -120,6 +120,10 @@ bench-rollout: measured ## A migration of 1,000 machines under writes [ARGS="--m
 	$(MEASURED) bench rollout --own-cluster --module tests/modules/contract-0.1/chat.wasm --next $(MODULES)/chat.wasm \
 	  --data $(TARGET_DIR)/bench --report $(TARGET_DIR)/bench-rollout.html $(ARGS)
 
+.PHONY: bench-data
+bench-data: measured ## A million and ten million rows in and out: time and peak memory [ARGS="--rows 1000000 --hosts 1"]
+	python3 benches/data.py $(MEASURED) --data $(TARGET_DIR)/bench $(ARGS)
+
 ETCD ?= etcd
 
 .PHONY: bench-etcd

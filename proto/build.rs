@@ -13,6 +13,7 @@ const PACKAGES: &[(&str, &[&str])] = &[
             "telegraft/v1/monitor.proto",
             "telegraft/v1/rollouts.proto",
             "telegraft/v1/events.proto",
+            "telegraft/v1/export.proto",
             "telegraft/v1/webhooks.proto",
             "telegraft/v1/records.proto",
             "telegraft/v1/settings.proto",

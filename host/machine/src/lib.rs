@@ -126,6 +126,7 @@ pub use self::{
     open::{check_database, open, open_or_rebuild, open_with},
     options::{IDLE_READERS_MAX, MachineOptions, engine_name, is_first_engine, keep_temporary_files_in, rename_engine},
     read::{
+        export::Export,
         live::OutsideWindow,
         reader::{MachineReader, calls_in_folder, check_folder},
         select::{SelectAnswer, SelectError, Selected},

@@ -91,6 +91,7 @@ pub use outputs::{CHANGES_PREFIX, ChangedRow, NAME_BYTES_MAX, Output, Outputs};
 pub use settings::has_settings;
 pub use stack::{STACK_BYTES, THREAD_STACK_BYTES, on_large_stack};
 pub use stamp::Stamp;
+pub use statement::Sink;
 pub use tables::is_without_rowid;
 pub use trace::{Trace, TracedStatement};
 pub use value::{Rows, StoreError, Value};

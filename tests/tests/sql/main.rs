@@ -2,6 +2,7 @@
 //! `explain` has those of `telegraft machine explain`, `write` those of `--write`, and `import` those of SQLite files.
 
 mod explain;
+mod files;
 mod import;
 mod write;
 

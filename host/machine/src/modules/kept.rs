@@ -24,7 +24,7 @@ use telegraft_sqlite::{
 use crate::state::schema;
 
 /// SQLite's own maximum length of a statement's text, in bytes.
-const SQL_BYTES_HOST: i32 = 1_000_000_000;
+pub(crate) const SQL_BYTES_HOST: i32 = 1_000_000_000;
 
 /// The parts of a file's name before and after the index of the activation.
 const NAME: (&str, &str) = ("kept-", ".db");
@@ -201,14 +201,15 @@ pub(crate) fn put_back(conn: &Connection, from: &Path) -> Result<(), Ended> {
     }
 }
 
-struct Object {
-    kind: String,
-    name: String,
-    sql: String,
+/// A table, index, view or trigger.
+pub(crate) struct Object {
+    pub kind: String,
+    pub name: String,
+    pub sql: String,
 }
 
 /// The definitions of the guest's schema, in the order in which they were made.
-fn objects(conn: &Connection) -> rusqlite::Result<Vec<Object>> {
+pub(crate) fn objects(conn: &Connection) -> rusqlite::Result<Vec<Object>> {
     let mut statement = conn.prepare(
         "SELECT type, name, sql FROM sqlite_schema WHERE sql IS NOT NULL AND substr(name, 1, 7) <> 'sqlite_' \
          AND substr(name, 1, 11) <> '_telegraft_' AND substr(tbl_name, 1, 11) <> '_telegraft_' ORDER BY rowid",
@@ -231,11 +232,11 @@ fn drop_all(conn: &Connection) -> rusqlite::Result<()> {
     Ok(())
 }
 
-fn has_sequences(conn: &Connection) -> rusqlite::Result<bool> {
+pub(crate) fn has_sequences(conn: &Connection) -> rusqlite::Result<bool> {
     conn.query_row("SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE name = 'sqlite_sequence')", [], |row| row.get(0))
 }
 
-fn copy_sequences(from: &Connection, to: &Connection) -> rusqlite::Result<()> {
+pub(crate) fn copy_sequences(from: &Connection, to: &Connection) -> rusqlite::Result<()> {
     if !has_sequences(from)? {
         return Ok(());
     }
@@ -249,7 +250,7 @@ fn copy_sequences(from: &Connection, to: &Connection) -> rusqlite::Result<()> {
 }
 
 /// Copies the rows of one table, with their row ids where SQL can name these.
-fn copy_rows(from: &Connection, to: &Connection, table: &str) -> rusqlite::Result<()> {
+pub(crate) fn copy_rows(from: &Connection, to: &Connection, table: &str) -> rusqlite::Result<()> {
     let mut columns: Vec<String> = {
         let mut statement = from.prepare("SELECT name FROM pragma_table_xinfo(?1) WHERE hidden = 0")?;
         let rows = statement.query_map([table], |row| row.get(0))?;

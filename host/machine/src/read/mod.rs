@@ -1,6 +1,7 @@
 //! Reads, which run concurrently with apply, and what the host asks about a machine.
 
 pub(crate) mod calls;
+pub(crate) mod export;
 mod imports;
 pub(crate) mod live;
 pub(crate) mod reader;

@@ -263,7 +263,8 @@ impl MachineReader {
     }
 
     /// Whether the machine's database is to be replaced, and waits for long reads to end.
-    pub(crate) fn is_in_the_way(&self) -> bool {
+    #[must_use]
+    pub fn is_in_the_way(&self) -> bool {
         self.inner.connections.is_awaited()
     }
 

@@ -114,7 +114,7 @@ fn text(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<String>> {
 
 impl SelectError {
     /// Classifies the end of a statement.
-    fn of(end: SqlEnd) -> Result<SelectError, MachineFault> {
+    pub(super) fn of(end: SqlEnd) -> Result<SelectError, MachineFault> {
         Ok(match end {
             SqlEnd::Guest(StoreError::Denied(why)) => SelectError::Denied(why),
             SqlEnd::Guest(StoreError::Invalid(why) | StoreError::TooLarge(why) | StoreError::Constraint(why)) => {

@@ -122,6 +122,11 @@ impl Freshness {
     pub fn fields(&self) -> (Consistency, u64) {
         self.consistency.unwrap_or(Level::Local).fields()
     }
+
+    /// The same, for a command with another default; `None` without the flag.
+    pub fn given(&self) -> Option<(Consistency, u64)> {
+        self.consistency.map(Level::fields)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

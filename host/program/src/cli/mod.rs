@@ -6,6 +6,7 @@ mod call;
 mod cluster;
 mod dev;
 mod events;
+mod export;
 mod import;
 mod machine;
 mod manual;
@@ -167,6 +168,9 @@ Examples:
 A restored machine sends none of its module's calls until `telegraft machine calls release`. With --hold-alarms, its \
 alarms wait for that too.")]
     Restore(backup::RestoreArgs),
+    /// Write a machine as a SQLite file, or a table or a query as CSV or JSON Lines
+    #[command(after_help = export::HELP)]
+    Export(export::ExportArgs),
     /// Send a write through the log
     #[command(
         after_help = "Example:\n  telegraft request chat.v1.Chat/CreateUser '{\"name\": \"alice\"}' --client-id me --request-id 1"
@@ -196,12 +200,15 @@ Examples:
 Without --write, the statement may use the SQL of a module's reads (docs/modules/sql.md), and changes nothing. It has 60 s, unless --timeout sets \
 less. If a result has more than 100,000 rows or 16 MiB, the first ones are printed, and the exit code is 1.")]
     Sql(sql_write::SqlCommand),
-    /// Create a machine from a SQLite file
+    /// Create a machine from a SQLite file, or add rows from CSV or JSON Lines to a table
     #[command(after_help = "\
 Examples:
   telegraft import app.db --dry-run                        names all that a module's SQL would not allow
   telegraft import app.db --machine shop --module shop.wasm
   telegraft import app.db --machine main --replace --leave-out posts_fts
+  telegraft import orders.csv --machine shop             adds rows to the table `orders`; the same command resumes
+  telegraft import sheet.csv --table orders --decimal comma --dates day-first
+  gunzip -c log.jsonl.gz | telegraft import - --table events
 
 docs/operating/import.md explains it.")]
     Import(Box<import::ImportArgs>),
@@ -305,6 +312,7 @@ pub fn run() -> ExitCode {
         Command::Machine(command) => block_on(machine::run(target, command, output)),
         Command::Backup(args) => block_on(backup::backup(target, args, output)),
         Command::Restore(args) => block_on(backup::restore(target, args, output)),
+        Command::Export(args) => block_on(export::run(target, args, output)),
         Command::Request(args) => block_on(call::request(target, args, output)),
         Command::Query(args) => block_on(call::query(target, args, output)),
         Command::Call(args) => block_on(call::call(target, args, output)),

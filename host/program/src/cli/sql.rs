@@ -2,7 +2,6 @@
 //! texts, blobs and NULL can be told apart.
 
 use std::{
-    collections::BTreeSet,
     io::{self, IsTerminal as _},
     path::Path,
     time::Duration,
@@ -20,6 +19,7 @@ use telegraft_cli_base::{
     streams::{stderr_line, stdout_data},
 };
 use telegraft_proto::v1::{SelectRows, SelectedRows, SqlValue, sql_value::Value as Sql};
+use telegraft_rows::{distinct, is_formula};
 
 use super::{
     call::{Freshness, to_hex},
@@ -258,17 +258,6 @@ fn print_csv(selected: &SelectedRows, is_exact: bool) {
     }
 }
 
-/// Whether a spreadsheet may compute this text, which quotes do not prevent. A sign with at most a number is harmless.
-fn is_formula(text: &str) -> bool {
-    let mut letters = text.trim_start_matches(|letter: char| letter.is_whitespace() || letter.is_control()).chars();
-    match letters.next() {
-        // Some programs take the full-width forms too.
-        Some('=' | '@' | '＝' | '＠' | '＋' | '－') => true,
-        Some('+' | '-') => !letters.all(|letter| letter.is_ascii_digit() || letter == '.'),
-        _ => false,
-    }
-}
-
 fn as_csv(selected: &SelectedRows, is_exact: bool) -> String {
     let quoted = |text: &str| {
         let guard = if !is_exact && is_formula(text) { "'" } else { "" };
@@ -306,20 +295,10 @@ pub fn json_value(value: &SqlValue) -> Value {
     }
 }
 
-/// The names of the columns as keys of an object. Equal ones get numbers, as in SQLite's subqueries: `id`, `id:1`.
-fn distinct(columns: &[String]) -> Vec<String> {
-    let mut seen = BTreeSet::new();
-    let unique = |name: &String| {
-        let numbered = (1..).map(|number| format!("{name}:{number}"));
-        let name = [name.clone()].into_iter().chain(numbered).find(|name| !seen.contains(name)).unwrap_or_default();
-        seen.insert(name.clone());
-        name
-    };
-    columns.iter().map(unique).collect()
-}
-
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
     fn selected(columns: &[&str], values: Vec<Option<Sql>>) -> SelectedRows {

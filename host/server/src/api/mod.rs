@@ -15,6 +15,7 @@
 //! | `rules` | settings of machines, destinations and secrets |
 //! | `templates` | the templates of prefixes |
 //! | `records` | backups of the cluster's records, and their restoration |
+//! | `exports` | a machine's data as a file |
 //! | `modules` | upload, activation, rollback, trials |
 //! | `rollouts` | activations and rollbacks for a prefix |
 //! | `cluster` | status, hosts and leadership; tokens, roles and the audit log; monitoring |
@@ -30,6 +31,7 @@ mod cluster;
 mod codec;
 mod data;
 mod events;
+mod exports;
 mod front;
 mod machines;
 mod modules;
@@ -54,10 +56,10 @@ use telegraft_proto::{
     v1::{
         access_server::AccessServer, alarms_server::AlarmsServer, calls_server::CallsServer,
         cluster_server::ClusterServer, data_server::DataServer, destinations_server::DestinationsServer,
-        events_server::EventsServer, machines_server::MachinesServer, modules_server::ModulesServer,
-        monitor_server::MonitorServer, records_server::RecordsServer, rollouts_server::RolloutsServer,
-        secrets_server::SecretsServer, settings_server::SettingsServer, telegraft_server::TelegraftServer,
-        templates_server::TemplatesServer, webhooks_server::WebhooksServer,
+        events_server::EventsServer, exports_server::ExportsServer, machines_server::MachinesServer,
+        modules_server::ModulesServer, monitor_server::MonitorServer, records_server::RecordsServer,
+        rollouts_server::RolloutsServer, secrets_server::SecretsServer, settings_server::SettingsServer,
+        telegraft_server::TelegraftServer, templates_server::TemplatesServer, webhooks_server::WebhooksServer,
     },
 };
 use telegraft_wasm::Compiler;
@@ -143,6 +145,7 @@ impl Services {
         .add_service(taking_compressed!(RolloutsServer::new(service.clone())))
         .add_service(taking_compressed!(MachinesServer::new(service.clone())))
         .add_service(taking_compressed!(RecordsServer::new(service.clone())))
+        .add_service(taking_compressed!(ExportsServer::new(service.clone())))
         .add_service(taking_compressed!(EventsServer::new(service.clone())))
         .add_service(taking_compressed!(SettingsServer::new(service.clone())))
         .add_service(templates.max_decoding_message_size(access::REQUEST_BYTES_MAX))

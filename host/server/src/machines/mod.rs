@@ -35,6 +35,7 @@ mod elsewhere;
 pub mod engines;
 pub mod entries;
 pub mod explain;
+pub mod export;
 pub mod first_write;
 pub mod follow;
 pub mod for_peers;

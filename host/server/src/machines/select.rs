@@ -62,10 +62,14 @@ fn message(Selected { rows, complete }: Selected) -> SelectedRows {
     SelectedRows { columns: rows.columns, values, truncated: !complete, index: 0 }
 }
 
-fn refused(error: SelectError) -> Refusal {
+/// The refusal of a statement without a result.
+pub(super) fn refused(error: SelectError) -> Refusal {
     match &error {
         SelectError::Invalid(_) => Refusal::bad_call(error.to_string()).because(STATEMENT_INVALID),
         SelectError::Denied(_) => Refusal::bad_call(error.to_string()).because(STATEMENT_DENIED),
-        SelectError::TooMuchWork(_) => Refusal::new(Cause::Rejected(tonic::Code::ResourceExhausted), error.to_string()),
+        SelectError::TooMuchWork(_) => Refusal::new(
+            Cause::Rejected(tonic::Code::ResourceExhausted),
+            format!("{error}, or use `telegraft export --query`"),
+        ),
     }
 }

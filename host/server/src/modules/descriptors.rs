@@ -174,6 +174,7 @@ mod tests {
                 "telegraft.v1.Access",
                 "telegraft.v1.Events",
                 "telegraft.v1.Alarms",
+                "telegraft.v1.Exports",
                 "telegraft.v1.Monitor",
                 "telegraft.v1.Rollouts",
                 "telegraft.v1.Webhooks",

@@ -58,6 +58,8 @@ const DRY_RUN_COPIES: u64 = 3;
 const REHEARSAL_COPIES: u64 = 6;
 /// Number of copies of the state that an older state may need space for: its own, and one that an activation in the log keeps.
 const PAST_COPIES: u64 = 2;
+/// Maximum number of exports at a time. Each may use a core.
+const EXPORTS_MAX: usize = 2;
 
 /// A message of a running rehearsal.
 pub enum Report {
@@ -84,6 +86,8 @@ pub struct TrialRoom {
     directory: watch::Receiver<Arc<State>>,
     folder: PathBuf,
     slot: Arc<Semaphore>,
+    /// The slots of exports, which share only the folder: one may take long, and must delay no trial or backup.
+    exports: Arc<Semaphore>,
     /// All machines, by group. The compiled forms of their modules are kept when a trial cleans up.
     machines: Mutex<BTreeMap<u64, MachineReader>>,
     /// Whether these are all machines of this host. Otherwise a trial cannot tell which compiled modules are needed.
@@ -104,6 +108,7 @@ impl TrialRoom {
             directory: host.directory.subscribe(),
             folder,
             slot,
+            exports: Arc::new(Semaphore::new(EXPORTS_MAX)),
             machines: Mutex::default(),
             all_run: AtomicBool::new(false),
             tried: TriedModule::default(),
@@ -136,6 +141,12 @@ impl TrialRoom {
     pub async fn enter_soon(&self) -> Result<(TrialFolder, OwnedSemaphorePermit), Refusal> {
         let slot = self.slot.clone().acquire_owned().await;
         self.with_folder(slot.map_err(|e| Refusal::defect("the place for trials is gone").caused_by(e))?).await
+    }
+
+    /// Waits for a slot for an export, and makes a folder for its file.
+    pub async fn enter_for_export(&self) -> Result<(TrialFolder, OwnedSemaphorePermit), Refusal> {
+        let slot = self.exports.clone().acquire_owned().await;
+        self.with_folder(slot.map_err(|e| Refusal::defect("the place for exports is gone").caused_by(e))?).await
     }
 
     /// Sets whether all machines of this host run.

@@ -19,7 +19,7 @@
 //! | `ddl` | measures the tables that it changes before and after, if it is DDL |
 //! | `weigh` | chooses its first reach |
 //! | `run` | steps through it, again with a longer reach if necessary, and charges for the steps |
-//! | `rows` | collects its rows |
+//! | `rows` | collects its rows, unless `stream` passes them on |
 //! | `judge` | decides its result |
 //! | `created` | refuses a view or a trigger that no module may use |
 //! | `generated` | refuses a generated column that fails for rows of its table |
@@ -42,6 +42,7 @@ mod prepare;
 mod references;
 mod rows;
 mod run;
+mod stream;
 mod violations;
 mod weigh;
 
@@ -49,6 +50,7 @@ use std::{ops::ControlFlow, sync::Arc};
 
 use telegraft_ports::{Cause, Ended, Rejection, cause::Limit};
 
+pub use self::rows::Sink;
 use self::{
     bind::bind,
     context::Context,
@@ -56,7 +58,7 @@ use self::{
     judge::judge,
     prepare::Prepared,
     references::{KeysOff, drops_without_keys},
-    rows::{Collected, Sink, SteppedOver},
+    rows::{Collected, SteppedOver},
     run::{Then, run},
     weigh::weigh,
 };

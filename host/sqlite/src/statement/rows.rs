@@ -13,9 +13,10 @@ use crate::{
 const VALUE_OVERHEAD_BYTES: u64 = 16;
 
 /// Receives the rows of a statement.
-pub(crate) trait Sink {
+pub trait Sink {
     /// Called when the statement begins, or begins again. Earlier rows are dropped.
     fn begin(&mut self, statement: &Statement<'_>);
+    /// Takes a row. An error ends the statement.
     fn row(&mut self, row: &Row<'_>) -> Result<(), SqlEnd>;
 }
 

@@ -1,6 +1,7 @@
 //! `telegraft import`: tells what kind of file it has been given.
 
 mod findings;
+mod rows;
 mod sqlite;
 
 use std::{
@@ -13,7 +14,7 @@ use clap::Args;
 use telegraft_cli_base::{connect::Target, failure::Failure, files, output::Output};
 use telegraft_ports::input;
 
-use self::sqlite::SqliteArgs;
+use self::{rows::RowsArgs, sqlite::SqliteArgs};
 
 /// The beginning of every SQLite file.
 const SQLITE_HEADER: &[u8] = b"SQLite format 3\0";
@@ -23,13 +24,15 @@ const SQLITE_EXTENSIONS: [&str; 4] = ["db", "db3", "sqlite", "sqlite3"];
 /// `telegraft import`
 #[derive(Args, Debug)]
 pub struct ImportArgs {
-    /// A SQLite file
+    /// A SQLite file, CSV or JSON Lines; - for rows from standard input
     file: PathBuf,
     /// Check the whole file, and change nothing
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
     sqlite: SqliteArgs,
+    #[command(flatten)]
+    rows: RowsArgs,
 }
 
 /// Imports a file.
@@ -38,10 +41,17 @@ pub struct ImportArgs {
 ///
 /// Says what is wrong with the file, or returns the cluster's refusal.
 pub async fn run(target: &Target, args: &ImportArgs, output: Output) -> Result<(), Failure> {
-    if is_sqlite(&args.file)? {
-        return sqlite::run(target, &args.file, &args.sqlite, args.dry_run, output).await;
+    let name = input::name(&args.file);
+    match is_sqlite(&args.file)? {
+        true if args.rows.are_given() => Err(Failure::usage(format!(
+            "{name} is a SQLite file, which becomes a machine as a whole: leave out the options for CSV and JSON Lines"
+        ))),
+        true => sqlite::run(target, &args.file, &args.sqlite, args.dry_run, output).await,
+        false if args.sqlite.are_given() => Err(Failure::usage(format!(
+            "{name} is not a SQLite file, so its rows are added to a table: leave out the options for a SQLite file"
+        ))),
+        false => rows::run(target, &args.file, &args.rows, args.dry_run, output).await,
     }
-    Err(Failure::usage(format!("{} is not a SQLite file", input::name(&args.file))))
 }
 
 /// Whether a file is a SQLite database. One that only its name calls so is refused. A pipe is none: SQLite must seek.

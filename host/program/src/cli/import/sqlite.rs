@@ -75,6 +75,14 @@ pub struct SqliteArgs {
     yes: bool,
 }
 
+impl SqliteArgs {
+    /// Whether any of these options is given. The others require one of those below.
+    pub fn are_given(&self) -> bool {
+        let has_list = !self.leave_out.is_empty() || !self.limit.is_empty();
+        self.module.is_some() || self.replicas.is_some() || self.allow_orphans || self.replace || has_list
+    }
+}
+
 /// Checks a file, and creates a machine from it unless `is_dry`.
 ///
 /// # Errors

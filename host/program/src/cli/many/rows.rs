@@ -85,8 +85,8 @@ fn joined(results: Outcomes<SelectedRows>) -> (SelectedRows, Outcomes<Part>) {
 /// The failure of a machine of whose result only the first `rows` have come.
 pub fn incomplete(rows: u64) -> Failure {
     Failure::refused(format!(
-        "the result is incomplete: only the first {} fit into a reply\n  what to do: select fewer rows or columns at once, for \
-         example with WHERE and LIMIT",
+        "the result is incomplete: only the first {} fit into a reply\n  what to do: `telegraft export FILE --query …` \
+         writes all rows of a machine; or select fewer rows or columns at once, for example with WHERE and LIMIT",
         counted(rows, "row")
     ))
 }

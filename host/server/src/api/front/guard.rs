@@ -71,7 +71,7 @@ fn need_of_own(method: &str) -> Option<Need> {
         ("Alarms", "Change") | ("Calls", "Retry" | "Cancel" | "Release") => OfMachine(Machines),
         ("Machines", "Backup" | "Survivor" | "Salvage") => OfMachine(Backup),
         ("Machines", "Restore") => OfMachine(Restore),
-        ("Machines", "Select") => OfMachine(Sql),
+        ("Machines", "Select") | ("Exports", "Export") => OfMachine(Sql),
         ("Data", "Change" | "DryRun" | "Progress" | "Import") => OfMachine(Repair),
         ("Cluster", "Init" | "ChangeHost" | "Balance") => OfCluster(Hosts),
         ("Events", "Watch") => Need::Watch,

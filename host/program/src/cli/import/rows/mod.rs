@@ -1,0 +1,199 @@
+//! Adds the rows of CSV or JSON Lines to a table. They go through the log in batches, each of which moves the import's mark in the
+//! machine. A command that finds a mark reads the rows up to it, checks that they are the same, and sends the rest.
+//!
+//! | module | owns |
+//! |---|---|
+//! | `args` | the options |
+//! | `source` | the file's rows, their batches, and what a mark means |
+//! | `sender` | the calls, and what is known to be imported |
+//! | `report` | what the command says |
+
+mod args;
+mod report;
+mod sender;
+mod source;
+
+use std::{cell::Cell, path::Path, time::Duration};
+
+use indicatif::{ProgressBar, ProgressStyle};
+use telegraft_cli_base::{
+    connect::{Connection, Target},
+    failure::Failure,
+    files,
+    output::{Output, counted},
+    signals::StopSignals,
+};
+use telegraft_ports::{cut, input};
+use telegraft_proto::v1::{GetImport, ImportProgress, ImportRows};
+use telegraft_rows::ReadError;
+use tokio::{sync::mpsc, task::spawn_blocking};
+
+pub use self::args::RowsArgs;
+use self::{
+    report::{Checked, LISTED_MAX, Report, of_input},
+    sender::{Reached, Sender, Stop},
+    source::Source,
+};
+use crate::cli::call::to_hex;
+
+/// Maximum length of an id that is made from a file's name, in bytes.
+const ID_BYTES_MAX: usize = 256;
+/// How long an interrupted import waits for the answer to its last batch.
+const LAST_ANSWER_TIME: Duration = Duration::from_secs(2);
+
+/// Imports the rows of a file, or only checks them.
+///
+/// # Errors
+///
+/// Names the bad row, or returns the cluster's refusal. Says which rows are imported.
+pub async fn run(
+    target: &Target,
+    file: &Path,
+    args: &RowsArgs,
+    is_dry_run: bool,
+    output: Output,
+) -> Result<(), Failure> {
+    let bar = if output.json { ProgressBar::hidden() } else { ProgressBar::no_length() };
+    let ended = import(target, (file, args), is_dry_run, (output, &bar)).await;
+    bar.finish_and_clear();
+    ended
+}
+
+async fn import(
+    target: &Target,
+    (file, args): (&Path, &RowsArgs),
+    is_dry_run: bool,
+    (output, bar): (Output, &ProgressBar),
+) -> Result<(), Failure> {
+    let connection = target.connect().await?;
+    let (mut source, id, table) = open(&connection, file, args, bar).await?;
+    let (before, places) = (table.mark.clone().unwrap_or_default(), source.places());
+    let report = Report { file, table: table.table.clone(), id: id.clone(), before: before.clone(), output };
+    let mut reached = Reached { mark: before.clone(), ..Reached::default() };
+    if before.position > 0 {
+        bar.set_message("looking for the rows of an earlier run");
+        let skipped;
+        (skipped, source) = blocking(move || (source.skip(&before), source)).await?;
+        let line = skipped.map_err(|error| report.stopped(Stop::Input(error), &reached))?;
+        reached.line = line.ok_or_else(|| report.changed())?;
+    }
+    if is_dry_run {
+        bar.set_message("checking");
+        let (checked, notes) = blocking(move || (check(&mut source), source.notes())).await?;
+        bar.finish_and_clear();
+        return report.checked(&checked.map_err(|error| of_input(file, &error))?, &notes);
+    }
+    let request = ImportRows {
+        machine: target.machine.clone(),
+        table: table.table.clone(),
+        id,
+        on_conflict: args.on_conflict().into(),
+        source: input::name(file),
+        ..ImportRows::default()
+    };
+    let mut sender = Sender { target, connection, table, places, request, reached };
+    let sent = send_all(source, &mut sender, bar).await;
+    bar.finish_and_clear();
+    report.done(&sender.reached, &sent.map_err(|stop| report.stopped(stop, &sender.reached))?)
+}
+
+/// Opens the file for its table. Also returns the import's id, and the table with the import's mark.
+async fn open(
+    connection: &Connection,
+    file: &Path,
+    args: &RowsArgs,
+    bar: &ProgressBar,
+) -> Result<(Source, String, ImportProgress), Failure> {
+    let is_stream = files::is_stream(file);
+    let of_name = || file.file_stem().filter(|_| !is_stream).map(|stem| stem.to_string_lossy().into_owned());
+    let name = args.table.clone().or_else(of_name);
+    let name = name.ok_or_else(|| Failure::usage("name the table that gets the rows with --table"))?;
+    let file_name = file.file_name().unwrap_or_default().to_string_lossy();
+    let mut id = args.id.clone().unwrap_or_else(|| cut(&file_name, ID_BYTES_MAX).to_owned());
+    let mut table = progress(connection, &name, &id).await.map_err(|failure| match args.table {
+        None => failure.after("without --table, the table has the name of the file"),
+        Some(_) => failure,
+    })?;
+    if let Some(column) = args.options().unknown_column(&source::columns(&table)) {
+        return Err(Failure::usage(format!("the table {} has no column {column:?}", table.table)));
+    }
+    let (path, own_args, own_table, own_bar) = (file.to_owned(), args.clone(), table.clone(), bar.clone());
+    let opened = blocking(move || {
+        let from = input::open(&path)?;
+        let bytes = from.metadata().ok().filter(|found| found.is_file()).map(|found| found.len());
+        if let Some(bytes) = bytes {
+            own_bar.set_length(bytes);
+        }
+        let template =
+            if bytes.is_some() { "{wide_bar} {percent}%, {eta} left: {msg}" } else { "{spinner} {bytes}: {msg}" };
+        own_bar.set_style(ProgressStyle::with_template(template).unwrap_or_else(|_| own_bar.style()));
+        Source::open(own_bar.wrap_read(from), &path, own_table, &own_args).map(|mut source| (source.peek(), source))
+    });
+    let (first, source) = opened.await?.map_err(|error| of_input(file, &error).after("nothing was imported now"))?;
+    if is_stream && args.id.is_none() {
+        id = format!("pipe {}", to_hex(&first.unwrap_or_default()[..8]));
+        table.mark = progress(connection, &name, &id).await?.mark;
+    }
+    Ok((source, id, table))
+}
+
+async fn progress(connection: &Connection, table: &str, id: &str) -> Result<ImportProgress, Failure> {
+    let asked = GetImport { machine: connection.machine.clone(), table: table.to_owned(), id: id.to_owned() };
+    let answer = connection.data().progress(connection.request(asked)).await;
+    Ok(answer.map_err(|status| Failure::of_read("the import", &status))?.into_inner())
+}
+
+/// Reads on another thread, so that this one keeps the connection alive and sees signals.
+async fn blocking<T: Send + 'static>(read: impl FnOnce() -> T + Send + 'static) -> Result<T, Failure> {
+    Ok(spawn_blocking(read).await.map_err(anyhow::Error::from)?)
+}
+
+/// Reads the rest of a file.
+fn check(source: &mut Source) -> Result<Checked, ReadError> {
+    let mut checked = Checked::default();
+    loop {
+        match source.batch() {
+            Ok(rows) if rows.is_empty() => return Ok(checked),
+            Ok(rows) => checked.good += rows.len() as u64,
+            Err(ReadError::Bad(bad)) => {
+                checked.bad += 1;
+                checked.listed.extend((checked.listed.len() < LISTED_MAX).then_some(*bad));
+            }
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// Sends the rest of a file, while the next batch is read. Returns the reader's notes.
+async fn send_all(mut source: Source, sender: &mut Sender<'_>, bar: &ProgressBar) -> Result<Vec<String>, Stop> {
+    let (mut signals, is_interrupted) = (StopSignals::without_hangup().map_err(Stop::Other)?, Cell::new(false));
+    let (read, mut batches) = mpsc::channel(1);
+    let reading = spawn_blocking(move || {
+        loop {
+            let batch = source.batch()?;
+            if batch.is_empty() || read.blocking_send(batch).is_err() {
+                return Ok(source.notes());
+            }
+        }
+    });
+    let interrupted = || Stop::Other(Failure::refused("interrupted"));
+    let sending = async {
+        while let Some(batch) = batches.recv().await {
+            if is_interrupted.get() {
+                return Err(interrupted());
+            }
+            sender.send(&batch).await?;
+            bar.set_message(counted(sender.reached.mark.position, "row"));
+        }
+        reading.await.map_err(|error| Stop::Other(anyhow::Error::from(error).into()))?.map_err(Stop::Input)
+    };
+    let given_up = async {
+        signals.wait().await;
+        is_interrupted.set(true);
+        tokio::time::sleep(LAST_ANSWER_TIME).await;
+    };
+    tokio::select! {
+        sent = sending => sent,
+        () = given_up => Err(interrupted()),
+    }
+}

@@ -1,0 +1,154 @@
+//! Sends the batches of an import, one at a time. Owns the retries, and what is known to be imported.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use telegraft_cli_base::{
+    connect::{Connection, Target},
+    failure::{Failure, may_have_been_done, was_rejected},
+};
+use telegraft_proto::v1::{BadRow, ImportMark, ImportProgress, ImportRows, ImportedRows};
+use telegraft_rows::{BadInput, ReadError};
+use tonic::{Code, Status};
+
+use super::source::Numbered;
+
+/// Deadline of a batch, and the time for which it is sent again, unless `--timeout` sets another.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Pause before a batch is sent again.
+const PAUSE: Duration = Duration::from_millis(250);
+
+/// Why an import ends before its file does.
+pub enum Stop {
+    /// A row is bad, or the file cannot be read.
+    Input(ReadError),
+    Other(Failure),
+}
+
+/// How far an import has come.
+#[derive(Clone, Debug, Default)]
+pub struct Reached {
+    pub mark: ImportMark,
+    /// The line of the last imported row; 0 if it is not known.
+    pub line: u64,
+    /// Number of the following rows that were sent without an answer.
+    pub unsure: u64,
+}
+
+/// The connection of one import.
+pub struct Sender<'a> {
+    pub target: &'a Target,
+    pub connection: Connection,
+    pub table: ImportProgress,
+    /// The place of each column in a record of CSV.
+    pub places: Vec<Option<usize>>,
+    /// What all batches have in common.
+    pub request: ImportRows,
+    pub reached: Reached,
+}
+
+impl Sender<'_> {
+    /// Imports rows that have the same columns, up to the first that the machine refuses.
+    pub async fn send(&mut self, mut rows: &[Numbered]) -> Result<(), Stop> {
+        let mut count = rows.len();
+        while let Some(last) = rows.get(..count.min(rows.len())).and_then(<[_]>::last) {
+            count = count.min(rows.len());
+            let request = self.request(&rows[..count], last);
+            match self.insist(&request, count as u64).await {
+                Ok(ImportedRows { bad_row: Some(bad), .. }) if bad.row == 0 || count == 1 => {
+                    return Err(Stop::Input(ReadError::Bad(self.refused(&rows[0], bad))));
+                }
+                Ok(ImportedRows { bad_row: Some(bad), .. }) => count = (bad.row as usize).min(count - 1),
+                // Without `applied`, an earlier attempt has left this mark.
+                Ok(ImportedRows { mark: Some(mark), .. })
+                    if mark.position == last.number && mark.state[..] == last.chain =>
+                {
+                    self.reached = Reached { mark, line: last.line, unsure: 0 };
+                    rows = &rows[count..];
+                }
+                Ok(ImportedRows { mark, .. }) => {
+                    self.reached = Reached { mark: mark.unwrap_or_default(), line: 0, unsure: 0 };
+                    let message = "the import is not where this command has left it: another command runs it too, or the \
+                                   machine was restored or rolled back";
+                    return Err(Stop::Other(Failure::refused(message)));
+                }
+                // A deferred foreign key or a limit names no row, so halves find it.
+                Err(status) if was_rejected(&status) && count > 1 => count /= 2,
+                Err(status) => {
+                    let doing = format!("importing from line {} on", rows[0].line);
+                    return Err(Stop::Other(Failure::of_read(&doing, &status)));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn request(&self, rows: &[Numbered], last: &Numbered) -> ImportRows {
+        ImportRows {
+            from: self.reached.mark.position,
+            to: Some(ImportMark {
+                position: last.number,
+                state: Bytes::copy_from_slice(&last.chain),
+                ..ImportMark::default()
+            }),
+            columns: last.columns.iter().map(|index| self.table.columns[*index].name.clone()).collect(),
+            values: rows.iter().flat_map(|row| row.values.iter().cloned()).collect(),
+            ..self.request.clone()
+        }
+    }
+
+    /// Sends a batch until a host answers it. Its mark keeps it from being applied twice.
+    async fn insist(&mut self, request: &ImportRows, rows: u64) -> Result<ImportedRows, Status> {
+        let (begun, mut is_unsure) = (Instant::now(), false);
+        loop {
+            self.reached.unsure = rows;
+            let answer = self.connection.data().import(self.connection.request_within(request.clone(), TIMEOUT)).await;
+            let status = match answer {
+                Ok(answer) => {
+                    self.reached.unsure = 0;
+                    return Ok(answer.into_inner());
+                }
+                Err(status) => status,
+            };
+            is_unsure = !was_rejected(&status) && (is_unsure || may_have_been_done(&status));
+            self.reached.unsure = if is_unsure { rows } else { 0 };
+            let is_passing =
+                matches!(status.code(), Code::Unavailable | Code::ResourceExhausted | Code::DeadlineExceeded);
+            let may_succeed = !was_rejected(&status) && (is_passing || may_have_been_done(&status));
+            if !may_succeed || begun.elapsed() > self.target.timeout.or(TIMEOUT) {
+                return Err(status);
+            }
+            tokio::time::sleep(PAUSE).await;
+            // The hosts after this one come first.
+            let mut target = self.target.clone();
+            let own = target.hosts.iter().position(|address| *address == self.connection.address);
+            target.hosts.rotate_left(own.map_or(0, |own| own + 1));
+            if let Ok(connection) = target.connect().await {
+                self.connection = connection;
+            }
+        }
+    }
+
+    /// The problem of a row that the machine has refused.
+    fn refused(&self, row: &Numbered, BadRow { columns, message, .. }: BadRow) -> Box<BadInput> {
+        let all = || row.columns.iter().map(|index| (*index, &self.table.columns[*index]));
+        // SQLite tells the kind of a constraint only in its text, and does not name a foreign key's columns.
+        let (is_key, is_reference) =
+            (message.contains("UNIQUE constraint"), message.contains("FOREIGN KEY constraint"));
+        let named =
+            all().filter(|(_, column)| columns.contains(&column.name) || is_reference && !column.references.is_empty());
+        let (indexes, names): (Vec<_>, Vec<_>) = named.map(|(index, column)| (index, &*column.name)).unzip();
+        let advice = match (is_key, is_reference) {
+            (true, _) => "correct or remove the row, or give --on-conflict skip or --on-conflict update",
+            (_, true) => "correct the row, or first import the one that it refers to",
+            _ => "correct or remove the row",
+        };
+        Box::new(BadInput {
+            line: row.line,
+            place: if let [only] = indexes[..] { self.places[only] } else { None },
+            column: (!names.is_empty()).then(|| names.join(if is_reference { " or " } else { " and " })),
+            problem: message,
+            advice: advice.to_owned(),
+        })
+    }
+}

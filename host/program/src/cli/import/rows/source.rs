@@ -1,0 +1,210 @@
+//! The rows of a file, as an import sends them. Owns what a mark means: its position is a number of rows, and its state is a chain
+//! of SHA-256 over their values. So a file is recognized even if it was saved again in another form.
+
+use std::{
+    io::{self, BufRead as _, BufReader, Read},
+    path::Path,
+};
+
+use prost::{Message as _, length_delimiter_len};
+use ring::digest::{Context, SHA256};
+use telegraft_cli_base::output::grouped;
+use telegraft_proto::v1::{
+    ImportMark, ImportProgress, SqlValue, TableColumn, import_rows::OnConflict, sql_value::Value as Sql,
+};
+use telegraft_rows::{BadInput, Column, Format, Kind, ReadError, Reader, Value};
+
+use super::args::RowsArgs;
+
+/// Maximum number of rows and bytes of a batch, unless one row is larger. Clients' writes wait while a batch is applied.
+const BATCH_MAX: (usize, usize) = (2_000, 256 << 10);
+
+/// A row with its place in the file.
+#[derive(Debug)]
+pub struct Numbered {
+    /// Its number among the rows, from 1.
+    pub number: u64,
+    pub line: u64,
+    /// The digest of all rows up to this one.
+    pub chain: [u8; 32],
+    /// The indexes of the table's columns for which it has values.
+    pub columns: Vec<usize>,
+    pub values: Vec<SqlValue>,
+    /// The encoded size of the values.
+    bytes: usize,
+}
+
+/// The columns of a table, for a reader.
+pub fn columns(table: &ImportProgress) -> Vec<Column> {
+    let column = |column: &TableColumn| Column {
+        name: column.name.clone(),
+        kind: Kind::of(&column.r#type),
+        refuses_null: column.not_null && !column.rowid,
+        has_default: !column.default.is_empty(),
+        is_generated: column.generated,
+    };
+    table.columns.iter().map(column).collect()
+}
+
+/// Reads a file. All methods may block.
+pub struct Source {
+    reader: Reader<Box<dyn Read + Send>>,
+    table: ImportProgress,
+    /// For each column: the value that SQLite would give it in a row that has none, if that may be sent instead. Rows with the
+    /// same columns share a batch.
+    defaults: Vec<Option<SqlValue>>,
+    /// The number and the chain of the last row that was read.
+    last: (u64, [u8; 32]),
+    /// What was read and not given out yet.
+    ahead: Option<Result<Numbered, ReadError>>,
+}
+
+impl Source {
+    /// Reads the beginning of `from`, which is the file at `path`.
+    pub fn open(
+        from: impl Read + Send + 'static,
+        path: &Path,
+        table: ImportProgress,
+        args: &RowsArgs,
+    ) -> Result<Self, ReadError> {
+        let mut from = BufReader::new(from);
+        let format = format(path, from.fill_buf()?)?;
+        let from: Box<dyn Read + Send> = Box::new(from);
+        let reader = Reader::new(from, args.format().unwrap_or(format), &columns(&table), &args.options())?;
+        // An existing row keeps the values that the file does not have.
+        let inserts = args.on_conflict() != OnConflict::Update;
+        let defaults = table.columns.iter().map(|column| constant(&column.default).filter(|_| inserts)).collect();
+        Ok(Self { reader, table, defaults, last: (0, [0; 32]), ahead: None })
+    }
+
+    /// For each of the table's columns, its place in a record of CSV.
+    pub fn places(&self) -> Vec<Option<usize>> {
+        let place = |index| self.reader.filled().iter().find(|filled| filled.column == index)?.place;
+        (0..self.table.columns.len()).map(place).collect()
+    }
+
+    /// What was left out or changed so far.
+    pub fn notes(&self) -> Vec<String> {
+        self.reader.notes()
+    }
+
+    /// The chain of the next row, which stays to be read; `None` if there is none, or it is bad.
+    pub fn peek(&mut self) -> Option<[u8; 32]> {
+        self.ahead = self.next().transpose();
+        Some(self.ahead.as_ref()?.as_ref().ok()?.chain)
+    }
+
+    /// Reads the rows that an import has sent before. Returns the line of the last one; `None` if the file has other rows.
+    pub fn skip(&mut self, mark: &ImportMark) -> Result<Option<u64>, ReadError> {
+        while let Some(row) = self.next()? {
+            if row.number == mark.position {
+                return Ok((row.chain[..] == mark.state[..]).then_some(row.line));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The next rows that have the same columns; none at the end. An error comes after all rows before it.
+    pub fn batch(&mut self) -> Result<Vec<Numbered>, ReadError> {
+        let (rows_max, bytes_max) = (BATCH_MAX.0, BATCH_MAX.1.min(self.table.request_bytes_max as usize));
+        let Some(first) = self.next()? else { return Ok(Vec::new()) };
+        let (mut bytes, mut rows) = (first.bytes, vec![first]);
+        while rows.len() < rows_max {
+            match self.next().transpose() {
+                Some(Ok(row)) if row.columns == rows[0].columns && bytes + row.bytes <= bytes_max => {
+                    bytes += row.bytes;
+                    rows.push(row);
+                }
+                other => {
+                    self.ahead = other;
+                    break;
+                }
+            }
+        }
+        Ok(rows)
+    }
+
+    fn next(&mut self) -> Result<Option<Numbered>, ReadError> {
+        if let Some(ahead) = self.ahead.take() {
+            return ahead.map(Some);
+        }
+        let Some(row) = self.reader.next_row()? else { return Ok(None) };
+        let (mut digested, count) = (self.last.1.to_vec(), row.values.len());
+        let (mut columns, mut values, mut bytes) = (Vec::with_capacity(count), Vec::with_capacity(count), 0);
+        for (filled, value) in self.reader.filled().iter().zip(row.values) {
+            let value = value.map(message);
+            if let Some(value) = &value {
+                prost::encoding::string::encode(1, &self.table.columns[filled.column].name, &mut digested);
+                prost::encoding::message::encode(2, value, &mut digested);
+            }
+            let Some(value) = value.or_else(|| self.defaults[filled.column].clone()) else { continue };
+            bytes += 1 + length_delimiter_len(value.encoded_len()) + value.encoded_len();
+            columns.push(filled.column);
+            values.push(value);
+        }
+        let mut digest = Context::new(&SHA256);
+        digest.update(&digested);
+        self.last.0 += 1;
+        self.last.1.copy_from_slice(digest.finish().as_ref());
+        let row = Numbered { number: self.last.0, line: row.line, chain: self.last.1, columns, values, bytes };
+        self.check(&row).map(|()| Some(row))
+    }
+
+    /// Refuses a row that cannot be sent or stored, and names its longest value.
+    fn check(&self, row: &Numbered) -> Result<(), ReadError> {
+        let ImportProgress { request_bytes_max, value_bytes_max, .. } = self.table;
+        let longest = row.values.iter().zip(&row.columns).max_by_key(|(value, _)| value.encoded_len());
+        let too_long =
+            |max| format!("the row has {} bytes, and at most {} fit", grouped(row.bytes as u64), grouped(max));
+        let (problem, advice) = match longest.map(|(value, _)| value.encoded_len() as u64) {
+            None => ("the row has no values".to_owned(), "remove it"),
+            Some(bytes) if bytes > value_bytes_max => {
+                (too_long(value_bytes_max), "raise the limit with `telegraft machine limits --set value_bytes=SIZE`")
+            }
+            Some(_) if row.bytes as u64 > request_bytes_max => (
+                too_long(request_bytes_max),
+                "raise the hosts' requests.payload_bytes_max; rows of 4 MiB or more can only come from a SQLite file",
+            ),
+            Some(_) => return Ok(()),
+        };
+        let place = longest.and_then(|(_, index)| self.places()[*index]);
+        let column = longest.map(|(_, index)| self.table.columns[*index].name.clone());
+        Err(ReadError::Bad(Box::new(BadInput { line: row.line, place, column, problem, advice: advice.to_owned() })))
+    }
+}
+
+/// The format of a file with this name and this beginning.
+fn format(path: &Path, head: &[u8]) -> io::Result<Format> {
+    if head.starts_with(b"SQLite format 3\0") {
+        return Err(io::Error::other("it is a SQLite file, which cannot come through a pipe: give its name"));
+    }
+    // Byte order marks and the zeros of UTF-16 are skipped too.
+    let first = head.iter().find(|byte| byte.is_ascii_graphic());
+    Ok(match &*path.extension().unwrap_or_default().to_string_lossy().to_ascii_lowercase() {
+        "csv" | "tsv" | "tab" => Format::Csv,
+        "json" | "jsonl" | "ndjson" => Format::JsonLines,
+        _ if first == Some(&b'{') => Format::JsonLines,
+        _ => Format::Csv,
+    })
+}
+
+/// The value of a column's default, if it has none, or a plain integer or text.
+fn constant(default: &str) -> Option<SqlValue> {
+    let text = default.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\''));
+    Some(message(match text {
+        _ if default.is_empty() || default.eq_ignore_ascii_case("NULL") => Value::Null,
+        Some(text) if !text.contains('\'') => Value::Text(text.to_owned()),
+        _ => Value::Integer(default.parse().ok()?),
+    }))
+}
+
+fn message(value: Value) -> SqlValue {
+    let value = match value {
+        Value::Null => None,
+        Value::Integer(integer) => Some(Sql::Integer(integer)),
+        Value::Real(real) => Some(Sql::Real(real)),
+        Value::Text(text) => Some(Sql::Text(text)),
+        Value::Blob(blob) => Some(Sql::Blob(blob.into())),
+    };
+    SqlValue { value }
+}

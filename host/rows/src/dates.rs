@@ -1,0 +1,146 @@
+//! Dates as spreadsheets write them, and their form in ISO 8601, which SQLite's functions read.
+
+use crate::numbers::is_digits;
+
+/// How to read a date such as 01/02/2024.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DateOrder {
+    /// As February 1.
+    DayFirst,
+    /// As January 2.
+    MonthFirst,
+    /// Not at all: dates are a spreadsheet's numbers of days, such as 45323.
+    Serial,
+    /// As a text, which stays as it is.
+    Keep,
+}
+
+const MONTHS: [&str; 12] = [
+    "january",
+    "february",
+    "march",
+    "april",
+    "may",
+    "june",
+    "july",
+    "august",
+    "september",
+    "october",
+    "november",
+    "december",
+];
+
+/// Years of two digits below this one are in the 21st century, and the others in the 20th, as in Excel.
+const FIRST_OLD_YEAR: u32 = 30;
+
+/// What a text means as a date, in ISO 8601. At least one order gives a date.
+#[derive(Debug)]
+pub(crate) struct Readings {
+    pub day_first: Option<String>,
+    pub month_first: Option<String>,
+    /// Whether the year has only two digits.
+    pub lacks_century: bool,
+}
+
+/// Whether a text is a date in ISO 8601, with or without a time.
+pub(crate) fn is_iso(text: &str) -> bool {
+    let Some((date, time)) = text.split_at_checked(10) else { return false };
+    let mut parts = date.split('-');
+    let mut next = |digits| parts.next().filter(|part| part.len() == digits).and_then(number);
+    let (Some(year), Some(month), Some(day)) = (next(4), next(2), next(2)) else { return false };
+    let is_time = |time: &str| {
+        time.as_bytes().get(2) == Some(&b':') && time.bytes().all(|b| b.is_ascii_digit() || b":.+-Z ".contains(&b))
+    };
+    exists(year, month, day) && (time.is_empty() || time.strip_prefix(['T', ' ']).is_some_and(is_time))
+}
+
+fn number(text: &str) -> Option<u32> {
+    is_digits(text).then(|| text.parse().ok())?
+}
+
+fn exists(year: u32, month: u32, day: u32) -> bool {
+    (1..=12).contains(&month) && (1..=days_in(year, month)).contains(&day)
+}
+
+fn days_in(year: u32, month: u32) -> u32 {
+    let is_leap = year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
+    match month {
+        2 => 28 + u32::from(is_leap),
+        4 | 6 | 9 | 11 => 30,
+        _ => 31,
+    }
+}
+
+/// The date that a spreadsheet means by a number of four or five digits: the days since 1899-12-30, and a fraction for the time.
+pub(crate) fn of_serial(text: &str) -> Option<String> {
+    const DAY_SECONDS: u32 = 86_400;
+    let (days, fraction) = text.split_once(['.', ',']).unwrap_or((text, "0"));
+    let days = number(days).filter(|days| (1_000..100_000).contains(days) && is_digits(fraction))?;
+    let seconds = (format!("0.{fraction}").parse::<f64>().ok()? * f64::from(DAY_SECONDS)).round() as u32;
+    let (mut year, mut month, mut day) = (1899, 12, 30 + days + seconds / DAY_SECONDS);
+    while day > days_in(year, month) {
+        day -= days_in(year, month);
+        (year, month) = (year + month / 12, month % 12 + 1);
+    }
+    let time = format!(" {:02}:{:02}:{:02}", seconds / 3_600 % 24, seconds / 60 % 60, seconds % 60);
+    Some(format!("{year}-{month:02}-{day:02}{}", if seconds > 0 { &time } else { "" }))
+}
+
+/// The number of a month with this English name, or its first letters.
+fn month_named(name: &str) -> Option<u32> {
+    let name = name.to_ascii_lowercase();
+    (1..).zip(MONTHS).find(|(_, month)| name.len() >= 3 && month.starts_with(&name)).map(|(number, _)| number)
+}
+
+/// Reads a date in a local form: 1/2/2024, 01.02.24, 2024/02/01, 1-Feb-2024 or Feb 1, 2024, each also with a time.
+pub(crate) fn read(text: &str) -> Option<Readings> {
+    let (date, time) = match text.find(':') {
+        Some(colon) => {
+            let (date, time) = text.split_at(text.get(..colon)?.rfind(' ')?);
+            (date, time_of_day(time.trim())?)
+        }
+        None => (text, String::new()),
+    };
+    let mut parts = date.split(['/', '.', '-', ' ', ',']).filter(|part| !part.is_empty());
+    let (Some(first), Some(second), Some(third), None) = (parts.next(), parts.next(), parts.next(), parts.next())
+    else {
+        return None;
+    };
+    let short = |part: &str| number(part).filter(|_| part.len() <= 2);
+    // Each is a month and a day.
+    let (year, day_first, month_first) = match (month_named(first), month_named(second)) {
+        (Some(month), _) => (third, (month, short(second)?), None),
+        (_, Some(month)) => (third, (month, short(first)?), None),
+        // Three numbers with spaces are a telephone's, and 1.2.10 is a version.
+        _ if !date.contains(['/', '.', '-']) || date.contains('.') && date.len() < 8 => return None,
+        _ if first.len() == 4 => (first, (short(second)?, short(third)?), None),
+        _ => (third, (short(second)?, short(first)?), Some((short(first)?, short(second)?))),
+    };
+    let lacks_century = year.len() == 2;
+    let year = match number(year).filter(|_| lacks_century || year.len() == 4)? {
+        year if !lacks_century => year,
+        year if year < FIRST_OLD_YEAR => 2000 + year,
+        year => 1900 + year,
+    };
+    let iso = |(month, day)| exists(year, month, day).then(|| format!("{year:04}-{month:02}-{day:02}{time}"));
+    let (day_first, month_first) = (iso(day_first), iso(month_first.unwrap_or(day_first)));
+    (day_first.is_some() || month_first.is_some()).then_some(Readings { day_first, month_first, lacks_century })
+}
+
+/// Converts 3:04 PM or 15:04:05.6 to what follows a date in ISO 8601.
+fn time_of_day(text: &str) -> Option<String> {
+    let (clock, half) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+    let (clock, fraction) = clock.trim_end().split_once(['.', ',']).unwrap_or((clock.trim_end(), ""));
+    let mut parts = clock.split(':');
+    let (hour, minute) = (number(parts.next()?)?, number(parts.next()?)?);
+    let second = parts.next().map_or(Some(0), number)?;
+    let hour = match &*half.to_ascii_lowercase() {
+        "" => hour,
+        "am" if (1..=12).contains(&hour) => hour % 12,
+        "pm" if (1..=12).contains(&hour) => hour % 12 + 12,
+        _ => return None,
+    };
+    let point = if fraction.is_empty() { "" } else { is_digits(fraction).then_some(".")? };
+    let is_time = hour < 24 && minute < 60 && second < 60 && parts.next().is_none();
+    is_time.then(|| format!(" {hour:02}:{minute:02}:{second:02}{point}{fraction}"))
+}

@@ -1,0 +1,73 @@
+//! Numbers as people write them: with a decimal point or comma, and with their digits in groups.
+
+/// The sign between the whole part of a number and its fraction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Decimal {
+    /// 1,234.5
+    Point,
+    /// 1.234,5
+    Comma,
+}
+
+impl Decimal {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Point => "point",
+            Self::Comma => "comma",
+        }
+    }
+}
+
+/// Signs between groups of digits, besides the point or the comma.
+const BETWEEN_GROUPS: [char; 6] = [' ', '\u{a0}', '\u{202f}', '\u{2009}', '\'', '’'];
+
+/// The lowest exponent with which spreadsheets show a whole number in its rounded form.
+const ROUNDED_EXPONENT_MIN: usize = 11;
+
+pub(crate) fn is_digits(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+/// A number as programs write it: without groups, and with a point. `None` if the text is no number with this sign.
+pub(crate) fn plain(text: &str, decimal: Decimal) -> Option<String> {
+    let (sign, other) = if decimal == Decimal::Point { ('.', ',') } else { (',', '.') };
+    let (mut plain, rest) = match text.strip_prefix(['-', '−']) {
+        Some(rest) => ("-".to_owned(), rest),
+        None => (String::new(), text.strip_prefix('+').unwrap_or(text)),
+    };
+    let (digits, exponent) = rest.split_at(rest.find(['e', 'E']).unwrap_or(rest.len()));
+    if exponent.get(1..).is_some_and(|power| !is_digits(power.strip_prefix(['+', '-']).unwrap_or(power))) {
+        return None;
+    }
+    let (whole, fraction) = digits.split_once(sign).map_or((digits, None), |(whole, part)| (whole, Some(part)));
+    match whole.chars().find(|letter| !letter.is_ascii_digit()) {
+        None if whole.is_empty() => plain.push(fraction.map(|_| '0')?),
+        None => plain.push_str(whole),
+        Some(between) if (between == other || BETWEEN_GROUPS.contains(&between)) && exponent.is_empty() => {
+            plain.push_str(&without_groups(whole, between)?);
+        }
+        Some(_) => return None,
+    }
+    if let Some(fraction) = fraction {
+        plain.push('.');
+        plain.push_str(Some(fraction).filter(|fraction| is_digits(fraction))?);
+    }
+    Some(plain + exponent)
+}
+
+/// Joins groups of three digits. In India, all but the last have two.
+fn without_groups(whole: &str, between: char) -> Option<String> {
+    let groups: Vec<&str> = whole.split(between).collect();
+    let [first, middle @ .., last] = &groups[..] else { return None };
+    let all_have = |digits| first.len() <= digits && middle.iter().all(|group| group.len() == digits);
+    let is_grouped = last.len() == 3 && !first.starts_with('0') && (all_have(3) || between == ',' && all_have(2));
+    (is_grouped && groups.iter().all(|group| is_digits(group))).then(|| groups.concat())
+}
+
+/// Whether this is how a spreadsheet shows a long number, without its last digits: 1.23E+15.
+pub(crate) fn is_rounded(text: &str) -> bool {
+    let Some((digits, exponent)) = text.strip_prefix('-').unwrap_or(text).split_once("E+") else { return false };
+    let (whole, fraction) = digits.split_once(['.', ',']).unwrap_or((digits, "0"));
+    let has_lost = |exponent: usize| exponent >= ROUNDED_EXPONENT_MIN && exponent > fraction.len();
+    whole.len() == 1 && is_digits(whole) && is_digits(fraction) && exponent.parse().is_ok_and(has_lost)
+}

@@ -1,0 +1,306 @@
+//! Converts the texts of one column to values. Owns what counts as ambiguous, and what the column's values have shown so far.
+
+use super::{
+    bad::{BadInput, Checked, shown},
+    names,
+    options::Options,
+};
+use crate::{
+    dates::{self, DateOrder, Readings},
+    guard,
+    numbers::{self, Decimal},
+    value::{Column, Kind, Value},
+};
+
+/// A value in a file.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Cell<'a> {
+    pub text: &'a str,
+    /// Whether the file marks it as a text.
+    pub is_text: bool,
+    /// Whether the file marks all its texts, so that any other value is a literal.
+    pub is_typed: bool,
+}
+
+/// The reader of one column's values.
+#[derive(Debug)]
+pub(super) struct Cells {
+    pub column: Column,
+    options: Options,
+    /// The order that the user has given, and whether for this column by its name.
+    order: Option<(DateOrder, bool)>,
+    /// Whether 1.234 has a decimal point unless something says otherwise, as in a file with commas between its values.
+    expects_point: bool,
+    /// What the first value that could be read in only one way has shown.
+    seen_decimal: Option<Decimal>,
+    seen_order: Option<DateOrder>,
+    /// Whether all of its first values are dates; `None` before the first.
+    has_dates: Option<bool>,
+}
+
+impl Cells {
+    pub(super) fn new(columns: &[Column], index: usize, options: &Options, expects_point: bool) -> Self {
+        let is_this = |name: &String| names::find(columns, name) == Some(index);
+        let orders = options.dates.iter().filter(|(name, _)| name.as_ref().is_none_or(is_this));
+        let order = orders.map(|(name, order)| (*order, name.is_some())).max_by_key(|(_, is_named)| *is_named);
+        let (column, options) = (columns[index].clone(), options.clone());
+        Self { column, options, order, expects_point, seen_decimal: None, seen_order: None, has_dates: None }
+    }
+
+    /// Learns from one of the first values, before any is read.
+    pub(super) fn preview(&mut self, cell: Cell<'_>) {
+        let text = cell.text.trim();
+        if !text.is_empty() && !self.is_null(cell) {
+            let is_date = || dates::is_iso(text) || dates::read(text).is_some();
+            self.has_dates = Some(self.has_dates != Some(false) && is_date());
+            // A bad value is reported when it is read.
+            let _ = self.read(cell);
+        }
+    }
+
+    /// The value of a cell; `None` for the column's default.
+    pub(super) fn read(&mut self, cell: Cell<'_>) -> Checked<Option<Value>> {
+        let (kind, text) = (self.column.kind, cell.text);
+        if self.is_null(cell) {
+            return self.null().map(Some);
+        }
+        let is_literal = kind.takes_texts() || self.options.is_exact;
+        let is_empty = if is_literal { text.is_empty() && !cell.is_text } else { text.trim().is_empty() };
+        if is_empty {
+            return match &self.column {
+                Column { refuses_null: true, has_default: true, .. } => Ok(None),
+                Column { refuses_null: true, .. } if kind.takes_texts() => Ok(Some(Value::Text(String::new()))),
+                _ => self.null().map(Some),
+            };
+        }
+        if let Some(blob) = text.strip_prefix("x'").or_else(|| text.strip_prefix("X'")).filter(|_| !cell.is_text)
+            && let Some(blob) = blob.strip_suffix('\'').and_then(from_hex)
+        {
+            return Ok(Some(Value::Blob(blob)));
+        }
+        if self.options.is_exact {
+            let number = if cell.is_text || kind == Kind::Text { None } else { literal(text) };
+            return Ok(Some(number.unwrap_or_else(|| Value::Text(text.to_owned()))));
+        }
+        if let Some(text) = guard::behind(kind, text) {
+            return Ok(Some(Value::Text(text.to_owned())));
+        }
+        match kind {
+            Kind::Text | Kind::Any => self.text_or_other(cell),
+            Kind::Date => self.date_or_number(cell),
+            Kind::Integer | Kind::Real | Kind::Numeric => self.number(text.trim()),
+        }
+        .map(Some)
+    }
+
+    fn is_null(&self, Cell { text, is_text, is_typed }: Cell<'_>) -> bool {
+        let is_word = || text.eq_ignore_ascii_case("NULL") || text == "\\N";
+        (!is_text && (is_typed || !self.column.kind.takes_texts()) && is_word())
+            || self.options.nulls.iter().any(|null| null == text)
+    }
+
+    pub(super) fn null(&self) -> Checked<Value> {
+        if self.column.refuses_null {
+            return Err(BadInput::new("there is no value, and the column is NOT NULL", "fill in a value"));
+        }
+        Ok(Value::Null)
+    }
+
+    /// A value of a column that takes any text.
+    fn text_or_other(&mut self, Cell { text, is_text, is_typed }: Cell<'_>) -> Checked<Value> {
+        let may_be_date = match self.order {
+            Some((_, is_named)) => is_named || self.has_dates == Some(true),
+            None => self.has_dates == Some(true) && !(is_text && is_typed),
+        };
+        if may_be_date && let Some(date) = self.date(text.trim())? {
+            return Ok(Value::Text(date));
+        }
+        if !is_text {
+            self.check_rounded(text)?;
+            if self.column.kind == Kind::Any
+                && let Some(number) = self.untyped_number(text, is_typed)?
+            {
+                return Ok(number);
+            }
+        }
+        Ok(Value::Text(text.to_owned()))
+    }
+
+    /// The number that a text in a column without a type is. 007, +49 and 12e3 are texts.
+    fn untyped_number(&mut self, text: &str, is_typed: bool) -> Checked<Option<Value>> {
+        let digits = text.strip_prefix('-').unwrap_or(text).as_bytes();
+        match digits {
+            _ if is_typed && !text.contains(',') => return Ok(literal(text)),
+            [b'0', b'0'..=b'9', ..] => return Ok(None),
+            [b'0'..=b'9', ..] if text.contains(['.', ',']) => {}
+            [b'0'..=b'9', ..] => return Ok(text.parse().ok().map(Value::Integer)),
+            _ => return Ok(None),
+        }
+        let is_number = |decimal| numbers::plain(text, decimal).is_some();
+        match self.options.decimal {
+            None if text.contains(',') && (is_number(Decimal::Point) || is_number(Decimal::Comma)) => {
+                Err(BadInput::new(
+                    format!("{} is ambiguous in a column without a type: it may be a number or a text", shown(text)),
+                    "give the decimal sign of numbers with --decimal comma or --decimal point; --exact keeps the text",
+                ))
+            }
+            given if is_number(given.unwrap_or(Decimal::Point)) => self.number(text).map(Some),
+            _ => Ok(None),
+        }
+    }
+
+    fn date_or_number(&mut self, Cell { text, is_typed, .. }: Cell<'_>) -> Checked<Value> {
+        let trimmed = text.trim();
+        if dates::is_iso(trimmed) {
+            return Ok(Value::Text(trimmed.to_owned()));
+        }
+        let is_decided = is_typed || matches!(self.order, Some((DateOrder::Serial | DateOrder::Keep, _)));
+        if !is_decided && let Some(date) = dates::of_serial(trimmed) {
+            let problem =
+                format!("{} is ambiguous: it may be a number, or a spreadsheet's form of {date}", shown(text));
+            return Err(BadInput::new(problem, "decide with --dates serial, which converts it, or with --dates keep"));
+        }
+        match self.date(trimmed)?.map(Value::Text).or_else(|| literal(trimmed)) {
+            Some(value) => Ok(value),
+            None if matches!(self.order, Some((DateOrder::Keep, _))) => Ok(Value::Text(text.to_owned())),
+            None => Err(BadInput::new(
+                format!("{} is not a date", shown(text)),
+                "write it like 2024-01-31; --dates keep stores texts as they are, and --null TEXT reads one as NULL",
+            )),
+        }
+    }
+
+    /// A local date in ISO 8601; `None` if the text is none, or stays as it is.
+    fn date(&mut self, text: &str) -> Checked<Option<String>> {
+        const ADVICE: &str = "decide with --dates day-first or --dates month-first, which store dates like 2024-01-31, or \
+                              with --dates keep; --dates COLUMN=ORDER decides for one column";
+        let given = self.order.map(|(order, _)| order);
+        if given == Some(DateOrder::Keep) || dates::is_iso(text) {
+            return Ok(None);
+        }
+        if let Some(date) = given.filter(|order| *order == DateOrder::Serial).and_then(|_| dates::of_serial(text)) {
+            return Ok(Some(date));
+        }
+        let given = given.filter(|order| *order != DateOrder::Serial);
+        let Some(Readings { day_first, month_first, lacks_century }) = dates::read(text) else { return Ok(None) };
+        if day_first.is_none() || month_first.is_none() {
+            self.seen_order.get_or_insert(if day_first.is_some() {
+                DateOrder::DayFirst
+            } else {
+                DateOrder::MonthFirst
+            });
+        }
+        let problem = match (given.or(self.seen_order), day_first, month_first) {
+            (None, Some(one), Some(other)) if one != other => format!("is ambiguous: it may be {one} or {other}"),
+            _ if given.is_none() && lacks_century => {
+                "is ambiguous: its year has two digits, which --dates reads as 1930 to 2029".to_owned()
+            }
+            _ if given.is_none() && self.column.kind != Kind::Date => {
+                "is ambiguous: it may be a date, or a text that stays as it is".to_owned()
+            }
+            (None | Some(DateOrder::DayFirst), Some(date), _) | (Some(DateOrder::MonthFirst), _, Some(date)) => {
+                return Ok(Some(date));
+            }
+            (order, ..) => {
+                let first = if order == Some(DateOrder::DayFirst) { "day" } else { "month" };
+                let whose = if given.is_some() { "--dates says" } else { "other dates of this column have it" };
+                format!("is not a date with the {first} first, as {whose}")
+            }
+        };
+        Err(BadInput::new(format!("{} {problem}", shown(text)), ADVICE))
+    }
+
+    fn number(&mut self, text: &str) -> Checked<Value> {
+        if let Ok(integer) = text.parse() {
+            return Ok(Value::Integer(integer));
+        }
+        match &*text.to_ascii_lowercase() {
+            "true" => return Ok(Value::Integer(1)),
+            "false" => return Ok(Value::Integer(0)),
+            "inf" => return Ok(Value::Real(f64::INFINITY)),
+            "-inf" => return Ok(Value::Real(f64::NEG_INFINITY)),
+            _ => {}
+        }
+        let plain = self.plain(text)?;
+        if self.column.kind != Kind::Real {
+            self.check_rounded(text)?;
+        }
+        self.plain_number(&plain, text)
+    }
+
+    /// The value of a number as programs write it. `text` is its form in the file.
+    pub(super) fn plain_number(&self, plain: &str, text: &str) -> Checked<Value> {
+        let kind = if self.options.is_exact { Kind::Any } else { self.column.kind };
+        let is_zero = |fraction: &str| kind == Kind::Integer && fraction.bytes().all(|digit| digit == b'0');
+        let whole = plain.split_once('.').filter(|(_, fraction)| is_zero(fraction)).map_or(plain, |(whole, _)| whole);
+        if let Ok(integer) = whole.parse() {
+            return Ok(Value::Integer(integer));
+        }
+        let (problem, advice) = match plain.parse::<f64>() {
+            _ if kind != Kind::Real && !whole.contains(['.', 'e', 'E']) => {
+                ("does not fit into an integer of 64 bits", "correct it, or import it into a column of texts")
+            }
+            // An export marks the reals of such a column with an exponent.
+            Ok(real) if kind == Kind::Integer && real.fract() != 0.0 && !plain.contains('e') => {
+                ("is not a whole number", "correct it; --exact stores values whatever their columns' types are")
+            }
+            Ok(real) => return Ok(Value::Real(real)),
+            Err(_) => ("is not a number", "correct it"),
+        };
+        Err(BadInput::new(format!("{} {problem}", shown(text)), advice))
+    }
+
+    /// A number as programs write it.
+    fn plain(&mut self, text: &str) -> Checked<String> {
+        const ADVICE: &str = "decide with --decimal point or --decimal comma";
+        let (point, comma) = (numbers::plain(text, Decimal::Point), numbers::plain(text, Decimal::Comma));
+        if point.is_some() != comma.is_some() {
+            self.seen_decimal.get_or_insert(if point.is_some() { Decimal::Point } else { Decimal::Comma });
+        }
+        let is_usual = self.expects_point && self.column.kind != Kind::Integer && !text.contains(',');
+        let decimal = self.options.decimal.or(self.seen_decimal).or(is_usual.then_some(Decimal::Point));
+        let (problem, advice) = match (decimal, point, comma) {
+            (None, Some(one), Some(other)) if one != other => {
+                (format!("is ambiguous: it may be {one} or {other}"), ADVICE)
+            }
+            (None | Some(Decimal::Point), Some(plain), _) | (Some(Decimal::Comma), _, Some(plain)) => return Ok(plain),
+            (Some(decimal), Some(_), _) | (Some(decimal), _, Some(_)) => {
+                let whose =
+                    if self.options.decimal.is_some() { "--decimal says" } else { "others of this column have it" };
+                let problem = format!("is not a number with a decimal {}, as {whose}", decimal.name());
+                (
+                    problem,
+                    "write all numbers with the same decimal sign, and name it with --decimal point or --decimal comma",
+                )
+            }
+            _ => (
+                "is not a number".to_owned(),
+                "correct it, or save the column without units and formats. --null TEXT reads a text as NULL, and --exact \
+                 stores values whatever their columns' types are",
+            ),
+        };
+        Err(BadInput::new(format!("{} {problem}", shown(text)), advice))
+    }
+
+    fn check_rounded(&self, text: &str) -> Checked<()> {
+        if self.options.allows_rounded || !numbers::is_rounded(text) {
+            return Ok(());
+        }
+        Err(BadInput::new(
+            format!("{} looks like a long number whose last digits a spreadsheet has dropped", shown(text)),
+            "format the column as text, enter its values again, and save the file; or take it with --allow-rounded",
+        ))
+    }
+}
+
+/// A number as SQL writes it, or as `telegraft sql --csv` writes infinity.
+fn literal(text: &str) -> Option<Value> {
+    let is_real = || text.ends_with("inf") || text.contains(['.', 'e', 'E']);
+    text.parse().map(Value::Integer).ok().or_else(|| text.parse().ok().filter(|_| is_real()).map(Value::Real))
+}
+
+pub(super) fn from_hex(text: &str) -> Option<Vec<u8>> {
+    let (pairs, []) = text.as_bytes().as_chunks::<2>() else { return None };
+    let digit = |byte: u8| char::from(byte).to_digit(16);
+    pairs.iter().map(|[high, low]| u8::try_from(digit(*high)? * 16 + digit(*low)?).ok()).collect()
+}

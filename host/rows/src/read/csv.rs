@@ -1,0 +1,195 @@
+//! Reads the rows of CSV.
+
+use std::{
+    collections::VecDeque,
+    io::{self, Read},
+};
+
+use super::{
+    bad::{BadInput, Checked, ReadError, shown},
+    cells::{Cell, Cells},
+    header::{self, Header},
+    lines::{Line, Lines},
+    names::Meaning,
+    options::Options,
+    records::{Field, Record},
+    row::{Filled, Row},
+};
+use crate::{
+    guard,
+    numbers::{self, Decimal},
+    value::Column,
+};
+
+/// Number of lines in which the header is looked for.
+const HEAD_LINES_MAX: usize = 100;
+/// Number of records that show how numbers and dates are written, before the first is read.
+const PREVIEW_RECORDS_MAX: usize = 1_000;
+/// Bytes after which both end early.
+const AHEAD_BYTES_MAX: usize = 4 << 20;
+
+pub(super) struct CsvReader<R> {
+    lines: Lines<R>,
+    /// What was read ahead. The records come before the lines.
+    lines_ahead: VecDeque<Line>,
+    records_ahead: VecDeque<Record>,
+    header: Header,
+    /// The readers of the filled columns, each with the index of its field.
+    cells: Vec<(usize, Cells)>,
+    /// Whether the file has numbers in quotes too, so that quotes do not mark texts.
+    quotes_all: bool,
+    options: Options,
+    /// Number of guards that were removed.
+    unguarded: u64,
+}
+
+impl<R: Read> CsvReader<R> {
+    /// Reads the header. Also returns the columns that it names.
+    pub(super) fn new(
+        mut lines: Lines<R>,
+        columns: &[Column],
+        options: &Options,
+    ) -> Result<(Self, Vec<Filled>), ReadError> {
+        let (mut head, mut bytes) = (Vec::new(), 0);
+        while head.len() < HEAD_LINES_MAX && bytes < AHEAD_BYTES_MAX {
+            let Some(line) = lines.next()? else { break };
+            bytes += line.text.len();
+            head.push(line);
+        }
+        let header = header::find(&head, columns, options)?;
+        let (mut filled, mut cells) = (Vec::new(), Vec::new());
+        for (field, (_, meaning)) in header.fields.iter().enumerate() {
+            let Meaning::Column(column) = *meaning else { continue };
+            filled.push(Filled { column, place: Some(field + 1) });
+            cells.push((field, Cells::new(columns, column, options, header.dialect.delimiter == ',')));
+        }
+        let lines_ahead = head.into_iter().filter(|line| line.number > header.last_line).collect();
+        let (records_ahead, options) = (VecDeque::new(), options.clone());
+        let mut reader =
+            Self { lines, lines_ahead, records_ahead, header, cells, quotes_all: false, options, unguarded: 0 };
+        reader.preview()?;
+        Ok((reader, filled))
+    }
+
+    fn preview(&mut self) -> io::Result<()> {
+        let (mut records, mut bytes) = (VecDeque::new(), 0);
+        while records.len() < PREVIEW_RECORDS_MAX && bytes < AHEAD_BYTES_MAX {
+            let Some(record) = self.next_record()? else { break };
+            bytes += record.bytes();
+            records.push_back(record);
+        }
+        // An export never has a number in quotes in a column of numbers.
+        let has_number = |record: &Record| {
+            let of_numbers = self.cells.iter().filter(|(_, cells)| !cells.column.kind.takes_texts());
+            let is_number =
+                |text| [Decimal::Point, Decimal::Comma].iter().any(|sign| numbers::plain(text, *sign).is_some());
+            of_numbers.filter_map(|(index, _)| record.field(*index)).any(|field| is_number(field.text))
+        };
+        let is_quoted = |record: &Record| record.is_blank() || record.fields().all(|field| field.is_quoted);
+        self.quotes_all = !self.options.is_exact && records.iter().all(is_quoted) && records.iter().any(has_number);
+        for record in records.iter().filter(|record| record.bad.is_none()) {
+            for (index, cells) in &mut self.cells {
+                if let Some(field) = record.field(*index) {
+                    cells.preview(cell(field, &self.header, self.quotes_all));
+                }
+            }
+        }
+        self.records_ahead = records;
+        Ok(())
+    }
+
+    fn next_record(&mut self) -> io::Result<Option<Record>> {
+        if let Some(record) = self.records_ahead.pop_front() {
+            return Ok(Some(record));
+        }
+        let next = || self.lines_ahead.pop_front().map_or_else(|| self.lines.next(), |line| Ok(Some(line)));
+        Record::read(self.header.dialect, next)
+    }
+
+    pub(super) fn next(&mut self) -> Result<Option<Row>, ReadError> {
+        while let Some(mut record) = self.next_record()? {
+            if let Some(mut bad) = record.bad.take() {
+                bad.column = bad.place.and_then(|place| self.name_at(place - 1)).map(str::to_owned);
+                return Err(bad.into());
+            }
+            let has_text = || record.fields().any(|field| cell(field, &self.header, self.quotes_all).is_text);
+            if !record.is_blank() || has_text() {
+                return Ok(Some(self.row(&record)?));
+            }
+        }
+        Ok(None)
+    }
+
+    fn name_at(&self, index: usize) -> Option<&str> {
+        self.header.fields.get(index).map(|(name, _)| &**name).filter(|name| !name.is_empty())
+    }
+
+    fn row(&mut self, record: &Record) -> Checked<Row> {
+        self.check_shape(record)?;
+        let mut values = Vec::with_capacity(self.cells.len());
+        for (index, cells) in &mut self.cells {
+            let field = record.field(*index).unwrap_or(Field { text: "", is_quoted: false, line: record.lines.1 });
+            let value = cells.read(cell(field, &self.header, self.quotes_all));
+            values.push(value.map_err(|bad| bad.at(field.line, Some(*index + 1), Some(&cells.column.name)))?);
+            self.unguarded +=
+                u64::from(!self.options.is_exact && guard::behind(cells.column.kind, field.text).is_some());
+        }
+        Ok(Row { line: record.lines.0, values })
+    }
+
+    /// Checks that a record has a field for each name of the header, and no other value.
+    fn check_shape(&self, record: &Record) -> Checked<()> {
+        let (names, count) = (&self.header.fields, record.fields().len());
+        for (index, field) in record.fields().enumerate() {
+            if names.get(index).is_none_or(|(_, meaning)| *meaning == Meaning::Unknown) && !field.text.trim().is_empty()
+            {
+                let advice = match index < names.len() {
+                    true => "name its column in the header, or leave out the columns without a name with --column ="
+                        .to_owned(),
+                    false => format!(
+                        "put values that contain {:?} in quotes; if that is not the file's delimiter, give it with --delimiter",
+                        self.header.dialect.delimiter
+                    ),
+                };
+                let bad = BadInput::new(format!("the value {} has no column", shown(field.text)), advice);
+                return Err(bad.at(field.line, Some(index + 1), None));
+            }
+        }
+        if !self.options.allows_short_rows && (count..names.len()).any(|index| self.name_at(index).is_some()) {
+            let advice = "complete or remove the row; with --allow-short-rows, the missing values count as empty";
+            let bad = BadInput::new("the row ends before this column", advice);
+            return Err(bad.at(record.lines.1, Some(count + 1), self.name_at(count)));
+        }
+        let is_header = || record.fields().zip(names).all(|(field, (name, _))| field.text.trim() == name);
+        if self.cells.len() > 1 && (!self.header.is_quoted || self.quotes_all) && is_header() {
+            let advice = if self.options.lacks_header { "leave out --no-header" } else { "remove the line" };
+            return Err(BadInput::new("the row has the names of the columns", advice).at(record.lines.0, None, None));
+        }
+        Ok(())
+    }
+
+    /// What was left out or changed so far.
+    pub(super) fn notes(&self) -> Vec<String> {
+        let mut notes = Vec::new();
+        if self.header.titles > 0 {
+            notes.push(format!("the header is in line {}; the lines above it are left out", self.header.last_line));
+        }
+        let left_out =
+            self.header.fields.iter().filter(|(name, meaning)| *meaning == Meaning::LeftOut && !name.is_empty());
+        notes.extend(left_out.map(|(name, _)| format!("the column {} is left out", shown(name))));
+        if self.unguarded > 0 {
+            notes.push(format!(
+                "the ' that marks a text was removed from {} of the values; --exact keeps it",
+                self.unguarded
+            ));
+        }
+        notes
+    }
+}
+
+/// What a field's quotes say: nothing if all fields have them, or if it would be split without them.
+fn cell<'a>(field: Field<'a>, header: &Header, quotes_all: bool) -> Cell<'a> {
+    let is_typed = header.is_quoted && !quotes_all;
+    let is_text = field.is_quoted && !quotes_all && (is_typed || !field.text.contains(header.dialect.delimiter));
+    Cell { text: field.text, is_text, is_typed }
+}

@@ -1,0 +1,143 @@
+//! Finds the header of CSV and its delimiter: of the first records, the one that names most of the table's columns.
+
+use std::collections::BTreeSet;
+
+use super::{
+    bad::{BadInput, Checked, shown},
+    lines::{Line, not_valid},
+    names::{self, Meaning},
+    options::Options,
+    records::{Dialect, Field, Record},
+};
+use crate::{
+    guard,
+    value::{Column, Kind},
+};
+
+/// The delimiters that are recognized. Of two that fit equally well, the first counts.
+const DELIMITERS: [char; 4] = [',', ';', '\t', '|'];
+
+/// How the records of a file are to be read.
+#[derive(Debug)]
+pub(super) struct Header {
+    pub dialect: Dialect,
+    /// The name of each field, and its meaning. Those without a name are unknown.
+    pub fields: Vec<(String, Meaning)>,
+    /// Whether all names are in quotes. Then all texts are expected to be.
+    pub is_quoted: bool,
+    /// The line after which the rows begin.
+    pub last_line: u64,
+    /// Number of records above the header that are not empty.
+    pub titles: usize,
+}
+
+/// Finds the header in the first lines of a file.
+pub(super) fn find(lines: &[Line], columns: &[Column], options: &Options) -> Checked<Header> {
+    let declared = lines.first().and_then(declared_delimiter);
+    let lines = &lines[usize::from(declared.is_some())..];
+    let given = options.delimiter.or(declared);
+    let delimiters = given.as_ref().map_or(&DELIMITERS[..], std::slice::from_ref);
+    if options.lacks_header {
+        return Ok(Header { last_line: declared.is_some().into(), ..by_position(lines, columns, delimiters) });
+    }
+    let mut best: Option<(usize, Header, Record)> = None;
+    for (delimiter, skips_spaces) in delimiters.iter().flat_map(|delimiter| [(*delimiter, false), (*delimiter, true)]) {
+        let dialect = Dialect { delimiter, skips_spaces, line_end: "\n" };
+        for (titles, record) in records(lines, dialect).enumerate() {
+            let header = read(&record, Header::new(dialect, titles), columns, options);
+            let known = header.fields.iter().filter(|(name, meaning)| !name.is_empty() && *meaning != Meaning::Unknown);
+            let count = known.map(|(name, _)| name).collect::<BTreeSet<_>>().len();
+            if count > best.as_ref().map_or(0, |(most, ..)| *most) {
+                best = Some((count, header, record));
+            }
+        }
+    }
+    let Some((_, header, mut record)) = best else { return Err(missing(lines, columns)) };
+    record.bad.take().map_or_else(|| check(&header, record.lines.0, columns), Err).map(|()| header)
+}
+
+impl Header {
+    fn new(dialect: Dialect, titles: usize) -> Self {
+        Self { dialect, fields: Vec::new(), is_quoted: false, last_line: 0, titles }
+    }
+}
+
+/// The delimiter in a first line `sep=;`, which Excel reads.
+fn declared_delimiter(line: &Line) -> Option<char> {
+    let text = line.text.trim_start_matches('\u{feff}').trim_matches('"');
+    let (word, rest) = text.split_at_checked(4)?;
+    rest.parse().ok().filter(|_| word.eq_ignore_ascii_case("sep="))
+}
+
+/// The records that are not empty.
+fn records(lines: &[Line], dialect: Dialect) -> impl Iterator<Item = Record> {
+    let mut lines = lines.iter().cloned();
+    std::iter::from_fn(move || Record::read(dialect, || Ok(lines.next())).ok()?).filter(|record| !record.is_blank())
+}
+
+/// Takes a record for the header.
+fn read(record: &Record, mut header: Header, columns: &[Column], options: &Options) -> Header {
+    for Field { text, .. } in record.fields() {
+        let name = guard::behind(Kind::Text, text).filter(|_| !options.is_exact).unwrap_or(text);
+        header.fields.push((name.trim().to_owned(), names::meaning(columns, options, name)));
+    }
+    let is_spaced = |field: Field<'_>| !field.is_quoted && field.text.starts_with(' ');
+    header.dialect.skips_spaces |= record.fields().len() > 1 && record.fields().skip(1).all(is_spaced);
+    if !options.is_exact {
+        header.dialect.line_end = record.end;
+    }
+    Header { is_quoted: record.fields().all(|field| field.is_quoted), last_line: record.lines.1, ..header }
+}
+
+/// The header of a file that has none, and the table's columns in their order.
+fn by_position(lines: &[Line], columns: &[Column], delimiters: &[char]) -> Header {
+    let filled = columns.iter().enumerate().filter(|(_, column)| !column.is_generated);
+    let fields: Vec<_> = filled.map(|(index, column)| (column.name.clone(), Meaning::Column(index))).collect();
+    let line_end = lines.first().map_or("\n", |line| line.end);
+    let dialect = |delimiter: &char| Dialect { delimiter: *delimiter, skips_spaces: false, line_end };
+    // A comma may also be part of a number, so it comes last.
+    let fits = |dialect: &Dialect| {
+        fields.len() > 1 && records(lines, *dialect).next().is_some_and(|first| first.fields().len() >= fields.len())
+    };
+    let found = delimiters.iter().rev().map(dialect).find(fits);
+    let dialect = found.unwrap_or_else(|| dialect(delimiters.first().unwrap_or(&',')));
+    Header { fields, ..Header::new(dialect, 0) }
+}
+
+fn missing(lines: &[Line], columns: &[Column]) -> Box<BadInput> {
+    let Some(first) = lines.iter().find(|line| !line.text.trim_start_matches('\u{feff}').trim().is_empty()) else {
+        return BadInput::new("the file is empty", "give a file with a header and rows").at(1, None, None);
+    };
+    let (names, text) = (names::listed(columns), shown(&first.text));
+    let bad = BadInput::new(
+        format!("there is no header with the table's columns ({names}): the file begins with {text}"),
+        "add a header, give the columns of its names with --column 'NAME=COLUMN', or give its delimiter with --delimiter. \
+         With --no-header, each row has the table's columns in their order",
+    );
+    if first.is_valid { bad } else { not_valid() }.at(first.number, None, None)
+}
+
+/// Checks that each name means another column, and that no column is missing which needs values.
+fn check(header: &Header, line: u64, columns: &[Column]) -> Checked<()> {
+    let mut named = BTreeSet::new();
+    for (place, (name, meaning)) in (1..).zip(&header.fields) {
+        let bad = match meaning {
+            Meaning::Unknown if !name.is_empty() => names::unknown(columns, name),
+            Meaning::Column(index) if !named.insert(*index) => {
+                BadInput::new(format!("the header names the column {} twice", shown(name)), "remove or rename one")
+            }
+            _ => continue,
+        };
+        return Err(bad.at(line, Some(place), None));
+    }
+    let is_needed = |column: &Column| column.refuses_null && !column.has_default && !column.is_generated;
+    let bad = match columns.iter().enumerate().find(|(index, column)| is_needed(column) && !named.contains(index)) {
+        Some((_, Column { name, .. })) => BadInput::new(
+            format!("the header lacks the column {}, which is NOT NULL and has no default", shown(name)),
+            "add that column to the file",
+        ),
+        None if named.is_empty() => BadInput::new("all columns are left out", "keep at least one"),
+        None => return Ok(()),
+    };
+    Err(bad.at(line, None, None))
+}

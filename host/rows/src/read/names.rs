@@ -1,0 +1,62 @@
+//! Finds the column that a name in a file means.
+
+use super::{
+    bad::{BadInput, shown},
+    options::Options,
+};
+use crate::value::Column;
+
+/// What a name means.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Meaning {
+    /// The column with this index.
+    Column(usize),
+    /// A column that is generated, or that the user leaves out.
+    LeftOut,
+    Unknown,
+}
+
+/// A name without letter case, spaces and the signs between words.
+fn folded(name: &str) -> String {
+    let is_kept = |letter: &char| !letter.is_whitespace() && !matches!(letter, '_' | '-' | '\u{feff}' | '\u{200b}');
+    name.chars().filter(is_kept).flat_map(char::to_lowercase).collect()
+}
+
+/// The index of the column with this name, or of the only one with a name like it.
+pub(super) fn find(columns: &[Column], name: &str) -> Option<usize> {
+    let only = |is_meant: &dyn Fn(&str) -> bool| {
+        let mut found = columns.iter().enumerate().filter(|(_, column)| is_meant(&column.name));
+        found.next().filter(|_| found.next().is_none()).map(|(index, _)| index)
+    };
+    only(&|own| own == name).or_else(|| only(&|own| own.eq_ignore_ascii_case(name.trim()))).or_else(|| {
+        let name = folded(name);
+        only(&|own| !name.is_empty() && folded(own) == name)
+    })
+}
+
+pub(super) fn meaning(columns: &[Column], options: &Options, name: &str) -> Meaning {
+    let name = match options.renames.iter().find(|(from, _)| folded(from) == folded(name)) {
+        Some((_, to)) if to.is_empty() => return Meaning::LeftOut,
+        Some((_, to)) => to,
+        None => name,
+    };
+    match find(columns, name) {
+        Some(index) if columns[index].is_generated => Meaning::LeftOut,
+        Some(index) => Meaning::Column(index),
+        None => Meaning::Unknown,
+    }
+}
+
+/// The names of the columns that a file can fill, for a message.
+pub(super) fn listed(columns: &[Column]) -> String {
+    let names = columns.iter().filter(|column| !column.is_generated);
+    names.map(|column| column.name.escape_debug().to_string()).collect::<Vec<_>>().join(", ")
+}
+
+/// The problem of a name that means no column.
+pub(super) fn unknown(columns: &[Column], name: &str) -> Box<BadInput> {
+    BadInput::new(
+        format!("the table has no column {}; it has {}", shown(name), listed(columns)),
+        "name its column with --column 'NAME=COLUMN', or leave it out with --column 'NAME='",
+    )
+}

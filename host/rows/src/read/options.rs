@@ -1,0 +1,29 @@
+//! What the user says about a file.
+
+use super::lines::Encoding;
+use crate::{dates::DateOrder, numbers::Decimal};
+
+/// How to read a file. The default decides nothing that is ambiguous.
+#[derive(Clone, Debug, Default)]
+pub struct Options {
+    /// The encoding, unless the file shows it.
+    pub encoding: Encoding,
+    /// The character between the values of CSV. Otherwise the header shows it.
+    pub delimiter: Option<char>,
+    /// Whether CSV has no header, and the table's columns in their order.
+    pub lacks_header: bool,
+    /// Names in the file, each with its column, or with an empty name if its values are left out.
+    pub renames: Vec<(String, String)>,
+    /// The decimal sign.
+    pub decimal: Option<Decimal>,
+    /// How to read the dates of the column with this name, or of all others.
+    pub dates: Vec<(Option<String>, DateOrder)>,
+    /// Texts that stand for NULL.
+    pub nulls: Vec<String>,
+    /// Whether a number that a spreadsheet has rounded is taken.
+    pub allows_rounded: bool,
+    /// Whether a record may end early. The missing values count as empty.
+    pub allows_short_rows: bool,
+    /// Whether values are taken as they are written, whatever their columns are meant to hold.
+    pub is_exact: bool,
+}

@@ -1,0 +1,152 @@
+//! Splits lines of CSV into records and their fields (RFC 4180). A quote within a field without quotes is a character.
+
+use std::{io, ops::Range};
+
+use super::{
+    bad::BadInput,
+    lines::{Line, RECORD_BYTES_MAX, not_valid},
+};
+
+/// Maximum number of fields of a record. A sheet of Excel has so many columns.
+const FIELDS_MAX: usize = 16_384;
+
+const QUOTES_ADVICE: &str = "put the whole value in quotes, and write each quote within it twice";
+
+/// How a file is split.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Dialect {
+    pub delimiter: char,
+    /// Whether spaces before a field do not belong to it.
+    pub skips_spaces: bool,
+    /// The file's line end. Within quotes it is read as a line feed.
+    pub line_end: &'static str,
+}
+
+#[derive(Clone, Debug)]
+struct Span {
+    range: Range<usize>,
+    is_quoted: bool,
+    line: u64,
+}
+
+/// A field of a record.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Field<'a> {
+    pub text: &'a str,
+    pub is_quoted: bool,
+    /// The line in which it begins.
+    pub line: u64,
+}
+
+/// One line, or several if quotes enclose their ends.
+#[derive(Debug, Default)]
+pub(super) struct Record {
+    /// Its first and its last line.
+    pub lines: (u64, u64),
+    /// The end of its last line.
+    pub end: &'static str,
+    /// Why it cannot be split, with the line and the place.
+    pub bad: Option<Box<BadInput>>,
+    text: String,
+    spans: Vec<Span>,
+    /// The field whose closing quote has not come yet.
+    open: Option<Span>,
+}
+
+impl Record {
+    /// Reads a record from the lines that `next` gives; `None` at their end.
+    pub(super) fn read(
+        dialect: Dialect,
+        mut next: impl FnMut() -> io::Result<Option<Line>>,
+    ) -> io::Result<Option<Self>> {
+        let Some(line) = next()? else { return Ok(None) };
+        let mut record = Self { lines: (line.number, line.number), ..Self::default() };
+        record.text.reserve(line.text.len());
+        record.add(dialect, &line, line.text.trim_start_matches('\u{feff}'));
+        while let Some(begun) = record.open.as_ref().map(|open| open.line) {
+            let line = if record.text.len() <= RECORD_BYTES_MAX { next()? } else { None };
+            let Some(line) = line else {
+                record.fail(begun, BadInput::new("a quote opens here, and none closes it", QUOTES_ADVICE));
+                break;
+            };
+            record.text.push_str(if record.end == dialect.line_end { "\n" } else { record.end });
+            record.add(dialect, &line, &line.text);
+        }
+        Ok(Some(record))
+    }
+
+    /// Adds `rest`, the text of a line.
+    fn add(&mut self, dialect: Dialect, line: &Line, mut rest: &str) {
+        (self.lines.1, self.end) = (line.number, line.end);
+        while self.spans.len() < FIELDS_MAX {
+            let start = self.text.len();
+            let span = self.open.take().unwrap_or_else(|| {
+                rest = if dialect.skips_spaces { rest.trim_start_matches(' ') } else { rest };
+                let inside = rest.strip_prefix('"');
+                rest = inside.unwrap_or(rest);
+                Span { range: start..start, is_quoted: inside.is_some(), line: line.number }
+            });
+            let after = if span.is_quoted { self.add_quoted(rest) } else { Some(rest) };
+            let (own, others) = match after.and_then(|after| after.split_once(dialect.delimiter)) {
+                Some((own, others)) => (own, Some(others)),
+                None => (after.unwrap_or_default(), None),
+            };
+            if !span.is_quoted {
+                self.text.push_str(own);
+            } else if !own.trim().is_empty() {
+                self.fail(span.line, BadInput::new("the value goes on after its closing quote", QUOTES_ADVICE));
+            }
+            if !line.is_valid && self.text[start..].contains(char::REPLACEMENT_CHARACTER) {
+                self.fail(line.number, not_valid());
+            }
+            if after.is_none() {
+                self.open = Some(span);
+                return;
+            }
+            self.spans.push(Span { range: span.range.start..self.text.len(), ..span });
+            let Some(others) = others else { return };
+            rest = others;
+        }
+        let problem = format!("the row has more than {FIELDS_MAX} values");
+        self.fail(line.number, BadInput::new(problem, "give a file that has one row in each line"));
+    }
+
+    /// Adds the text up to the closing quote, and returns what follows that; `None` if the line ends first.
+    fn add_quoted<'a>(&mut self, mut rest: &'a str) -> Option<&'a str> {
+        while let Some((text, after)) = rest.split_once('"') {
+            self.text.push_str(text);
+            let Some(after) = after.strip_prefix('"') else { return Some(after) };
+            self.text.push('"');
+            rest = after;
+        }
+        self.text.push_str(rest);
+        None
+    }
+
+    /// Notes a problem of the field that is being read, if it is the record's first.
+    fn fail(&mut self, line: u64, bad: Box<BadInput>) {
+        self.bad.get_or_insert(bad.at(line, Some(self.spans.len() + 1), None));
+    }
+
+    pub(super) fn fields(&self) -> impl ExactSizeIterator<Item = Field<'_>> {
+        self.spans.iter().map(|span| self.field_of(span))
+    }
+
+    pub(super) fn field(&self, index: usize) -> Option<Field<'_>> {
+        self.spans.get(index).map(|span| self.field_of(span))
+    }
+
+    fn field_of(&self, span: &Span) -> Field<'_> {
+        Field { text: &self.text[span.range.clone()], is_quoted: span.is_quoted, line: span.line }
+    }
+
+    /// The memory that it takes, roughly.
+    pub(super) fn bytes(&self) -> usize {
+        self.text.len() + self.spans.len() * size_of::<Span>()
+    }
+
+    /// Whether no field has more than spaces, or the character with which DOS ends a file.
+    pub(super) fn is_blank(&self) -> bool {
+        self.bad.is_none() && self.text.chars().all(|letter| letter.is_whitespace() || letter == '\u{1a}')
+    }
+}
