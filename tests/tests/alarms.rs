@@ -288,8 +288,12 @@ async fn an_alarm_that_traps_is_retried_with_growing_pauses_and_then_parked() ->
         let refused = command(&cluster, &format!("machine alarms {line}")).await?;
         ensure!(refused.code == 1 && refused.stderr.contains(words), "{refused:?}");
     }
+    let unconfirmed = command(&cluster, "machine alarms cancel second --machine *").await?;
+    ensure!(unconfirmed.code == 1 && unconfirmed.stderr.contains("--yes"), "{unconfirmed:?}");
+    ensure!(json(&cluster, "machine alarms --machine *").await?["machines"][0]["parked"] == 2);
+    ensure!(json(&cluster, "machine alarms retry later --machine *").await?["machines"][0]["changed"] == 0);
     ensure!(json(&cluster, "machine alarms cancel second").await?["changed"] == 1);
-    ensure!(json(&cluster, "machine alarms retry --parked").await?["changed"] == 1);
+    ensure!(json(&cluster, "machine alarms retry --parked --machine *").await?["machines"][0]["changed"] == 1);
     ensure!(until_fired(&mut cluster, "", 2).await?[1].name == "first");
     let left = list(cluster.client(1)?, "").await?;
     ensure!((left.count, left.parked) == (1, 0), "{left:?}");

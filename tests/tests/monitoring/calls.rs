@@ -141,7 +141,8 @@ async fn stuck_calls_are_shown_retried_and_canceled(them: &Restored<'_>) -> Resu
         ("cancel --pending --machine v/2", 1, "--yes"),
         ("cancel --pending --yes --destination bank --machine v/2", 0, "no such call is pending"),
         ("--destination bank cancel --pending --yes --machine v/2", 2, "after the subcommand"),
-        ("retry --pending --machine v/*", 2, "one machine"),
+        ("cancel --pending --yes --machine v/*", 2, "one machine"),
+        ("retry 1 --machine v/*", 2, "one machine"),
         ("retry 7 --machine v/1", 1, "has no call 7"),
         ("cancel --pending --yes --destination URL/pay --machine v/2", 1, "without a path"),
         ("--destination 127.0.0.1:1 --machine v/2", 1, "with its scheme"),
@@ -176,7 +177,8 @@ async fn parked_results_are_a_problem_until_they_are_retried(them: &Restored<'_>
     them.says("machine calls show 1 --machine v/1", 0, &["CANCELLED; the call may have arrived", "10 attempts"])
         .await?;
     them.json("call Switch {} --machine v/1").await?;
-    ensure!(them.json("machine calls retry --parked --machine v/1").await?["changed"] == 1);
+    let words = ["v/1:\n  made 1 result due now", "(v/0, v/2):\n  no such result is parked"];
+    them.says("machine calls retry --parked --machine v/*", 0, &words).await?;
     them.until_it_says("machine calls --machine v/1", 0, &["no calls"]).await?;
     them.until_it_says("status", 0, &[]).await
 }

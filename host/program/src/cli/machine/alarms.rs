@@ -15,6 +15,7 @@ use telegraft_ports::cut;
 use telegraft_proto::v1::{Alarm, AlarmList, ChangeAlarm, ListAlarms, alarms_client::AlarmsClient};
 
 use super::lifecycle::confirmed;
+use crate::cli::many::{self, Done};
 
 /// Maximum number of alarms that one call lists, or changes.
 const PAGE: u32 = 1_000;
@@ -42,7 +43,7 @@ enum Change {
     Cancel {
         #[command(flatten)]
         which: Which,
-        /// Do not ask for confirmation of --parked
+        /// Do not ask for confirmation of --parked, or of a prefix
         #[arg(long)]
         yes: bool,
     },
@@ -62,11 +63,16 @@ struct Which {
 /// Runs `machine alarms`.
 pub async fn run(target: &Target, args: &AlarmsArgs, output: Output) -> Result<(), Failure> {
     match &args.change {
-        None => print(&list(&target.connect().await?, args).await?, &target.machine, args, output),
+        None if many::is_prefix(&target.machine) => many::run(target, "counting alarms", output, totals).await,
+        None => print(&list(&target.connect().await?, args.limit, args.parked).await?, &target.machine, args, output),
         Some(Change::Retry(which)) => change(target, which, false, output).await,
         Some(Change::Cancel { which, yes }) => {
-            let question = "This permanently removes all parked alarms of the machine.\nType `cancel`";
-            if which.parked && !yes && !confirmed(question, "cancel") {
+            let is_prefix = many::is_prefix(&target.machine);
+            let machines =
+                if is_prefix { format!("all machines of {}", target.machine) } else { "the machine".to_owned() };
+            let alarms = if which.parked { "all parked alarms" } else { "this alarm" };
+            let question = format!("This permanently removes {alarms} of {machines}.\nType `cancel`");
+            if (which.parked || is_prefix) && !yes && !confirmed(&question, "cancel") {
                 return Err(Failure::refused("no alarm was canceled: type `cancel`, or give --yes"));
             }
             change(target, which, true, output).await
@@ -74,29 +80,46 @@ pub async fn run(target: &Target, args: &AlarmsArgs, output: Output) -> Result<(
     }
 }
 
-/// Fetches pages until the list has `--limit` alarms.
-async fn list(connection: &Connection, args: &AlarmsArgs) -> Result<AlarmList, Failure> {
+/// Counts the alarms of one of many machines. The text tells only what needs an operator.
+async fn totals(own: Connection) -> Result<Done, Failure> {
+    let AlarmList { index, count, parked, held, .. } = list(&own, 1, false).await?;
+    let text = match parked {
+        0 if count == 0 => "no alarms".to_owned(),
+        0 => "has alarms, and none is parked".to_owned(),
+        _ => counted(parked, "parked alarm"),
+    };
+    let text = if held { format!("{text}; held until `telegraft machine calls release`") } else { text };
+    Ok(Done::new(text, json!({ "index": index, "count": count, "parked": parked, "held": held })))
+}
+
+/// Fetches pages until the list has `limit` alarms.
+async fn list(connection: &Connection, limit: u32, only_parked: bool) -> Result<AlarmList, Failure> {
     let mut list = AlarmList::default();
     loop {
-        let missing = args.limit.saturating_sub(u32::try_from(list.alarms.len()).unwrap_or(u32::MAX));
+        let missing = limit.saturating_sub(u32::try_from(list.alarms.len()).unwrap_or(u32::MAX));
         let request = connection.request(ListAlarms {
             machine: connection.machine.clone(),
             limit: missing.min(PAGE),
             page_token: list.next_page_token,
-            only_parked: args.parked,
+            only_parked,
         });
         let page = AlarmsClient::new(connection.channel.clone()).list(request).await;
         let mut page = page.map_err(|status| Failure::of_read("listing the alarms", &status))?.into_inner();
         list.alarms.append(&mut page.alarms);
         list = AlarmList { alarms: list.alarms, ..page };
-        if list.next_page_token.is_empty() || list.alarms.len() >= args.limit as usize {
+        if list.next_page_token.is_empty() || list.alarms.len() >= limit as usize {
             return Ok(list);
         }
     }
 }
 
 async fn change(target: &Target, which: &Which, cancel: bool, output: Output) -> Result<(), Failure> {
-    let connection = target.connect().await?;
+    let is_one = !many::is_prefix(&target.machine);
+    many::run_or_one(target, "changing alarms", output, async |own| change_in(own, which, cancel, is_one).await).await
+}
+
+/// Changes the alarms of one machine. Among many machines, one may well lack the alarm that is named.
+async fn change_in(connection: Connection, which: &Which, cancel: bool, is_one: bool) -> Result<Done, Failure> {
     let (name, mut changed) = (which.name.clone().unwrap_or_default(), 0);
     let doing = if cancel { "canceling alarms" } else { "retrying alarms" };
     let operation = Operation::within(&connection.machine, doing, "machine alarms");
@@ -114,19 +137,20 @@ async fn change(target: &Target, which: &Which, cancel: bool, output: Output) ->
             break reply.index;
         }
     };
-    if changed == 0 && !which.parked {
-        let kind = if cancel { "alarm" } else { "parked alarm" };
-        return Err(Failure::refused(format!("the machine has no {kind} {name:?}: see `telegraft machine alarms`")));
-    }
-    if output.json {
-        return output.json(&json!({ "changed": changed, "index": index }));
-    }
-    output.line(&match (changed, cancel) {
-        (0, _) => "no alarm is parked".to_owned(),
-        (_, true) => format!("canceled {} at log index {index}", counted(changed, "alarm")),
-        (_, false) => format!("made {} due again at log index {index}", counted(changed, "alarm")),
-    });
-    Ok(())
+    let at = if is_one { format!(" at log index {index}") } else { String::new() };
+    let kind = if cancel { "alarm" } else { "parked alarm" };
+    let text = match (changed, cancel) {
+        (0, _) if which.parked => "no alarm is parked".to_owned(),
+        (0, _) if is_one => {
+            return Err(Failure::refused(format!(
+                "the machine has no {kind} {name:?}: see `telegraft machine alarms`"
+            )));
+        }
+        (0, _) => format!("has no {kind} {name:?}"),
+        (_, true) => format!("canceled {}{at}", counted(changed, "alarm")),
+        (_, false) => format!("made {} due again{at}", counted(changed, "alarm")),
+    };
+    Ok(Done::new(text, json!({ "changed": changed, "index": index })))
 }
 
 fn print(list: &AlarmList, machine: &str, args: &AlarmsArgs, output: Output) -> Result<(), Failure> {

@@ -126,7 +126,7 @@ or sent. It needs the permission `sql`. The exit code is 0 also if the entry was
 Examples:
   telegraft machine alarms
   telegraft machine alarms --parked --machine orders
-  telegraft machine alarms retry --parked
+  telegraft machine alarms retry --parked --machine 'venue/*'
   telegraft machine alarms cancel expire/17
 
 An alarm whose command fails is tried again after growing pauses. After ten failures it is parked: it fires only when you retry \

@@ -9,6 +9,7 @@ const WITH_PREFIX: &[&str] = &[
     "backup",
     "destination",
     "grant",
+    "machine alarms",
     "machine backfills",
     "machine calls",
     "machine events",

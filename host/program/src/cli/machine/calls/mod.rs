@@ -5,7 +5,7 @@ mod machines;
 mod shown;
 
 use clap::{Args, Subcommand, builder::NonEmptyStringValueParser};
-use serde_json::json;
+use serde_json::{Value, json};
 use telegraft_cli_base::{
     connect::{Connection, Target},
     failure::Failure,
@@ -16,6 +16,7 @@ use telegraft_directory::MAIN_NAME;
 use telegraft_proto::v1::{CallList, CallState, ChangeCalls, ListCalls, calls_client::CallsClient};
 
 use super::{held::Held, lifecycle::confirmed};
+use crate::cli::many::{self, Done, is_prefix};
 
 /// Maximum number of calls that one request changes.
 const CHANGED_MAX: u64 = 1_000;
@@ -110,8 +111,11 @@ pub async fn run(target: &Target, args: &CallsArgs, output: Output) -> Result<()
             Err(Failure::usage("write --pending, --parked and --destination after the subcommand"))
         }
         Some(Action::Release { yes }) => machines::release(target, name, *yes, output).await,
-        None if name.ends_with('*') && !is_filtered => machines::list(target, name, output).await,
-        _ if name.ends_with('*') => Err(Failure::usage(format!(
+        None if is_prefix(name) && !is_filtered => machines::list(target, name, output).await,
+        Some(Action::Retry(selection)) if is_prefix(name) && selection.which.id.is_none() => {
+            many::run(target, "retrying calls", output, async |own| retry_among_many(&own, selection).await).await
+        }
+        _ if is_prefix(name) => Err(Failure::usage(format!(
             "this needs the name of one machine: `telegraft machine calls --machine '{name}'` lists those that have calls"
         ))),
         None => {
@@ -163,24 +167,43 @@ async fn list(connection: &Connection, asked: ListCalls, limit: u32) -> Result<C
     }
 }
 
-async fn change(
-    target: &Target,
-    name: &str,
-    selection: &Selection,
-    cancel: bool,
-    output: Output,
-) -> Result<(), Failure> {
-    let (connection, Which { id, pending, parked }) = (target.connect().await?, &selection.which);
+/// What has become of the calls of one machine.
+struct Changed {
+    changed: u64,
+    index: u64,
+    held: bool,
+    /// Whether the one call that was named was being sent.
+    in_flight: bool,
+}
+
+impl Changed {
+    fn to_json(&self) -> Value {
+        json!({ "changed": self.changed, "index": self.index, "held": self.held, "in_flight": self.in_flight })
+    }
+}
+
+impl Which {
+    fn noun(&self) -> &'static str {
+        if self.parked { "result" } else { "call" }
+    }
+
+    /// What to say if there is no such call.
+    fn none(&self) -> String {
+        format!("no such {} is {}", self.noun(), if self.parked { "parked" } else { "pending" })
+    }
+}
+
+async fn change_in(connection: &Connection, selection: &Selection, cancel: bool) -> Result<Changed, Failure> {
+    let Which { id, pending, parked } = &selection.which;
     let asked = ChangeCalls {
         machine: connection.machine.clone(),
         id: id.unwrap_or(0),
         state: state(*pending, *parked).into(),
         destination: selection.destination.clone().unwrap_or_default(),
     };
-    let before = list(&connection, ListCalls { id: asked.id, ..ListCalls::default() }, 1).await?;
+    let before = list(connection, ListCalls { id: asked.id, ..ListCalls::default() }, 1).await?;
     let in_flight = id.is_some() && before.calls.iter().any(|listed| listed.in_flight);
-    let (doing, noun) =
-        (if cancel { "canceling calls" } else { "retrying calls" }, if *parked { "result" } else { "call" });
+    let (doing, noun) = (if cancel { "canceling calls" } else { "retrying calls" }, selection.which.noun());
     let operation = Operation::within(&connection.machine, doing, "machine calls");
     let (mut client, mut changed) = (CallsClient::new(connection.channel.clone()), 0);
     let index = loop {
@@ -202,21 +225,44 @@ async fn change(
             break reply.index;
         }
     };
-    if let (0, Some(id)) = (changed, id) {
-        return Err(no_call(name, *id));
+    Ok(Changed { changed, index, held: before.held, in_flight })
+}
+
+async fn retry_among_many(own: &Connection, selection: &Selection) -> Result<Done, Failure> {
+    let done = change_in(own, selection, false).await?;
+    let text = match done.changed {
+        0 => selection.which.none(),
+        changed => format!("made {} due now", counted(changed, selection.which.noun())),
+    };
+    Ok(Done::new(if done.held { format!("{text}; held until it is released") } else { text }, done.to_json()))
+}
+
+async fn change(
+    target: &Target,
+    name: &str,
+    selection: &Selection,
+    cancel: bool,
+    output: Output,
+) -> Result<(), Failure> {
+    let done = change_in(&target.connect().await?, selection, cancel).await?;
+    let (Changed { changed, index, held, in_flight }, which) = (&done, &selection.which);
+    if let (0, Some(id)) = (changed, which.id) {
+        return Err(no_call(name, id));
     }
     if output.json {
-        return output
-            .json(&json!({ "changed": changed, "index": index, "held": before.held, "in_flight": in_flight }));
+        return output.json(&done.to_json());
     }
-    output.line(&match (changed, cancel) {
-        (0, _) => format!("no such {noun} is {}", if *parked { "parked" } else { "pending" }),
-        (_, true) => format!("canceled {} at log index {index}", counted(changed, noun)),
-        _ if in_flight => format!("call {} is in flight, so it has no pause to end: that attempt goes on", asked.id),
-        _ if *pending => format!("made {} due now at log index {index}, except any in flight", counted(changed, noun)),
-        (_, false) => format!("made {} due now at log index {index}", counted(changed, noun)),
+    let calls = counted(*changed, which.noun());
+    output.line(&match (changed, cancel, which.id) {
+        (0, ..) => which.none(),
+        (_, true, _) => format!("canceled {calls} at log index {index}"),
+        (.., Some(id)) if *in_flight => {
+            format!("call {id} is in flight, so it has no pause to end: that attempt goes on")
+        }
+        _ if which.pending => format!("made {calls} due now at log index {index}, except any in flight"),
+        _ => format!("made {calls} due now at log index {index}"),
     });
-    if before.held && !cancel {
+    if *held && !cancel {
         Held::One(name).print(output);
     }
     Ok(())
