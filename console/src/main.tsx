@@ -19,6 +19,7 @@ import { MachinesPage } from "./pages/machines";
 import { MetricsPage } from "./pages/metrics";
 import { ModulesPage } from "./pages/modules";
 import { OutgoingPage } from "./pages/outgoing";
+import { RolloutsPage } from "./pages/rollouts";
 import { Failure, Field, Heading, submitted } from "./parts";
 import { Link, pathOf, route } from "./route";
 import { hasToken, host, identity, keepConnected, probeFailure, signIn, signOut } from "./session";
@@ -28,6 +29,7 @@ import { Store, useAction } from "./store";
 const PAGES: Record<string, [string, FunctionComponent<{ machine: string }>, string]> = {
   cluster: ["Cluster", ClusterPage, "M6 2h4v4H6zM1.5 10h4v4h-4zM10.5 10h4v4h-4zM8 6v2M3.5 10V8h9v2"],
   machines: ["Machines", MachinesPage, "M2 2.5h12v4.5H2zM2 9h12v4.5H2zM4.5 4.75h.5M4.5 11.25h.5"],
+  rollouts: ["Rollouts", RolloutsPage, "M2 3.5h11M2 8h7M2 12.5h3M11 10l2.5 2.5L11 15M8 12.5h5.5"],
   metrics: ["Metrics", MetricsPage, "M2 2v12h12M5 10l2.5-3.5 2.5 2L13.5 4"],
   machine: ["Overview", MachinePage, "M2 2h5v7H2zM9.5 2H14v3.5H9.5zM9.5 8H14v6H9.5zM2 11.5h5V14H2z"],
   modules: ["Modules", ModulesPage, "M8 1.5l6 3.2v6.6l-6 3.2-6-3.2V4.7zM2 4.7L8 8l6-3.3M8 8v6.5"],
@@ -39,7 +41,7 @@ const PAGES: Record<string, [string, FunctionComponent<{ machine: string }>, str
   call: ["Call", CallPage, "M2.5 4l4 4-4 4M8.5 12.5h5"],
   chat: ["Chat", ChatPage, "M2 2.5h12V11H7l-3 3v-3H2z"],
 };
-const OF_CLUSTER = ["cluster", "machines", "metrics"];
+const OF_CLUSTER = ["cluster", "machines", "rollouts", "metrics"];
 
 const THEMES = ["system", "light", "dark"];
 const theme = new Store(localStorage.getItem("theme") ?? "system");

@@ -272,6 +272,54 @@ test("the calls of a restored machine are released, retried and canceled", async
   for (const name of ["till", "copy"]) await stage.run("machine", "drop", name, "--yes");
 });
 
+test("a rollout stops at a refusal, is resumed, paused and rolled back, and templates are listed", async (t) => {
+  await stage.run("machine", "create", "venue/1", "--module", modulePath("kv"));
+  for (const name of ["venue/2", "venue/3"]) await stage.run("machine", "create", name, "--from", "venue/1");
+  const created = await stage.run("machine", "create", "venue/solo", "--from", "venue/1", "--replicas", "1");
+  const [voter] = JSON.parse(created.stdout).machines[0].voters;
+  const [ofSolo, other] = [stage.hosts[voter - 1], stage.hosts[voter % 3]];
+  const limitModules = (size) =>
+    stage.run("machine", "limits", "--machine", "venue/solo", "--set", `module_bytes=${size}`);
+  const modules = async () =>
+    JSON.parse((await stage.run("machine", "list", "venue/")).stdout).machines.map(({ module }) => module?.name);
+  await limitModules("1KiB");
+
+  const own = await stage.open(other, "/ui/rollouts");
+  await signIn(own, ADMIN);
+  await seen(own, "No rollouts");
+  await seen(own, "No templates");
+  await stage.run("module", "activate", modulePath("poll"), "--machine", "venue/*", "--detach");
+  const rollout = card(own, "Rollout 1");
+  const reaches = (state) => rollout.locator(".facts").getByText(state, { exact: true }).waitFor();
+  async function press(verb, state) {
+    await button(rollout, verb).click();
+    await confirm(own, verb);
+    await reaches(state);
+  }
+  await reaches("stopped");
+  await row(rollout, "refused").getByRole("link", { name: "venue/solo" }).waitFor();
+  await seen(row(rollout, "refused"), "module_bytes");
+  await inspect(own, "rollout-stopped");
+
+  // The rollout keeps running while one of its machines does not answer.
+  await limitModules("1MiB");
+  ofSolo.process.kill("SIGSTOP");
+  t.after(() => ofSolo.process.kill("SIGCONT"));
+  await until(() => stage.call("telegraft.v1.Templates/Set", { machines: "shop/*", limits: { rows: 4321 } }, other));
+  await press("Resume", "running");
+  await press("Pause", "paused");
+  ofSolo.process.kill("SIGCONT");
+  await press("Resume", "done");
+  await seen(row(card(own, "The newest first"), "venue/*"), "4 of 4");
+  await until(async () => assert.deepEqual(await modules(), Array(4).fill("poll")));
+  await seen(row(card(own, "Templates"), "shop/*"), "Rows of a result: 4,321");
+  await inspect(own, "rollouts");
+  await press("Roll back", "rolled back");
+  await until(async () => assert.deepEqual(await modules(), Array(4).fill("kv")));
+  await own.close();
+  for (const name of ["1", "2", "3", "solo"]) await stage.run("machine", "drop", `venue/${name}`, "--yes");
+});
+
 test("plots show the figures of each host", async () => {
   await visit(page, "Metrics");
   await seen(card(page, "Memory"), "MiB");

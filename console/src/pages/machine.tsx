@@ -8,7 +8,7 @@ import { Card, Failure, Field, Heading, Table, Tiles } from "../parts";
 import { ask, change } from "../session";
 import { useLoad } from "../store";
 
-const LIMITS = [
+export const LIMITS = [
   ["databaseBytes", "Size of the data", bytes],
   ["moduleBytes", "Size of a module", bytes],
   ["fuel", "Fuel of a call", count],
