@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use telegraft_proto::internal::command::Body;
+use telegraft_proto::internal::{RunSql, command::Body};
 use telegraft_raft::Index;
 
 use super::{
@@ -19,7 +19,8 @@ impl SqliteMachine {
     /// Ends the batch before the next entry, at `index`, if that is long and no batch has ended there yet. Returns whether it
     /// has.
     pub(super) fn stops_before(&mut self, run: &mut Run, slice: &Slice, index: Index, body: &Body) -> bool {
-        let stops = matches!(body, Body::Activate(_) | Body::Rollback(_))
+        // The batches of an import are short.
+        let stops = matches!(body, Body::Activate(_) | Body::Rollback(_) | Body::RunSql(RunSql { mark: None, .. }))
             && slice.is_limited()
             && self.long < index
             && self.is_large(run);

@@ -40,8 +40,11 @@ pub async fn run(target: &Target, bytes: Bytes, reuse: bool, output: Output) -> 
     if let Some(refusal) = module.refusal.take() {
         return Err(refusal);
     }
-    if let Some((name, slowest)) = tried.done.iter().max_by_key(|(_, report)| report.init_us).filter(|_| !output.json) {
-        let DryRunReport { name: module, version, digest, init_us, .. } = slowest;
+    // Hosts of earlier releases tell only the time of `init`.
+    let wait_us = |report: &DryRunReport| report.wait_us.max(report.init_us);
+    if let Some((name, slowest)) = tried.done.iter().max_by_key(|(_, report)| wait_us(report)).filter(|_| !output.json)
+    {
+        let DryRunReport { name: module, version, digest, .. } = slowest;
         let machines = counted(tried.done.len() as u64, "machine");
         output.line(&format!(
             "{module} {version} ({}) was tried on copies of {machines}; nothing was changed",
@@ -50,7 +53,7 @@ pub async fn run(target: &Target, bytes: Bytes, reuse: bool, output: Output) -> 
         if slowest.init_runs {
             output.line(&format!(
                 "the longest init is that of {name}: writes would wait {}",
-                elapsed(init_us.saturating_mul(1_000))
+                elapsed(wait_us(slowest).saturating_mul(1_000))
             ));
         }
     }

@@ -297,11 +297,13 @@ fn print_dry_run(report: &DryRunReport, output: Output) {
         elapsed(report.copy_us.saturating_mul(1_000)),
         elapsed(report.compile_us.saturating_mul(1_000)),
     ));
-    wait_lines(report).iter().for_each(|line| output.line(line));
+    if let Some(wait) = wait_text(report) {
+        output.line(&wait);
+    }
 }
 
 /// Says how long writes would wait for the activation, even for one that is refused. Hosts of earlier releases do not tell.
-fn wait_lines(report: &DryRunReport) -> Option<String> {
+fn wait_text(report: &DryRunReport) -> Option<String> {
     let wait = elapsed(report.wait_us.saturating_mul(1_000));
     let advice = if report.wait_us < LONG_WAIT_US {
         ""
