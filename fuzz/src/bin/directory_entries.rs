@@ -47,21 +47,7 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
             active: u.arbitrary()?,
             replaces: u.arbitrary()?,
         }),
-        5..=6 => {
-            let (name, replicas, founder) = (name(u)?, u.int_in_range(0..=6)?, id(u)?);
-            let restored = if founder == 0 { String::new() } else { u.arbitrary()? };
-            let (down, by_write, own_module, alarm_hold) = u.arbitrary()?;
-            Body::CreateMachine(CreateMachine {
-                name,
-                replicas,
-                founder,
-                restored,
-                down,
-                by_write,
-                own_module,
-                alarm_hold,
-            })
-        }
+        5..=6 => creation(u)?,
         7 => Body::DropMachine(DropMachine { name: name(u)?, sealed: None }),
         8 => Body::RenameMachine(RenameMachine { name: name(u)?, to: name(u)?, replace: u.arbitrary()?, sealed: None }),
         9 | 10 => {
@@ -95,19 +81,7 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
             keeps_older: u.arbitrary()?,
         }),
         13 => Body::RemoveAccess(RemoveAccess { kind: u.int_in_range(0..=5)?, name: name(u)? }),
-        14 => Body::CreateWebhook(WebhookRecord {
-            name: name(u)?,
-            group: id(u)?,
-            url: text(u, &["http://a/b"])?,
-            shown_url: text(u, &["http://a/"])?,
-            topics: vec![name(u)?],
-            prefixes: vec![name(u)?],
-            secret: digest(u)?,
-            progress: u.arbitrary::<bool>()?.then(|| progress(u)).transpose()?,
-            origin: name(u)?,
-            machines: text(u, &["", "*", "a*"])?,
-            ..WebhookRecord::default()
-        }),
+        14 => Body::CreateWebhook(webhook(u)?),
         15 if u.arbitrary()? => {
             let mut records =
                 telegraft_proto::internal::RestoreRecords { replace: u.arbitrary()?, ..Default::default() };
@@ -120,22 +94,7 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
             }
             Body::RestoreRecords(records)
         }
-        15 if u.arbitrary()? => {
-            use telegraft_proto::internal::{ChangeTemplate, ClusterModule, DropTemplate, Limits};
-            let machines = format!("{}*", name(u)?);
-            let limits = |rows: Option<u64>| rows.map(|rows| Limits { rows, ..Limits::default() });
-            if u.ratio(1, 4)? {
-                return Ok(Body::DropTemplate(DropTemplate { machines }));
-            }
-            Body::ChangeTemplate(ChangeTemplate {
-                machines,
-                module: if u.arbitrary()? { Some(ClusterModule { digest: digest(u)?, ..Default::default() }) } else { None },
-                limits: limits(u.arbitrary()?),
-                unset_limits: limits(u.arbitrary()?),
-                quota: u.arbitrary()?,
-                replicas: u.int_in_range(0..=6)?,
-            })
-        }
+        15 if u.arbitrary()? => template(u)?,
         15 if u.arbitrary()? => rollout(u)?,
         15 => Body::DropWebhook(DropWebhook { name: name(u)? }),
         16 => Body::ReportWebhooks(ReportWebhooks { reports: vec![progress(u)?] }),
@@ -143,9 +102,51 @@ fn body(u: &mut Unstructured<'_>) -> Result<Body> {
     })
 }
 
+fn creation(u: &mut Unstructured<'_>) -> Result<Body> {
+    let (name, replicas, founder) = (name(u)?, u.int_in_range(0..=6)?, id(u)?);
+    let restored = if founder == 0 { String::new() } else { u.arbitrary()? };
+    let (down, by_write, own_module, alarm_hold) = u.arbitrary()?;
+    Ok(Body::CreateMachine(CreateMachine { name, replicas, founder, restored, down, by_write, own_module, alarm_hold }))
+}
+
+fn webhook(u: &mut Unstructured<'_>) -> Result<WebhookRecord> {
+    Ok(WebhookRecord {
+        name: name(u)?,
+        group: id(u)?,
+        url: text(u, &["http://a/b"])?,
+        shown_url: text(u, &["http://a/"])?,
+        topics: vec![name(u)?],
+        prefixes: vec![name(u)?],
+        secret: digest(u)?,
+        progress: u.arbitrary::<bool>()?.then(|| progress(u)).transpose()?,
+        origin: name(u)?,
+        machines: text(u, &["", "*", "a*"])?,
+        ..WebhookRecord::default()
+    })
+}
+
+fn template(u: &mut Unstructured<'_>) -> Result<Body> {
+    use telegraft_proto::internal::{ChangeTemplate, ClusterModule, DropTemplate, Limits};
+    let machines = format!("{}*", name(u)?);
+    let limits = |rows: Option<u64>| rows.map(|rows| Limits { rows, ..Limits::default() });
+    if u.ratio(1, 4)? {
+        return Ok(Body::DropTemplate(DropTemplate { machines }));
+    }
+    let module = ClusterModule { digest: digest(u)?, ..ClusterModule::default() };
+    Ok(Body::ChangeTemplate(ChangeTemplate {
+        machines,
+        module: u.arbitrary::<bool>()?.then_some(module),
+        limits: limits(u.arbitrary()?),
+        unset_limits: limits(u.arbitrary()?),
+        quota: u.arbitrary()?,
+        replicas: u.int_in_range(0..=6)?,
+    }))
+}
+
 fn rollout(u: &mut Unstructured<'_>) -> Result<Body> {
     use telegraft_proto::internal::{
-        ChangeRollout, ClusterModule, FailedMachines, PrefixUpload, ReportRollout, RolloutOutcomes, RolloutRecord, WayBack,
+        ChangeRollout, ClusterModule, FailedMachines, PrefixUpload, ReportRollout, RolloutOutcomes, RolloutRecord,
+        WayBack,
     };
     let (machines, number) = (text(u, &["*", "a*", "m*"])?, id(u)?);
     let back = u.arbitrary::<Option<(bool, bool)>>()?.map(|(of_all, discards)| WayBack { of_all, discards });
@@ -155,9 +156,15 @@ fn rollout(u: &mut Unstructured<'_>) -> Result<Body> {
             let module = Some(ClusterModule { digest: digest(u)?, ..ClusterModule::default() });
             Body::StartRollout(RolloutRecord { machines, module, back, ..RolloutRecord::default() })
         }
-        2 => Body::ChangeRollout(ChangeRollout { number, state: u.int_in_range(0..=7)?, back, ..ChangeRollout::default() }),
+        2 => Body::ChangeRollout(ChangeRollout {
+            number,
+            state: u.int_in_range(0..=7)?,
+            back,
+            ..ChangeRollout::default()
+        }),
         _ => {
-            let failed = vec![FailedMachines { groups: vec![id(u)?], reason: name(u)?, are_unavailable: u.arbitrary()? }];
+            let failed =
+                vec![FailedMachines { groups: vec![id(u)?], reason: name(u)?, are_unavailable: u.arbitrary()? }];
             let outcomes = Some(RolloutOutcomes { changed: vec![id(u)?], unchanged: vec![id(u)?], failed });
             let (turn, stage) = (u.int_in_range(0..=32)?, u.int_in_range(0..=5)?);
             Body::ReportRollout(ReportRollout { number, turn, outcomes, stage, ..ReportRollout::default() })

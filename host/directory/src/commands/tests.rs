@@ -296,7 +296,10 @@ fn first_writes_create_one_machine_for_a_name_and_no_more_than_the_quota() {
         created,
         [Ok((2, true)), Ok((3, true)), Err(Code::ResourceExhausted), Ok((2, true)), Err(Code::NotFound)]
     );
-    assert!(run(&mut state, Body::RemoveModule(RemoveModule { digest, retired: 0 })).is_err());
+    state.index = 5;
+    run(&mut state, Body::RemoveModule(RemoveModule { digest, retired: 0 })).unwrap();
+    assert!(state.offers_module(&Digest([7; 32])), "a template keeps its module");
+    state.index = 0;
     assert_eq!(State::from(DirectoryState::from(&state)), state);
 }
 
