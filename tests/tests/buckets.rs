@@ -147,6 +147,7 @@ async fn the_command_line_uses_the_bucket(store: &Store, cluster: &Cluster) -> R
     expect(at(host, &["backup", "verify", written]), 0, "complete and undamaged").await?;
     expect(at(host, &["backup", "inspect", written, "--machine", "main"]), 0, "machine main").await?;
     expect(at(host, &["restore", written, "--machine", "main", "--into", "part"]), 0, "part").await?;
+    expect(at(host, &["restore", written, "--all"]), 0, "it exists").await?;
     ensure!(files_in(&store.server.folder().join("backups/by hand"))?.len() == 1, "a draft was left");
 
     // Hosts that are still writing the same state may remove a backup.

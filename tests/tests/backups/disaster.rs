@@ -357,6 +357,7 @@ async fn an_earlier_time_has_its_machines_and_settings_but_no_revoked_token() ->
     ensure!(
         begun.stderr.contains("lacks the key") && !site.sh(&cluster, "telegraft template list").await?.contains("kv")
     );
+    ensure!(!begun.stderr.contains("dropped machine main"), "{begun:?}");
     let again = begun.stderr.split("To continue, run `").nth(1).and_then(|rest| rest.split('`').next());
     let again = again.filter(|again| again.ends_with("--hold-alarms")).with_context(|| format!("{begun:?}"))?;
     let ended = site.try_sh(&cluster, &format!("cp whole/*.tar backups/gone; {again} --json")).await?;

@@ -110,29 +110,23 @@ impl Plan {
         if let Some(Point::Index(_)) = choice.at {
             return Err(Failure::usage("each machine has its own indexes: give --at a time in UTC, or `latest`"));
         }
-        // A name in a bucket does not tell whether it is that of a file.
+        // A name in a bucket does not tell whether it is that of a file. Credentials for a file may allow no listing.
         let is_url = place.to_string_lossy().contains("://");
-        let why_no_file = if place.is_dir() || (is_url && choice.is_given()) {
-            None
-        } else if choice.is_given() {
-            let why = "is no folder: --at, --origin and --partial choose among scheduled backups";
-            return Err(Failure::usage(format!("{} {why}", input::name(place))));
-        } else {
-            match Backup::open(place, true).await {
-                Ok(backup) => return Self::of_file(backup, prefix).await,
-                Err(failure) if is_url => Some(failure),
-                Err(failure) => return Err(failure),
-            }
-        };
-        match (Folder::open(place).await, why_no_file) {
-            (Ok(Some(folder)), _) => Ok(Found::Cluster(Box::new(Self::of_folder(&folder, choice, prefix).await?))),
-            (_, Some(failure)) => Err(failure),
-            (Err(why), None) => Err(unusable(&why)),
-            (Ok(None), None) => Err(Failure::usage(format!(
+        let is_folder = place.is_dir() || (is_url && choice.is_given());
+        let folder = if is_folder || is_url { Folder::open(place).await } else { Ok(None) };
+        match folder {
+            Ok(Some(folder)) => Ok(Found::Cluster(Box::new(Self::of_folder(&folder, choice, prefix).await?))),
+            Err(why) if is_folder => Err(unusable(&why)),
+            Ok(None) if is_folder => Err(Failure::usage(format!(
                 "{} has no scheduled backups of a cluster\n  what to do: name the place that `backups.folder` has named, with a \
                  folder for each machine. To restore one machine from its folder, use `telegraft restore` with --at and --into",
                 quoted(place)
             ))),
+            _ if choice.is_given() => Err(Failure::usage(format!(
+                "{} is no folder: --at, --origin and --partial choose among scheduled backups",
+                input::name(place)
+            ))),
+            _ => Self::of_file(Backup::open(place, true).await?, prefix).await,
         }
     }
 

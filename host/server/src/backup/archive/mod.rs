@@ -96,6 +96,9 @@ impl Progress {
         let Some(record) = host.directory.current().machines.get(&group).cloned() else { return (group, self) };
         let replica = Arc::downgrade(&machine);
         if !self.of.0.ptr_eq(&replica) || self.of.1 != record.name {
+            if self.of.0.ptr_eq(&replica) {
+                machine.group.archive.forget_requests();
+            }
             self = Self { of: (replica, record.name.clone()), ..Self::default() };
             machine.group.archive.through.store(0, Relaxed);
         }

@@ -37,6 +37,11 @@ impl Archive {
         }
     }
 
+    /// Forgets which backups were asked for, because the machine has another place now.
+    pub fn forget_requests(&self) {
+        self.backup_from.store(0, Relaxed);
+    }
+
     /// Whether a newer backup was asked for since the last call.
     pub fn takes_request(&self) -> bool {
         self.asks.swap(false, Relaxed)

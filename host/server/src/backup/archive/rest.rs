@@ -20,7 +20,7 @@ use tokio::time::timeout_at;
 use super::Progress;
 use crate::{
     backup::{place::Place, recorder, source::Source},
-    machines::Machines,
+    machines::{Machine, Machines},
     refusal::Refusal,
 };
 
@@ -123,6 +123,11 @@ impl Archiver {
         let here = self.machines.of_group(record.group);
         let before = newest_write(&self.machines, &record, begun + CATCH_UP_TIME_MAX.min(timeout / 4)).await;
         let changed = change.await?;
+        // Such as the `main` of a new cluster, which a restore replaces. It can have no data.
+        let is_blank = |machine: &Arc<Machine>| machine.reader.module_digests().is_empty();
+        if record.restored.is_empty() && here.as_ref().is_some_and(is_blank) {
+            return Ok((changed, None));
+        }
         let after = here.map_or(0, |machine| machine.group.positions.work.get());
 
         let deadline = (Instant::now() + REMOVAL_TIME_MAX).min(begun + STOP_TIME_MAX.min(timeout / 4 * 3));
