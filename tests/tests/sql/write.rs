@@ -17,7 +17,7 @@ use super::sql;
 
 const SCHEMA: [&str; 5] = [
     "CREATE TABLE users(id INTEGER PRIMARY KEY, name TEXT NOT NULL UNIQUE, age INTEGER CHECK (age > 0))",
-    "CREATE TABLE posts(id INTEGER PRIMARY KEY, user REFERENCES users ON DELETE CASCADE DEFERRABLE INITIALLY DEFERRED, body)",
+    "CREATE TABLE posts(id INTEGER PRIMARY KEY, twice AS (2 * id), user REFERENCES users ON DELETE CASCADE DEFERRABLE INITIALLY DEFERRED, body)",
     "CREATE TRIGGER renamed AFTER UPDATE OF name ON users BEGIN INSERT INTO t(v) VALUES (old.name); END",
     "INSERT INTO users VALUES (1, 'ada', 36), (2, 'bob', NULL)",
     "INSERT INTO posts VALUES (1, 1, 'short'), (2, 2, printf('%.*c', 5000, 'x'))",

@@ -66,18 +66,24 @@ fn walk(conn: &Connection, meta: &Meta) -> rusqlite::Result<String> {
     ] {
         rows(conn, &mut hasher, own)?;
     }
+    optional_tables(conn, &mut hasher)?;
+    Ok(hasher.finalize().iter().map(|byte| format!("{byte:02x}")).collect())
+}
+
+/// Hashes the host's tables that are created when they are first needed.
+fn optional_tables(conn: &Connection, hasher: &mut Sha256) -> rusqlite::Result<()> {
     if has_live_tables(conn)? {
         for live in [
             "SELECT * FROM _telegraft_live",
             "SELECT * FROM _telegraft_events ORDER BY at",
             "SELECT name, due_us, at_us, failures, payload FROM _telegraft_alarms ORDER BY name",
         ] {
-            rows(conn, &mut hasher, live)?;
+            rows(conn, hasher, live)?;
         }
     }
     if has_settings(conn)? {
-        rows(conn, &mut hasher, "SELECT name, source, value FROM _telegraft_settings ORDER BY name, source")?;
-        rows(conn, &mut hasher, "SELECT origin, version, digest FROM _telegraft_inherited")?;
+        rows(conn, hasher, "SELECT name, source, value FROM _telegraft_settings ORDER BY name, source")?;
+        rows(conn, hasher, "SELECT origin, version, digest FROM _telegraft_inherited")?;
     }
     if has_call_tables(conn)? {
         for calls in [
@@ -88,19 +94,19 @@ fn walk(conn: &Connection, meta: &Meta) -> rusqlite::Result<String> {
             "SELECT * FROM _telegraft_streams ORDER BY stream",
             "SELECT * FROM _telegraft_replies ORDER BY stream, id",
         ] {
-            rows(conn, &mut hasher, calls)?;
+            rows(conn, hasher, calls)?;
         }
     }
     if has_rollouts_table(conn)? {
-        rows(conn, &mut hasher, "SELECT * FROM _telegraft_rollouts ORDER BY rollout")?;
+        rows(conn, hasher, "SELECT * FROM _telegraft_rollouts ORDER BY rollout")?;
     }
     if has_marks_table(conn)? {
-        rows(conn, &mut hasher, "SELECT * FROM _telegraft_marks ORDER BY at")?;
+        rows(conn, hasher, "SELECT * FROM _telegraft_marks ORDER BY at")?;
     }
     if has_fence_table(conn)? {
-        rows(conn, &mut hasher, "SELECT epoch FROM _telegraft_fence")?;
+        rows(conn, hasher, "SELECT epoch FROM _telegraft_fence")?;
     }
-    Ok(hasher.finalize().iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(())
 }
 
 fn guest_tables(conn: &Connection) -> rusqlite::Result<Vec<String>> {

@@ -173,16 +173,14 @@ fn changes(
 /// Maximum size of the columns' names in all changes of one entry, in bytes.
 const COLUMNS_BYTES_MAX: usize = 2 << 20;
 
-/// The names of a table's columns, in the order of a changed row's values.
-pub(crate) fn columns(conn: &Connection, table: &str) -> Result<Vec<String>, MachineFault> {
+fn columns(conn: &Connection, table: &str) -> Result<Vec<String>, MachineFault> {
     sql("the columns of a watched table", || {
         let mut select = conn.prepare_cached("SELECT name FROM pragma_table_xinfo(?1) /* _telegraft_ */")?;
         select.query_map([table], |row| row.get(0))?.collect()
     })
 }
 
-/// One side of a changed row as the API has it.
-pub(crate) fn values(row: Option<Vec<Value>>) -> Vec<SqlValue> {
+fn values(row: Option<Vec<Value>>) -> Vec<SqlValue> {
     row.into_iter().flatten().map(sql_value).collect()
 }
 

@@ -12,7 +12,7 @@ use super::{
     setup::{Trial, TrialError, TrialFolder, give_up_if},
 };
 use crate::{
-    apply::outputs::{columns, values},
+    apply::outputs::sql_value,
     state::{
         limits::{self, Limits},
         schema::{DATABASE_FILE, Meta, read_meta, sql},
@@ -22,6 +22,9 @@ use crate::{
 
 /// Maximum number of changes that are shown of each table.
 const ROWS_SHOWN_MAX: usize = 20;
+
+/// A table's columns, each with whether it is stored. A changed row has NULL for a virtual one.
+const COLUMNS: &str = "SELECT name, hidden <> 2 FROM pragma_table_xinfo(?1) -- _telegraft_";
 
 impl Trial<'_> {
     /// Tries a statement as the next entry, with this time and entropy. Returns its changes, or why it would be rejected.
@@ -71,10 +74,18 @@ fn try_on(database: &mut Database, text: &str, meta: &Meta) -> Result<Result<Tri
     let rows = database.effects().take_outputs().unwrap_or_default().rows;
     let mut tables = Vec::new();
     for (name, TableChanges { inserted, updated, deleted }) in database.effects().take_tables() {
-        let shown = |side: &Option<Vec<Value>>| values(side.clone());
+        let all: Vec<(String, bool)> = sql("the columns of a table", || {
+            let mut select = database.host().prepare(COLUMNS)?;
+            select.query_map([&name], |row| Ok((row.get(0)?, row.get(1)?)))?.collect()
+        })?;
+        let shown = |side: &Option<Vec<Value>>| {
+            let stored = side.iter().flatten().zip(&all).filter(|(_, (_, is_stored))| *is_stored);
+            stored.map(|(value, _)| sql_value(value.clone())).collect()
+        };
         let rows = rows.iter().filter(|row| row.table == name).take(ROWS_SHOWN_MAX);
         let rows = rows.map(|ChangedRow { old, new, .. }| TriedRow { before: shown(old), after: shown(new) }).collect();
-        tables.push(TriedTable { columns: columns(database.host(), &name)?, name, inserted, updated, deleted, rows });
+        let columns = all.into_iter().filter_map(|(column, is_stored)| is_stored.then_some(column)).collect();
+        tables.push(TriedTable { name, inserted, updated, deleted, columns, rows });
     }
     Ok(Ok(TriedRows { changed, index: 0, tables, time_ns }))
 }

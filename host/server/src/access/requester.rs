@@ -3,7 +3,10 @@
 //! The directory has the audit log, and records its own changes. An action on a machine changes another group, so its record is
 //! written first and its outcome afterwards: no action takes effect without a record.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -32,6 +35,8 @@ use crate::{
 
 /// Maximum length of a record's details, in bytes.
 const DETAIL_BYTES_MAX: usize = 256;
+/// Number of permissions below feature level 10.
+const RELEASED_PERMISSIONS: usize = 11;
 
 /// The caller of one request, and what acts for it.
 pub struct Requester<'a> {
@@ -126,8 +131,15 @@ impl Requester<'_> {
         if record.kind() == AccessKind::Machine {
             self.check_rules_level().await?;
         }
-        if record.permissions.iter().any(|name| name == Permission::Repair.name()) {
-            self.check_level(REPAIR_LEVEL, "roles with the permission `repair`").await?;
+        for (permission, level) in [(Permission::Create, TEMPLATES_LEVEL), (Permission::Repair, REPAIR_LEVEL)] {
+            if record.permissions.iter().any(|name| name == permission.name()) {
+                self.check_level(level, &format!("roles with the permission `{permission}`")).await?;
+            }
+        }
+        // Hosts of an earlier release allow a shorter list, and would decide differently.
+        let distinct: BTreeSet<&String> = record.permissions.iter().collect();
+        if distinct.len() < record.permissions.len() && record.permissions.len() > RELEASED_PERMISSIONS {
+            return Err(Refusal::bad_call("a role lists each permission once"));
         }
         self.change_directory(Body::PutAccess(record)).await.map(drop)
     }
