@@ -492,7 +492,6 @@ mod tests {
             "machine drop orders --yes",
             "machine snapshot",
             "machine snapshot orders",
-            "machine shrink orders --here",
             "call M {} --machine orders",
             "sql SELECT --consistency at-least:3",
             "sql --schema --csv",
