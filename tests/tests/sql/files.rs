@@ -262,6 +262,10 @@ async fn bad_rows_of_a_spreadsheet(desk: &Desk) -> Result<()> {
     fs::write(desk.folder.join("guests.jsonl"), "{\"id\":7,\"name\":\"Guy\",\"zip\":1}\n{\"id\":8,\"name\":\"Hap\"}")?;
     desk.expect("import guests.jsonl --on-conflict update", 0, &["imported 2 rows"]).await?;
     ensure!(desk.rows("SELECT name, zip, seen FROM guests WHERE id > 6").await? == "\"Guy\",\"1\",2|\"Hap\",,7");
+    write(&desk.host, RUN, "CREATE TABLE members (id INTEGER PRIMARY KEY, mail TEXT UNIQUE, age INTEGER)").await?;
+    fs::write(desk.folder.join("members.csv"), "id,mail,age\n1,a,1\n,b,2\n,a,3\n")?;
+    desk.expect("import members.csv --on-conflict update", 0, &["imported 3 rows"]).await?;
+    ensure!(desk.rows("SELECT id, age FROM members").await? == "1,3|2,2", "an update keeps the row's id");
     desk.expect("import more.jsonl", 1, &["no table \"more\"", "--table"]).await?;
     Ok(())
 }

@@ -15,6 +15,7 @@ use telegraft_cli_base::{
     failure::{Failure, in_one_line},
     operation::Operation,
     output::{Output, grouped},
+    signals::StopSignals,
     streams::{is_stderr_json, stderr_line},
 };
 use telegraft_directory::{MAIN_NAME, bad_name};
@@ -103,6 +104,7 @@ pub async fn run(target: &Target, file: &Path, args: &SqliteArgs, is_dry: bool, 
         Some(connection) => must_replace(connection, name, args).await?,
         None => false,
     };
+    let mut signals = StopSignals::without_hangup()?;
     let folder = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir();
     let folder = folder.map_err(|error| findings::not_written(&error))?;
     let import = async {
@@ -118,7 +120,7 @@ pub async fn run(target: &Target, file: &Path, args: &SqliteArgs, is_dry: bool, 
     tokio::select! {
         imported = import => imported,
         // So that the temporary copies of the data are removed.
-        Ok(()) = tokio::signal::ctrl_c() => {
+        () = signals.wait() => {
             Err(Failure::refused("interrupted: `telegraft machine list` shows whether the machine was created"))
         }
     }

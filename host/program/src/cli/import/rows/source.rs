@@ -73,7 +73,9 @@ impl Source {
         let reader = Reader::new(from, args.format().unwrap_or(format), &columns(&table), &args.options())?;
         // An existing row keeps the values that the file does not have.
         let inserts = args.on_conflict() != OnConflict::Update;
-        let defaults = table.columns.iter().map(|column| constant(&column.default).filter(|_| inserts)).collect();
+        // SQLite ignores the default of a row id.
+        let default = |column: &TableColumn| constant(if column.rowid { "" } else { &column.default });
+        let defaults = table.columns.iter().map(|column| default(column).filter(|_| inserts)).collect();
         Ok(Self { reader, table, defaults, last: (0, [0; 32]), ahead: None })
     }
 
@@ -137,6 +139,8 @@ impl Source {
                 prost::encoding::string::encode(1, &self.table.columns[filled.column].name, &mut digested);
                 prost::encoding::message::encode(2, value, &mut digested);
             }
+            // NULL asks for a new row id, which an update would give to the existing row.
+            let value = value.filter(|value| value.value.is_some() || !self.table.columns[filled.column].rowid);
             let Some(value) = value.or_else(|| self.defaults[filled.column].clone()) else { continue };
             bytes += 1 + length_delimiter_len(value.encoded_len()) + value.encoded_len();
             columns.push(filled.column);
