@@ -17,7 +17,7 @@ pub fn is_formula(text: &str) -> bool {
 
 /// Whether a text is out of place in a column of this kind, so that a reader would refuse or convert it.
 pub(crate) fn is_unusual(kind: Kind, text: &str) -> bool {
-    !(kind.takes_texts() || kind == Kind::Date && dates::is_iso(text))
+    !(kind.takes_texts() || kind == Kind::Date && dates::is_iso(text) && !text.ends_with(' '))
 }
 
 /// Whether a text gets a guard.

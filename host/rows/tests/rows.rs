@@ -232,6 +232,24 @@ fn a_number_with_two_meanings_needs_a_flag_or_another_number_of_its_column() {
 }
 
 #[test]
+fn a_late_decimal_comma_does_not_change_what_a_point_means() {
+    let file = |rows_between| format!("n,v\n1,1.234\n{}3,\"1,5\"\n4,1.234\n", "2,7\n".repeat(rows_between));
+    let (early, late) = (file(0), file(1_000));
+    let cases =
+        [(&*early, "1 1234 | 3 1.5 | 4 1234"), (&*late, "line 1003, column 2 (v)…not a number with a decimal point")];
+    check(Format::Csv, "n INTEGER, v REAL", &Options::default(), &cases);
+}
+
+#[test]
+fn a_date_keeps_its_last_space_through_an_export() {
+    let (columns, date) = (table("d DATE"), Value::Text("2024-01-31 10:00 ".to_owned()));
+    for format in [Format::Csv, Format::JsonLines] {
+        let file = written(&columns, &[vec![date.clone()]], Style { format, is_exact: false, has_bom: false });
+        assert_eq!(rows(&file[..], format, &columns, &Options::default()).unwrap(), [[Some(date.clone())]]);
+    }
+}
+
+#[test]
 fn a_date_with_two_meanings_needs_a_flag_or_another_date_of_its_column() {
     let with =
         |name: Option<&str>, order| Options { dates: vec![(name.map(str::to_owned), order)], ..Options::default() };

@@ -31,6 +31,8 @@ pub(super) struct Cells {
     order: Option<(DateOrder, bool)>,
     /// Whether 1.234 has a decimal point unless something says otherwise, as in a file with commas between its values.
     expects_point: bool,
+    /// Whether a number was read that way. No later one can show a decimal comma then.
+    has_assumed_point: bool,
     /// What the first value that could be read in only one way has shown.
     seen_decimal: Option<Decimal>,
     seen_order: Option<DateOrder>,
@@ -44,7 +46,16 @@ impl Cells {
         let orders = options.dates.iter().filter(|(name, _)| name.as_ref().is_none_or(is_this));
         let order = orders.map(|(name, order)| (*order, name.is_some())).max_by_key(|(_, is_named)| *is_named);
         let (column, options) = (columns[index].clone(), options.clone());
-        Self { column, options, order, expects_point, seen_decimal: None, seen_order: None, has_dates: None }
+        Self {
+            column,
+            options,
+            order,
+            expects_point,
+            has_assumed_point: false,
+            seen_decimal: None,
+            seen_order: None,
+            has_dates: None,
+        }
     }
 
     /// Learns from one of the first values, before any is read.
@@ -55,6 +66,7 @@ impl Cells {
             self.has_dates = Some(self.has_dates != Some(false) && is_date());
             // A bad value is reported when it is read.
             let _ = self.read(cell);
+            self.has_assumed_point = false;
         }
     }
 
@@ -255,10 +267,16 @@ impl Cells {
         const ADVICE: &str = "decide with --decimal point or --decimal comma";
         let (point, comma) = (numbers::plain(text, Decimal::Point), numbers::plain(text, Decimal::Comma));
         if point.is_some() != comma.is_some() {
-            self.seen_decimal.get_or_insert(if point.is_some() { Decimal::Point } else { Decimal::Comma });
+            self.seen_decimal.get_or_insert(if point.is_some() || self.has_assumed_point {
+                Decimal::Point
+            } else {
+                Decimal::Comma
+            });
         }
         let is_usual = self.expects_point && self.column.kind != Kind::Integer && !text.contains(',');
-        let decimal = self.options.decimal.or(self.seen_decimal).or(is_usual.then_some(Decimal::Point));
+        let known = self.options.decimal.or(self.seen_decimal);
+        self.has_assumed_point |= known.is_none() && is_usual && point != comma;
+        let decimal = known.or(is_usual.then_some(Decimal::Point));
         let (problem, advice) = match (decimal, point, comma) {
             (None, Some(one), Some(other)) if one != other => {
                 (format!("is ambiguous: it may be {one} or {other}"), ADVICE)
