@@ -1,4 +1,4 @@
-//! Who may change rows without the module.
+//! Who may change rows without the module, and who may export them.
 
 use super::*;
 
@@ -18,10 +18,26 @@ async fn a_statement_that_writes_needs_repair_and_the_rows_of_its_dry_run_need_s
         let table = closed.json(1, token, &dry_run).await?["tables"][0].take();
         ensure!(table["deleted"] == 1 && table["rows"].as_array().map(Vec::len) == Some(shown), "{table}");
     }
+    an_export_needs_sql_and_an_import_needs_repair(&closed, &author, &fixer).await?;
     ensure!(closed.json(1, &fixer, delete).await?["changed"] == 1);
     let audit = closed.run(1, ADMIN, "audit").await?.stdout;
     let records: Vec<&str> = audit.lines().filter(|line| line.contains("sql.write")).collect();
     ensure!(matches!(records[..], [only] if only.contains("fixer") && only.contains("FROM/**/pairs")), "{audit}");
     ensure!(!closed.cluster.host(1)?.output()?.contains("FROM/**/pairs"), "a statement may have data");
     closed.cluster.passed()
+}
+
+/// `author` has only `sql` of the two, and `fixer` only `repair`. The table `pairs` has one row, before and after.
+async fn an_export_needs_sql_and_an_import_needs_repair(closed: &Closed, author: &str, fixer: &str) -> Result<()> {
+    let (export, import) = ("export FOLDER/pairs.csv --table pairs", "import FOLDER/pairs.csv --on-conflict skip");
+    for line in [export, "export FOLDER/main.db"] {
+        refused(&closed.run(1, fixer, line).await?, &["PERMISSION_DENIED", "`sql`"])?;
+    }
+    ensure!(!closed.file("pairs.csv").exists() && !closed.file("main.db").exists());
+    ensure!(closed.json(1, author, export).await?["rows"] == 1);
+    refused(&closed.run(1, author, import).await?, &["PERMISSION_DENIED", "`repair`"])?;
+    // The command has ended before its first batch.
+    ensure!(code_of(closed, author, "/telegraft.v1.Data/Import").await? == Code::PermissionDenied);
+    ensure!(closed.json(1, fixer, import).await?["skipped"] == 1);
+    Ok(())
 }
