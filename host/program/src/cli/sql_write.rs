@@ -1,7 +1,10 @@
 //! `telegraft sql --write`: changes rows with one statement, or shows what it would change. Owns the retries after which it is
 //! applied once.
 
-use std::time::{Duration, Instant};
+use std::{
+    cell::Cell,
+    time::{Duration, Instant},
+};
 
 use clap::Args;
 use serde_json::{Map, Value, json};
@@ -10,6 +13,8 @@ use telegraft_cli_base::{
     failure::{Failure, may_have_been_done, was_rejected},
     operation::Operation,
     output::{Output, counted, elapsed, grouped},
+    signals::StopSignals,
+    streams::stderr_line,
 };
 use telegraft_machine::REMEMBERED;
 use telegraft_proto::v1::{
@@ -19,7 +24,7 @@ use telegraft_proto::v1::{
 use tonic::{Code, Status};
 
 use super::{
-    many::{self, Done},
+    many::{self, Done, Selection},
     sql::{self, REBUILD_TIMEOUT, SqlArgs, json_value, printable, shown},
 };
 
@@ -66,7 +71,45 @@ pub async fn run(target: &Target, command: &SqlCommand, output: Output) -> Resul
         let at = if is_one { format!(" at index {}", grouped(index)) } else { String::new() };
         Ok(Done::new(format!("changed {}{at}", counted(changed, "row")), json!({ "changed": changed, "index": index })))
     };
-    many::run_or_one(target, "running the statement", output, work).await
+    if is_one { work(target.connect().await?).await?.print(output) } else { change_all(target, output, work).await }
+}
+
+/// Runs the statement in each machine of a prefix. A second run would change them again, so an interrupted one has a report too.
+async fn change_all(
+    target: &Target,
+    output: Output,
+    work: impl AsyncFn(Connection) -> Result<Done, Failure>,
+) -> Result<(), Failure> {
+    let selection = Selection::of(target, &target.machine).await?;
+    let (mut signals, is_interrupted) = (StopSignals::without_hangup()?, Cell::new(false));
+    let unless_interrupted = async |own: Connection| match is_interrupted.get() {
+        true => Err(Failure::refused("interrupted: the statement was not sent")),
+        false => work(own).await,
+    };
+    let given_up = async {
+        signals.wait().await;
+        is_interrupted.set(true);
+        stderr_line("interrupted: waiting for the machines that have begun, unless you interrupt again");
+        signals.wait().await;
+    };
+    let outcomes = tokio::select! {
+        outcomes = selection.each("running the statement", unless_interrupted) => outcomes,
+        () = given_up => {
+            return Err(Failure::refused("interrupted: `telegraft audit` shows which machines have run the statement"));
+        }
+    };
+    let changed = outcomes.done.len() as u64;
+    outcomes.report(output).map_err(|mut failure| {
+        if changed > 0 {
+            let note = format!(
+                "the statement has run in {}, and the same command would run it there again: repeat it only where it was not applied",
+                counted(changed, "machine")
+            );
+            failure.message.push_str(&format!("\n\nnote: {note}"));
+            failure.details["note"] = note.into();
+        }
+        failure
+    })
 }
 
 /// Has the statement applied once. A session makes it safe to send again, also to another host.
