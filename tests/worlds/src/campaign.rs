@@ -20,7 +20,7 @@ use telegraft_tests::tellers::has_calls;
 
 use crate::{
     plan::{Plan, built},
-    world::{COMPILED, JOURNAL},
+    world::{COMPILED, CREATED, ENDED, JOURNAL},
 };
 
 /// A folder in memory, which is used if it has this many free bytes.
@@ -40,12 +40,16 @@ struct Campaign<'a> {
     begun: AtomicU64,
     passed: AtomicU64,
     failed: AtomicU64,
+    /// Numbers of rollouts that have ended, and of machines that first writes have created, in all worlds.
+    rollouts: AtomicU64,
+    created: AtomicU64,
     has_expected: AtomicBool,
 }
 
 /// Runs the worlds of a plan.
 pub fn run(plan: &Plan) -> Result<()> {
-    let plan = &Plan { no_calls: plan.no_calls || !has_calls(&plan.program()?)?, ..plan.clone() };
+    let no_rollouts = plan.no_rollouts || !has_rollouts(&plan.program()?)?;
+    let plan = &Plan { no_calls: plan.no_calls || !has_calls(&plan.program()?)?, no_rollouts, ..plan.clone() };
     if plan.no_calls {
         println!("the modules of these worlds make no calls");
     }
@@ -53,10 +57,20 @@ pub fn run(plan: &Plan) -> Result<()> {
     let parent = if has_memory { MEMORY.0.into() } else { std::env::temp_dir() };
     let folder = tempfile::Builder::new().prefix("sim-hosts-").tempdir_in(parent)?;
     let first = plan.first.unwrap_or_else(|| fastrand::u64(..1_000_000_000));
-    let [begun, passed, failed] = [0; 3].map(AtomicU64::new);
+    let [begun, passed, failed, rollouts, created] = [0; 5].map(AtomicU64::new);
     let (began, has_expected) = (Instant::now(), AtomicBool::new(false));
-    let campaign =
-        Campaign { plan, folder: folder.path().to_owned(), began, first, begun, passed, failed, has_expected };
+    let campaign = Campaign {
+        plan,
+        folder: folder.path().to_owned(),
+        began,
+        first,
+        begun,
+        passed,
+        failed,
+        rollouts,
+        created,
+        has_expected,
+    };
 
     let allowed = sched_getaffinity(Pid::from_raw(0))?;
     let cores: Vec<usize> = (0..CpuSet::count()).filter(|core| allowed.is_set(*core) == Ok(true)).collect();
@@ -69,7 +83,12 @@ pub fn run(plan: &Plan) -> Result<()> {
         })
     });
     let (passed, failed) = (campaign.passed.into_inner(), campaign.failed.into_inner());
-    println!("{passed} passed and {failed} failed from the seed {first} on, in {:.0?}", began.elapsed());
+    let (rollouts, created) = (campaign.rollouts.into_inner(), campaign.created.into_inner());
+    println!(
+        "{passed} passed and {failed} failed from the seed {first} on, in {:.0?}; {rollouts} rollouts have ended, and first \
+         writes have created {created} machines",
+        began.elapsed()
+    );
     if plan.keep || result.is_err() || (failed > 0 && plan.expect.is_none()) {
         println!("the files are kept in {}; each world's {JOURNAL} says what happened", folder.keep().display());
     }
@@ -79,6 +98,11 @@ pub fn run(plan: &Plan) -> Result<()> {
         None => ensure!(failed == 0, "{failed} of the worlds have failed"),
     }
     Ok(())
+}
+
+/// Whether a program has rollouts, and what came with them: templates, imports and shrinking.
+fn has_rollouts(program: &Path) -> Result<bool> {
+    Ok(Command::new(program).args(["rollout", "--help"]).output()?.status.success())
 }
 
 impl Campaign<'_> {
@@ -98,6 +122,9 @@ impl Campaign<'_> {
         while let Some(seed) = self.next_seed() {
             let folder = self.folder.join(seed.to_string());
             let (Progress { turns, digest, now_ns }, failure) = self.world(self.plan, seed, &folder)?;
+            let journal = fs::read_to_string(folder.join(JOURNAL))?;
+            self.rollouts.fetch_add(journal.matches(ENDED).count() as u64, Relaxed);
+            self.created.fetch_add(journal.matches(CREATED).count() as u64, Relaxed);
             let seconds = now_ns / 1_000_000_000;
             let head = format!("seed {seed}: digest {digest:016x} of {turns} turns in {seconds} simulated seconds");
             let Some(failure) = failure else {

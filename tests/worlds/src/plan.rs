@@ -39,6 +39,9 @@ pub struct Plan {
     /// Leave out the machines that call each other and an HTTP server, as for a program that has no calls
     #[arg(long)]
     pub no_calls: bool,
+    /// Draw no first writes, rollouts, imports or shrinking, as for a program that has none
+    #[arg(long)]
+    pub no_rollouts: bool,
     /// The program to run, such as that of a release [default: telegraft, beside this program]
     #[arg(long, value_name = "FILE", env = "TELEGRAFT_BIN")]
     pub program: Option<PathBuf>,
@@ -105,6 +108,14 @@ pub enum Operation {
     Clone,
     /// Gives one host after the other another engine
     Upgrade,
+    /// Raises a template's quota, while clients write to more missing names than it allows, and read others
+    FirstWrites,
+    /// Does that too, and rolls a module out to these machines; may pause it, resume it and roll it back
+    Rollout,
+    /// Imports rows, and repeats the command after the fault
+    Import,
+    /// Shrinks the replicas of a machine
+    Shrink,
 }
 
 impl Plan {
@@ -114,11 +125,27 @@ impl Plan {
         program.canonicalize().with_context(|| format!("there is no program {}", program.display()))
     }
 
+    /// The operations from which a world draws.
+    pub fn operations(&self) -> Vec<Operation> {
+        use Operation::{FirstWrites, Import, Rollout, Shrink};
+        if !self.operations.is_empty() {
+            return self.operations.clone();
+        }
+        let is_missing = |operation| self.no_rollouts && matches!(operation, FirstWrites | Rollout | Import | Shrink);
+        Operation::value_variants().iter().copied().filter(|operation| !is_missing(*operation)).collect()
+    }
+
+    /// The faults from which a world draws.
+    pub fn faults(&self) -> &[Fault] {
+        if self.faults.is_empty() { Fault::value_variants() } else { &self.faults }
+    }
+
     /// The arguments that, with a seed and a program, decide what happens in a world.
     pub fn arguments(&self) -> Vec<String> {
         let mut arguments = vec![format!("--episodes={}", self.episodes)];
         arguments.extend(self.no_expiry.then(|| "--no-expiry".to_owned()));
         arguments.extend(self.no_calls.then(|| "--no-calls".to_owned()));
+        arguments.extend(self.no_rollouts.then(|| "--no-rollouts".to_owned()));
         arguments.extend(self.hosts.map(|hosts| format!("--hosts={hosts}")));
         arguments.extend(self.operations.iter().map(|operation| format!("--operations={}", name(operation))));
         arguments.extend(self.faults.iter().map(|fault| format!("--faults={}", name(fault))));

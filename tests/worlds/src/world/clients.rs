@@ -12,7 +12,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use prost::Message as _;
 use telegraft_client::{Applied, Client, Code, Consistency, Error, Options};
 use telegraft_proto::{
-    kv::{GetReply, GetRequest, PutReply, PutRequest},
+    kv::{GetReply, GetRequest, PutReply, PutRequest, ScanReply, ScanRequest},
     v1::{WriteCall, telegraft_client::TelegraftClient},
 };
 use telegraft_sim::linearizability::{
@@ -29,7 +29,7 @@ use super::{
 /// The key that all clients write and read.
 const KEY: &str = "key";
 /// The method that writes a key.
-const PUT: &str = "kv.v1.Kv/Put";
+pub const PUT: &str = "kv.v1.Kv/Put";
 /// The number of the operator in the history. A client has that of its host.
 pub const OPERATOR: u8 = 0;
 /// The number of the client that knows all hosts.
@@ -78,6 +78,28 @@ async fn get(client: &Client) -> Result<Content, Error> {
         Err(error) if error.code == Code::NotFound && error.reason == "REJECTED" => Ok(Content::default()),
         Err(error) => Err(error),
     }
+}
+
+/// The versions of a machine's keys with a prefix, read linearizably.
+pub async fn versions(client: &Client, prefix: &str) -> Result<BTreeMap<String, u64>> {
+    let (client, mut all) = (client.with_consistency(Consistency::Linearizable), BTreeMap::new());
+    let mut request = ScanRequest { prefix: prefix.to_owned(), limit: 1_000, page_token: String::new() };
+    loop {
+        let page: ScanReply = client.read("kv.v1.Kv/Scan", &request).await?;
+        all.extend(page.items.into_iter().map(|item| (item.key, item.version)));
+        if page.next_page_token.is_empty() {
+            return Ok(all);
+        }
+        request.page_token = page.next_page_token;
+    }
+}
+
+/// Whether a code tells a client that its call can never succeed.
+pub fn is_final(code: Code) -> bool {
+    matches!(
+        code,
+        Code::Unauthenticated | Code::PermissionDenied | Code::Unimplemented | Code::InvalidArgument | Code::DataLoss
+    )
 }
 
 impl Clients {
@@ -218,13 +240,7 @@ impl Clients {
                 }
                 match error.code {
                     Code::Unauthenticated if guest.is_some_and(|guest| guest.may_be_revoked.get()) => {}
-                    Code::Unauthenticated
-                    | Code::PermissionDenied
-                    | Code::Unimplemented
-                    | Code::InvalidArgument
-                    | Code::DataLoss => {
-                        bail!("a passing condition gives a final error: {what}: {error}")
-                    }
+                    code if is_final(code) => bail!("a passing condition gives a final error: {what}: {error}"),
                     _ => {}
                 }
             }

@@ -10,6 +10,9 @@
 //! | `clients.rs` | the calls, and their history |
 //! | `signals.rs` | alarms, a subscription and a webhook |
 //! | `money.rs` | machines that call each other and an HTTP server |
+//! | `tenants.rs` | machines that first writes create |
+//! | `rollouts.rs` | the changes of their modules |
+//! | `imports.rs` | rows that the operator imports |
 //! | `cast.rs` | the hosts and the machine of an episode |
 //! | `faults.rs`, `operations.rs` | the two halves of an episode |
 
@@ -17,24 +20,26 @@ mod cast;
 mod clients;
 mod faults;
 mod hosts;
+mod imports;
 mod money;
 mod operations;
 mod operator;
+mod rollouts;
 mod signals;
 mod stage;
+mod tenants;
 mod wires;
 
 use std::{fs, rc::Rc, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow};
-use clap::ValueEnum;
 use tokio::task::LocalSet;
 
 use self::{
     clients::Clients, faults::Faults, hosts::Hosts, money::Money, operations::Operations, operator::Operator,
-    signals::Signals, stage::Stage,
+    rollouts::Rollouts, signals::Signals, stage::Stage,
 };
-pub use self::{hosts::COMPILED, stage::JOURNAL};
+pub use self::{hosts::COMPILED, rollouts::ENDED, stage::JOURNAL, tenants::CREATED};
 use crate::plan::{Fault, Plan, name};
 
 /// More simulated time than any episode needs.
@@ -67,12 +72,12 @@ async fn play(plan: &Plan, stage: Rc<Stage>) -> Result<()> {
     let signals = Signals::start(&stage, &hosts, &operator).await?;
     let faults = Faults::new(&stage, &hosts, &clients, &money);
     for _ in 0..plan.episodes {
-        let (operation, fault) = (draw(&stage, &plan.operations), draw(&stage, &plan.faults));
+        let (operation, fault) = (stage.pick(&plan.operations()), stage.pick(plan.faults()));
         let episode = format!("{} with the fault {}", name(&operation), name(&fault));
         stage.note(format_args!("EPISODE: {episode}"));
         let played = async {
             let cast = operations.cast();
-            let copy = operations.start_copy(operation, &cast).await?;
+            let copy = operations.set_up(operation, &cast).await?;
             let (began, rest) = tokio::join!(faults.begin(fault, &cast.victims), operations.begin(operation, &cast));
             let rest = began.and(rest)?.or(copy);
             if fault == Fault::Afterward && rest.is_none() {
@@ -84,14 +89,13 @@ async fn play(plan: &Plan, stage: Rc<Stage>) -> Result<()> {
         };
         played.await.context(episode)?;
     }
+    if plan.episodes == 0 && !plan.no_rollouts {
+        Rollouts::compile(&operator).await?;
+    }
+    operations.rollouts.check(None).await?;
     clients.finish(&operations.existing()).await?;
     signals.finish().await?;
     money.finish().await?;
     operator.until_healthy().await?;
     hosts.check_output()
-}
-
-/// Draws one of these kinds, or of all if there are none.
-fn draw<T: ValueEnum + Copy>(stage: &Stage, kinds: &[T]) -> T {
-    stage.pick(if kinds.is_empty() { T::value_variants() } else { kinds })
 }

@@ -20,11 +20,14 @@ use super::{
     cast::Cast,
     clients::{Clients, Guest, OPERATOR, connect},
     hosts::{ADMIN_TOKEN, Hosts, REVOCATION_TIME},
+    imports::Import,
     money::Money,
     operator::Operator,
+    rollouts::{Intent, Rollouts},
     stage::Stage,
+    tenants::Tenants,
 };
-use crate::plan::Operation;
+use crate::plan::{self, Operation};
 
 /// The backup has so many values of 64 KiB, so that it takes time to copy a machine.
 const BALLAST: usize = 12;
@@ -41,6 +44,12 @@ pub enum Rest {
     Copy(u8),
     /// Upgrade these hosts.
     Upgrade(Vec<u8>),
+    /// Check the tenants.
+    Tenants,
+    /// See a rollout to its end.
+    Rollout(Intent),
+    /// Complete an import.
+    Import(Import),
 }
 
 pub struct Operations {
@@ -49,6 +58,8 @@ pub struct Operations {
     operator: Operator,
     clients: Rc<Clients>,
     money: Money,
+    tenants: Rc<Tenants>,
+    pub rollouts: Rollouts,
     /// The machines and the hosts' ids before the episode.
     machines: RefCell<Vec<Value>>,
     ids: RefCell<BTreeMap<u8, u64>>,
@@ -86,8 +97,10 @@ impl Operations {
         hosts.members().into_iter().map(Some).chain([None]).try_for_each(|host| clients.start(host))?;
         let (machines, ids, terminal) = Default::default();
         let (stage, hosts, operator, clients) = (stage.clone(), hosts.clone(), operator.clone(), clients.clone());
+        let (money, tenants) = (money.clone(), Tenants::new(&stage, &hosts, &operator));
+        let rollouts = Rollouts::new(&stage, &operator, &tenants)?;
         let operations =
-            Self { stage, hosts, operator, clients, money: money.clone(), machines, ids, terminal, backup };
+            Self { stage, hosts, operator, clients, money, tenants, rollouts, machines, ids, terminal, backup };
         operations.end(None).await?;
         Ok(operations)
     }
@@ -145,8 +158,8 @@ impl Operations {
                 return Ok(None);
             }
             Operation::Revoke => return self.revoke().await,
-            Operation::Snapshot => {
-                self.run(&format!("machine snapshot {}", NAMES[name])).await;
+            Operation::Snapshot | Operation::Shrink => {
+                self.run(&format!("machine {} {}", plan::name(&operation), NAMES[name])).await;
                 return Ok(None);
             }
             Operation::Drain => {
@@ -158,6 +171,16 @@ impl Operations {
             Operation::Replace => return self.replace(other, id).await,
             Operation::Clone => return self.hosts.kill(other).map(|()| None),
             Operation::Upgrade => return self.upgrade(other, cast),
+            Operation::FirstWrites => return self.tenants.rush().map(|()| Some(Rest::Tenants)),
+            Operation::Rollout => {
+                self.tenants.rush()?;
+                return Ok(Some(Rest::Rollout(self.rollouts.begin(cast.terminal).await)));
+            }
+            Operation::Import => {
+                let import = Import::new(&self.stage, if self.exists(name) { NAMES[name] } else { "main" })?;
+                self.run(&import.line()).await;
+                return Ok(Some(Rest::Import(import)));
+            }
         };
         let call = self.clients.begin(OPERATOR, op);
         if !self.run(&line).await {
@@ -220,11 +243,22 @@ impl Operations {
         Ok((!is_done).then_some(Rest::Retire(host, id, "replace")))
     }
 
-    /// For that operation, starts a copy of a host before any fault. A copy of a host that is cut off looks like one that has moved.
-    pub async fn start_copy(&self, operation: Operation, cast: &Cast) -> Result<Option<Rest>> {
-        if operation != Operation::Clone {
-            return Ok(None);
+    /// Does the part of an operation that comes before any fault.
+    pub async fn set_up(&self, operation: Operation, cast: &Cast) -> Result<Option<Rest>> {
+        match operation {
+            Operation::Clone => return self.start_copy(cast).await,
+            Operation::FirstWrites => self.tenants.make_room().await?,
+            Operation::Rollout => {
+                self.tenants.make_room().await?;
+                self.rollouts.upload().await?;
+            }
+            _ => {}
         }
+        Ok(None)
+    }
+
+    /// Starts a copy of a host. During a fault, a copy of a host that is cut off would look like one that has moved.
+    async fn start_copy(&self, cast: &Cast) -> Result<Option<Rest>> {
         let copy = self.hosts.run_copy_of(cast.subject).await?;
         self.hosts.allow_to_end(copy);
         self.stage.pause(4_000..6_000).await;
@@ -269,6 +303,14 @@ impl Operations {
                     operator.until_healthy().await?;
                     self.hosts.restart(host).await?;
                 }
+            }
+            Some(Rest::Tenants) => {
+                operator.until_healthy().await?;
+                self.rollouts.check(None).await?;
+            }
+            Some(Rest::Rollout(intent)) => self.rollouts.end(&intent).await?,
+            Some(Rest::Import(import)) => {
+                import.end(&self.stage, operator, &connect(&self.stage, &self.hosts.members(), ADMIN_TOKEN)?).await?;
             }
             None => {}
         }
