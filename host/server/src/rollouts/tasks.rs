@@ -135,7 +135,8 @@ impl Worker {
             Body::Rollback(Rollback { step: Some(step), ..rollback(of, &module, back)? })
         } else {
             // A new machine first gets the module of its template, to which a rollback can return. It may refuse that one.
-            let _ = of.until_set_up(Instant::now() + CATCH_UP_TIME).await;
+            let set_up = of.until_set_up(Instant::now() + CATCH_UP_TIME).await;
+            set_up.or_else(|refusal| if refusal.cause == Cause::NoModule { Ok(()) } else { Err(refusal) })?;
             // A migration may read them.
             until_inherited(&of.host, &of.group, &of.reader, of.writes.deadline(None)).await?;
             let digest = of.give_module(&self.machines.directory().writes, (&module, limits_of(of)?.1), None).await?;
