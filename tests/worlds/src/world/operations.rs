@@ -26,6 +26,7 @@ use super::{
     rollouts::{Intent, Rollouts},
     stage::Stage,
     tenants::Tenants,
+    wires::Weather,
 };
 use crate::plan::{self, Operation};
 
@@ -247,10 +248,14 @@ impl Operations {
     pub async fn set_up(&self, operation: Operation, cast: &Cast) -> Result<Option<Rest>> {
         match operation {
             Operation::Clone => return self.start_copy(cast).await,
-            Operation::FirstWrites => self.tenants.make_room().await?,
-            Operation::Rollout => {
+            Operation::FirstWrites | Operation::Rollout => {
                 self.tenants.make_room().await?;
-                self.rollouts.upload().await?;
+                if operation == Operation::Rollout {
+                    self.rollouts.upload().await?;
+                }
+                // On fast links both take a few milliseconds, and a fault would seldom begin in the middle.
+                let delay_ms = self.stage.pick(&[2, 5, 15]);
+                self.hosts.wires.weather.send_replace(Weather { delay_ms, ..Weather::default() });
             }
             _ => {}
         }
