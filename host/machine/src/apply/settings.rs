@@ -51,7 +51,9 @@ impl Core {
         put(&mut values, &entry.settings, Source::Prefix);
         let changed = self.replace_settings(batch, &before, &values, "by a prefix: ")?;
         if let Some(limits) = &entry.limits {
-            let taken = |known: &Inherited| if is_restored { 0 } else { known.version.saturating_add(1) };
+            // A recovered cluster has another id, but the same groups and templates, so the machine's own limits stay.
+            let is_of_others = |known: &Inherited| is_restored && !has_same_group(&known.origin, &entry.origin);
+            let taken = |known: &Inherited| if is_of_others(known) { 0 } else { known.version.saturating_add(1) };
             self.inherit_limits(batch, limits, known.map_or(0, |known| taken(&known).max(limits.after)), &changed)?;
         }
         let inherited = Inherited::of(entry);
@@ -92,6 +94,11 @@ impl Core {
         history::add(self.conn()?, batch.meta(), Happened::SettingsChanged, active, format!("{cause}{changed}"))?;
         Ok(changed)
     }
+}
+
+/// Whether two origins, each `CLUSTER.GROUP`, name the same group.
+fn has_same_group(one: &str, other: &str) -> bool {
+    matches!((one.rsplit_once('.'), other.rsplit_once('.')), (Some((_, one)), Some((_, other))) if one == other)
 }
 
 /// Sets values. Each ends a restored one with its name, which must not return when the new one is unset.

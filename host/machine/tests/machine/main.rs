@@ -34,5 +34,6 @@ mod snapshots;
 mod stack;
 mod steps;
 mod stored_schemas;
+mod templates;
 mod transfer;
 mod trial;
