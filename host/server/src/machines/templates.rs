@@ -36,7 +36,9 @@ pub async fn set(machines: &Machines, by: &Requester<'_>, asked: SetTemplate) ->
     let SetTemplate { machines: pattern, module, reuse, limits, unset_limits, quota, replicas } = asked;
     let limits = limits.filter(|limits| *limits != v1::Limits::default());
     let has_others = limits.is_some() || !unset_limits.is_empty() || quota.is_some() || replicas > 0;
-    let needed = if has_others || module.is_empty() { Permission::Machines } else { Permission::Modules };
+    // A request without any part only makes the template exist, so that a rollout can give it a module.
+    let is_for_module = !module.is_empty() || by.who.may(by.host, Permission::Modules, &pattern);
+    let needed = if is_for_module && !has_others { Permission::Modules } else { Permission::Machines };
     let prefix = permit_prefix(by, needed, &pattern)?;
     by.check_templates_level().await?;
     let limits = limits.map(|limits| checked(Some(limits))).transpose()?;

@@ -212,6 +212,7 @@ async fn set(target: &Target, args: &SetArgs, output: Output) -> Result<(), Fail
     {
         asked.module.clone_from(digest);
     }
+    let sets_module = !asked.module.is_empty();
     let has_settings = !args.settings.is_empty() || !args.unset_settings.is_empty();
     if has_settings {
         let (set, unset) = (args.settings.clone(), args.unset_settings.clone());
@@ -222,7 +223,8 @@ async fn set(target: &Target, args: &SetArgs, output: Output) -> Result<(), Fail
     let changed = Operation::repeatable("setting the template").run(connection.templates().set(request)).await;
     let ChangedTemplate { template, machines: names, version } = changed
         .map_err(|failure| if has_settings { failure.after("the prefix's settings were changed") } else { failure })?;
-    match digest.filter(|_| !names.is_empty()) {
+    // The first machine may have come meanwhile, or the last one may have gone.
+    match digest.filter(|_| !sets_module || !names.is_empty()) {
         Some(digest) => {
             let start = StartRollout { machines, digest, reuse: args.reuse, ..StartRollout::default() };
             roll_out(target, &connection, start, args.detach, output).await
