@@ -77,7 +77,7 @@ pub use modules::ModuleFiles;
 pub use resumption::RESUMPTION_LEVEL;
 pub use roles::{ADMIN_ROLE, BUILT_IN_ROLES, Grant, Permission, REPAIR_LEVEL, check_machines};
 pub use rollout_outcomes::{Reached, Tally};
-pub use rollouts::{ROLLOUTS_LEVEL, prefixes_overlap, standing_name, unknown_rollout};
+pub use rollouts::{ROLLOUTS_LEVEL, does_the_same, prefixes_overlap, standing_name, unknown_rollout};
 pub use rotation::{ROTATION_LEVEL, token_life_us};
 pub use rules::{RULES_LEVEL, Rules};
 pub use sealing::SEALING_LEVEL;

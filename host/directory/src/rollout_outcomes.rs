@@ -95,13 +95,17 @@ impl State {
         &'s self,
         rollout: &'s RolloutRecord,
     ) -> impl Iterator<Item = (&'s Arc<MachineRecord>, Reached<'s>)> {
-        let renamed = rollout.renamed.iter().filter_map(|group| self.machines.get(group));
-        let outside = renamed.filter(|machine| !prefix_covers(&rollout.machines, &machine.name));
-        let all = self.named(rollout.machines.trim_end_matches('*'), None).chain(outside);
+        let all = self.named(rollout.machines.trim_end_matches('*'), None).chain(self.outside_prefix(rollout));
         // Machines that have come after its end are not its own.
         let is_over = matches!(rollout.state(), Standing::Done | Standing::RolledBack);
         let all = all.map(|machine| (machine, Reached::of(rollout.outcomes.as_ref(), machine.group)));
         all.filter(move |(_, reached)| !is_over || *reached != Reached::Pending)
+    }
+
+    /// The machines that a rollout has followed to names without its prefix.
+    pub fn outside_prefix<'s>(&'s self, rollout: &'s RolloutRecord) -> impl Iterator<Item = &'s Arc<MachineRecord>> {
+        let renamed = rollout.renamed.iter().filter_map(|group| self.machines.get(group));
+        renamed.filter(|machine| !prefix_covers(&rollout.machines, &machine.name))
     }
 
     /// Counts the machines of a rollout.

@@ -39,6 +39,12 @@ pub fn prefixes_overlap(one: &str, other: &str) -> bool {
     prefix_covers(one, other) || prefix_covers(other, one)
 }
 
+/// Whether two rollouts take the same machines to the same module, or back from it in the same way.
+#[must_use]
+pub fn does_the_same(one: &RolloutRecord, other: &RolloutRecord) -> bool {
+    (&one.machines, &one.module, one.back) == (&other.machines, &other.module, other.back)
+}
+
 /// A rollout's state, for people.
 #[must_use]
 pub fn standing_name(standing: Standing) -> &'static str {
@@ -56,10 +62,7 @@ pub fn standing_name(standing: Standing) -> &'static str {
 pub(crate) fn start(state: &mut State, asked: RolloutRecord) -> Outcome {
     check_prefix(&asked.machines).or_else(|rule| refuse(Code::InvalidArgument, rule))?;
     let RolloutRecord { max_failures, at_once, started_us: time_us, .. } = asked;
-    let is_same = |open: &&Arc<RolloutRecord>| {
-        open.is_open() && (&open.machines, &open.module, open.back) == (&asked.machines, &asked.module, asked.back)
-    };
-    if let Some(same) = state.rollouts.values().find(is_same) {
+    if let Some(same) = state.rollouts.values().find(|known| known.is_open() && does_the_same(known, &asked)) {
         let mut same = RolloutRecord::clone(same);
         if same.state() == Standing::Stopped {
             (same.max_failures, same.at_once) = (max_failures, at_once);

@@ -30,9 +30,14 @@ async fn a_tenant_rolls_out_only_its_own_modules_to_its_own_machines() -> Result
     ensure!(closed.json(1, &bob, "rollout list").await?["rollouts"] == serde_json::json!([]));
     ensure!(closed.json(1, &bob, "module activate FOLDER/kv.wasm --machine b/*").await?["changed"] == 1);
 
+    let set = closed.json(1, &ada, &format!("template set a/* --module {digest}")).await?;
+    ensure!(set["template"]["module"]["digest"] == digest, "{set}");
+
     // The rollout follows this machine, which is no longer the tenant's.
     closed.json(1, ADMIN, "machine rename a/2 b/2").await?;
     refused(&closed.run(1, &ada, "rollout rollback 1").await?, &["PERMISSION_DENIED"])?;
+    let back = closed.json(1, &ada, "module rollback --machine a/* --detach").await?;
+    ensure!(back["total"] == 1, "the rollback of a prefix reaches a machine outside of it: {back}");
     let audit = closed.audit(1).await?;
     ensure!(audit.iter().any(|line| line == "ada rollout.start a/* done"), "{audit:?}");
     closed.cluster.passed()

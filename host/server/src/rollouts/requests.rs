@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use prost::Message as _;
-use telegraft_directory::{Permission, State, prefixes_overlap, unknown_rollout};
+use telegraft_directory::{Permission, State, does_the_same, prefixes_overlap, unknown_rollout};
 use telegraft_ports::cut;
 use telegraft_proto::{
     internal::{
@@ -38,7 +38,16 @@ pub async fn start(worker: &Worker, by: &Requester<'_>, asked: StartRollout) -> 
     let module = cluster::find(&worker.machines, &worker.compiler, by, (&digest, &machines)).await?;
     let new = record(by, machines, ClusterModule { reuse, ..module });
     let at_once = if at_once == 0 { new.at_once } else { at_once };
-    submit(by, Body::StartRollout(RolloutRecord { max_failures, at_once, pause_after_first, ..new })).await
+    begin(by, RolloutRecord { max_failures, at_once, pause_after_first, ..new }).await
+}
+
+/// Has the directory start a rollout. If a stopped one does the same, that is resumed, with the machines that it has followed.
+async fn begin(by: &Requester<'_>, new: RolloutRecord) -> Result<Rollout, Refusal> {
+    let state = by.host.directory.current();
+    let stopped =
+        state.rollouts.values().find(|known| known.state() == Standing::Stopped && does_the_same(known, &new));
+    stopped.map_or(Ok(()), |stopped| permit_all(by, &state, stopped))?;
+    submit(by, Body::StartRollout(new)).await
 }
 
 /// The record with which a rollout is started, with the default options.
@@ -60,7 +69,7 @@ async fn submit(by: &Requester<'_>, body: Body) -> Result<Rollout, Refusal> {
 }
 
 /// Rolls back the machines of a prefix on which a module is active. If the newest rollout of the prefix has that module, it is
-/// the one that is rolled back.
+/// the one that is rolled back, unless it would reach machines that no longer have the prefix.
 pub async fn revert(worker: &Worker, by: &Requester<'_>, asked: RevertMachines) -> Result<Rollout, Refusal> {
     let RevertMachines { machines, from_digest, discard_since_activation: discards } = asked;
     permit_prefix(by, &machines).await?;
@@ -71,12 +80,14 @@ pub async fn revert(worker: &Worker, by: &Requester<'_>, asked: RevertMachines) 
     let active: Vec<ClusterModule> = active.into_values().collect();
     let module = module_to_leave(&from_digest, newest.map(|rollout| &**rollout), &active)?;
     let back = Some(WayBack { of_all: true, discards });
-    let is_its =
-        |rollout: &&Arc<RolloutRecord>| rollout.machines == machines && rollout.module.as_ref() == Some(&module);
-    let Some(rollout) = newest.filter(is_its) else {
-        return submit(by, Body::StartRollout(RolloutRecord { back, ..record(by, machines, module) })).await;
+    let is_its = |rollout: &&Arc<RolloutRecord>| {
+        rollout.machines == machines
+            && rollout.module.as_ref() == Some(&module)
+            && state.outside_prefix(rollout).next().is_none()
     };
-    permit_all(by, &state, rollout)?;
+    let Some(rollout) = newest.filter(is_its) else {
+        return begin(by, RolloutRecord { back, ..record(by, machines, module) }).await;
+    };
     let (number, state, time_us) = (rollout.number, Standing::Running.into(), by.host.clock.now_us());
     submit(by, Body::ChangeRollout(internal::ChangeRollout { number, state, back, max_failures: None, time_us })).await
 }
@@ -140,8 +151,7 @@ pub async fn change(by: &Requester<'_>, asked: ChangeRollout) -> Result<Rollout,
 
 /// Refuses a caller that may not change the machines which a rollout has followed to other names.
 fn permit_all(by: &Requester<'_>, state: &State, rollout: &RolloutRecord) -> Result<(), Refusal> {
-    let mut renamed = rollout.renamed.iter().filter_map(|group| state.machines.get(group));
-    renamed.try_for_each(|machine| by.permit(Permission::Modules, &machine.name))
+    state.outside_prefix(rollout).try_for_each(|machine| by.permit(Permission::Modules, &machine.name))
 }
 
 /// Whether the caller may see what rollouts do to a machine or a prefix. Whoever may start one must be able to watch it.
