@@ -97,7 +97,7 @@ impl Restoration<'_> {
             state.templates.remove(&machines);
             let (prefix, quota) = (machines.clone(), Some(quota));
             let change = ChangeTemplate { machines, module, limits, quota, replicas, ..ChangeTemplate::default() };
-            templates::change(state, change).map(|_| templates::keep_limits(state, &prefix))
+            templates::change(state, change).map(|_| templates::keep_limits(state, &prefix, state.index + 1))
         });
     }
 }
@@ -140,7 +140,7 @@ pub(crate) fn detail(reply: &[u8]) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use telegraft_proto::internal::{AccessKind, AccessRecord};
+    use telegraft_proto::internal::{AccessKind, AccessRecord, MachineRecord};
 
     use super::*;
 
@@ -148,6 +148,18 @@ mod tests {
         let (name, grants) = (name.into(), vec![grant.into()]);
         let [key, old_key] = [key, key + 1].map(|byte| vec![byte; 32].into());
         AccessRecord { kind: AccessKind::Token.into(), name, grants, key, old_key, ..AccessRecord::default() }
+    }
+
+    #[test]
+    fn a_restored_template_sets_no_limit_of_the_machines_that_exist() {
+        let mut state = State { index: 7, ..State::default() };
+        state.put_machine(MachineRecord { group: 2, name: "a/1".into(), ..MachineRecord::default() });
+        let limits = Some(Limits { rows: 5, ..Limits::default() });
+        let template = Some(TemplateRecord { machines: "a/*".into(), limits, ..TemplateRecord::default() });
+        restore(&mut state, RestoreRecords { template, ..RestoreRecords::default() });
+        let (values, set_at) = state.template_limits("a/1").unwrap();
+        // A machine takes the limits that were set at its `limits_after`, or later.
+        assert_eq!((values.rows, set_at.rows, state.machines[&2].limits_after), (5, 7, 8));
     }
 
     #[test]

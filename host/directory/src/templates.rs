@@ -119,7 +119,7 @@ pub(crate) fn change(state: &mut State, change: ChangeTemplate) -> Outcome {
         state.set_template_module(&machines, Some(module));
     }
     if unset != Limits::default() {
-        keep_limits(state, &machines);
+        keep_limits(state, &machines, state.index);
     }
     state.rules.settings_version = state.index;
     Ok(Bytes::new())
@@ -155,19 +155,20 @@ pub(crate) fn remove(state: &mut State, machines: &str) -> Outcome {
         return refuse(Code::NotFound, format!("there is no template for {machines}: see `telegraft template list`"));
     };
     if removed.limits.is_some() {
-        keep_limits(state, machines);
+        keep_limits(state, machines, state.index);
     }
     state.rules.settings_version = state.index;
     Ok(Bytes::new())
 }
 
-/// Keeps the machines of a prefix from taking the older limits of a shorter prefix, which a template no longer hides.
-pub(crate) fn keep_limits(state: &mut State, machines: &str) {
+/// Keeps the machines of a prefix from taking limits that were set before the entry `first`, such as those of a shorter prefix
+/// which a template no longer hides.
+pub(crate) fn keep_limits(state: &mut State, machines: &str, first: u64) {
     if state.template_limits(machines).is_none() {
         return;
     }
     for machine in state.named(machines.trim_end_matches('*'), None).cloned().collect::<Vec<_>>() {
-        state.put_machine(MachineRecord { limits_after: state.index, ..MachineRecord::clone(&machine) });
+        state.put_machine(MachineRecord { limits_after: first, ..MachineRecord::clone(&machine) });
     }
 }
 
