@@ -273,6 +273,9 @@ async fn a_cluster_with_a_hundred_machines_comes_back_by_the_runbook() -> Result
             site.sh(&cluster, &emit("probed")).await?;
             until("an event of a new webhook", PATIENCE, async || Ok(ensure!(site.has_had("probe probed")))).await?;
             ensure!(!site.has_had("own held") && !site.has_had("all held"), "a restored webhook has not waited");
+            let listed = site.sh(&cluster, "telegraft webhook list").await?;
+            let waits = |name: &str| listed.contains(&format!("{name}: it comes from a backup"));
+            ensure!(waits("own") && waits("all") && !waits("probe"), "{listed}");
         }
         let run = async || {
             let ran = site.script(&cluster, &format!("{exported}{block}")).await?;

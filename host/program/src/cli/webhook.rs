@@ -302,6 +302,7 @@ pub fn print(webhooks: &[Webhook], output: Output) {
             number(humantime::format_duration(Duration::from_secs(webhook.lag_us / 1_000_000))),
             match (webhook.stopped, webhook.failure.is_empty()) {
                 (true, _) => output.bad("stopped"),
+                (false, true) if webhook.held > 0 => output.bad("held"),
                 (false, true) => output.good("ok"),
                 (false, false) => output.bad("failing"),
             },
@@ -312,6 +313,13 @@ pub fn print(webhooks: &[Webhook], output: Output) {
         if let Some(overlap) = overlap(webhook) {
             output.line(&format!("\n{}: {overlap}", webhook.name));
         }
+    }
+    for Webhook { name, held, machines, .. } in webhooks.iter().filter(|webhook| webhook.held > 0) {
+        let (count, of_new) = (counted((*held).into(), "machine"), "; machines that were created since wait for main");
+        output.line(&format!(
+            "\n{name}: it comes from a backup, and sends nothing of {count} until `telegraft machine calls release`{}",
+            if machines.is_some() { of_new } else { "" }
+        ));
     }
     for Webhook { name, failure, machines, .. } in webhooks.iter().filter(|webhook| !webhook.failure.is_empty()) {
         output.line(&format!("\n{name}: {}{failure}", machines.as_ref().map(troubles).unwrap_or_default()));
@@ -345,6 +353,7 @@ pub fn to_json(webhook: &Webhook) -> Value {
         omit_oversized,
         old_secret_until_us,
         machines,
+        held,
     } = webhook;
     let machines = machines.as_ref().map(|WebhookMachines { count, failing, stopped, troubled }| {
         json!({ "count": count, "failing": failing, "stopped": stopped, "troubled": troubled })
@@ -354,6 +363,6 @@ pub fn to_json(webhook: &Webhook) -> Value {
         "position": position, "lag_us": lag_us, "failure": (!failure.is_empty()).then_some(failure),
         "stopped": stopped, "request_bytes": (*request_bytes > 0).then_some(request_bytes),
         "omit_oversized": omit_oversized, "old_secret_until_us": (*old_secret_until_us > 0).then_some(old_secret_until_us),
-        "machines": machines,
+        "machines": machines, "held": held,
     })
 }

@@ -24,7 +24,10 @@ use super::{
     signatures,
     size::Size,
 };
-use crate::{machines::Machine, refusal::Refusal};
+use crate::{
+    machines::{Machine, Machines},
+    refusal::Refusal,
+};
 
 /// The pause after the first failed attempt, and the longest one. Each is twice as long as the one before.
 const RETRY_PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(60));
@@ -72,6 +75,14 @@ impl Deliveries {
             }
         }
     }
+}
+
+/// Whether a webhook must wait because it was restored: the original may still send to its endpoint. A machine that was created
+/// in a restored cluster has no hold of its own, so that of `main` stands in.
+pub(super) fn is_held(machines: &Machines, machine: &Machine, record: &MachineRecord, webhook: &WebhookRecord) -> bool {
+    let is_new = record.restored.is_empty() && !webhook.machines.is_empty();
+    let holds = |machine: &Machine| machine.outgoing.summary().held;
+    webhook.is_restored && (holds(machine) || (is_new && machines.main().is_none_or(|main| holds(&main))))
 }
 
 /// Why a webhook sends nothing more.

@@ -25,13 +25,11 @@ use std::{
 
 use telegraft_directory::{State, command};
 use telegraft_ports::chain;
-use telegraft_proto::internal::{
-    MachineRecord, ReportWebhooks, WebhookProgress, WebhookRecord, directory_command::Body,
-};
+use telegraft_proto::internal::{ReportWebhooks, WebhookProgress, directory_command::Body};
 use telegraft_raft::{Role, Term};
 use tokio::{sync::Semaphore, task::AbortHandle, time::sleep};
 
-use self::delivery::{Deliveries, Delivery};
+use self::delivery::{Deliveries, Delivery, is_held};
 use crate::{
     machines::{Machine, Machines},
     process::faults::spawn_task,
@@ -107,8 +105,7 @@ fn start_and_stop(
         for record in state.webhook_machines(webhook) {
             let Some(machine) = machines.of_group(record.group) else { continue };
             let (leadership, replica) = (machine.group.leadership(), Arc::downgrade(&machine));
-            if leadership.role != Role::Leader || (webhook.is_restored && is_held(machines, &machine, record, webhook))
-            {
+            if leadership.role != Role::Leader || is_held(machines, &machine, record, webhook) {
                 continue;
             }
             let is_same = |running: &Running| running.term == leadership.term && running.machine.ptr_eq(&replica);
@@ -123,13 +120,6 @@ fn start_and_stop(
         now.insert(*id, tasks);
     }
     now
-}
-
-/// Whether a restored webhook must wait, because the original may still send to its endpoint. A machine that was created in a
-/// restored cluster has no hold of its own, so that of `main` stands in.
-fn is_held(machines: &Machines, machine: &Machine, record: &MachineRecord, webhook: &WebhookRecord) -> bool {
-    let is_new = record.restored.is_empty() && !webhook.machines.is_empty();
-    machine.outgoing.summary().held || (is_new && machines.main().is_none_or(|main| main.outgoing.summary().held))
 }
 
 async fn report(deliveries: &Deliveries, directory: &Writes) {

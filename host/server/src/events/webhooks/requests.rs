@@ -8,10 +8,11 @@ use telegraft_directory::{
 };
 use telegraft_machine::{Position, Subscription};
 use telegraft_proto::{
-    internal::{ChangeWebhook, DropWebhook, WebhookProgress, WebhookRecord, directory_command::Body},
+    internal::{ChangeWebhook, DropWebhook, MachineRecord, WebhookProgress, WebhookRecord, directory_command::Body},
     v1::{NewWebhook, UpdateWebhook, Webhook, WebhookMachines},
 };
 
+use super::delivery::is_held;
 use crate::{
     access::requester::Requester,
     host::state::HostState,
@@ -57,17 +58,20 @@ pub async fn create(machines: &Machines, by: &Requester<'_>, asked: NewWebhook) 
     }
     record.origin = by.host.origin(record.group);
     by.change_directory(Body::CreateWebhook(record.clone())).await?;
-    Ok(shown(by.host, &record))
+    Ok(shown(machines, &record))
 }
 
 /// All webhooks by name, or only those of the machine `of_machine`.
 pub async fn list(machines: &Machines, by: &Requester<'_>, of_machine: &str) -> Result<Vec<Webhook>, Refusal> {
     let directory = machines.current_directory(by.deadline()).await?;
     let mut webhooks: Vec<Webhook> = match (of_machine, directory.machine(of_machine)) {
-        ("", _) => directory.webhooks.values().map(|record| shown(by.host, record)).collect(),
+        ("", _) => directory.webhooks.values().map(|record| shown(machines, record)).collect(),
         (_, None) => Vec::new(),
         (_, Some(machine)) => {
-            let of = |record: &WebhookRecord| described(by.host, &directory, record, progress_in(record, machine));
+            let of = |record: &WebhookRecord| Webhook {
+                held: waits(machines, machine, record).into(),
+                ..described(by.host, &directory, record, progress_in(record, machine))
+            };
             directory.webhooks_of(machine).map(|record| of(record)).collect()
         }
     };
@@ -87,12 +91,12 @@ pub async fn update(machines: &Machines, by: &Requester<'_>, asked: UpdateWebhoo
     let change =
         ChangeWebhook { name: name.clone(), secret, old_secret_until_us, request_bytes, omit_oversized, skip_missed };
     by.change_directory(Body::ChangeWebhook(change)).await?;
-    Ok(by.host.directory.current().webhook(&name).map(|record| shown(by.host, record)).unwrap_or_default())
+    Ok(by.host.directory.current().webhook(&name).map(|record| shown(machines, record)).unwrap_or_default())
 }
 
 /// Removes a webhook. Returns what it was.
 pub async fn remove(machines: &Machines, by: &Requester<'_>, name: String) -> Result<Webhook, Refusal> {
-    let known = machines.current_directory(by.deadline()).await?.webhook(&name).map(|record| shown(by.host, record));
+    let known = machines.current_directory(by.deadline()).await?.webhook(&name).map(|record| shown(machines, record));
     by.change_directory(Body::DropWebhook(DropWebhook { name })).await?;
     Ok(known.unwrap_or_default())
 }
@@ -108,14 +112,15 @@ async fn check_level(machines: &Machines, by: &Requester<'_>) -> Result<(), Refu
 }
 
 /// A webhook for clients, with a summary of its machines if it is for a prefix.
-fn shown(host: &HostState, record: &WebhookRecord) -> Webhook {
-    let directory = host.directory.current();
+fn shown(machines: &Machines, record: &WebhookRecord) -> Webhook {
+    let host = &machines.shared().host;
+    let (directory, number) = (host.directory.current(), |count: usize| u32::try_from(count).unwrap_or(u32::MAX));
+    let held = number(directory.webhook_machines(record).filter(|machine| waits(machines, machine, record)).count());
     if record.machines.is_empty() {
-        return described(host, &directory, record, record.progress.as_ref());
+        return Webhook { held, ..described(host, &directory, record, record.progress.as_ref()) };
     }
     let mut troubled: Vec<_> = directory.webhook_progress(record).filter(|(_, one)| !one.failure.is_empty()).collect();
     troubled.sort_by_key(|(_, progress)| !progress.stopped);
-    let number = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
     let stopped = troubled.iter().filter(|(_, progress)| progress.stopped).count();
     let machines = WebhookMachines {
         count: number(directory.webhook_machines(record).count()),
@@ -125,7 +130,12 @@ fn shown(host: &HostState, record: &WebhookRecord) -> Webhook {
     };
     let lags = directory.webhook_progress(record).map(|(_, progress)| lag_us(progress, host.clock.now_us()));
     let worst = described(host, &directory, record, troubled.first().map(|(_, progress)| *progress));
-    Webhook { position: String::new(), lag_us: lags.max().unwrap_or(0), machines: Some(machines), ..worst }
+    Webhook { position: String::new(), lag_us: lags.max().unwrap_or(0), machines: Some(machines), held, ..worst }
+}
+
+/// Whether this host's replica of a machine shows that a webhook waits for a release.
+fn waits(machines: &Machines, record: &MachineRecord, webhook: &WebhookRecord) -> bool {
+    machines.of_group(record.group).is_some_and(|machine| is_held(machines, &machine, record, webhook))
 }
 
 /// A webhook with its progress in one machine, and without its secrets.
@@ -141,6 +151,7 @@ fn described(
         name: record.name.clone(),
         machine: directory.webhook_source(record).to_owned(),
         machines: None,
+        held: 0,
         url: record.shown_url.clone(),
         topics: record.topics.clone(),
         prefixes: record.prefixes.clone(),
