@@ -49,6 +49,8 @@ fn main() -> Result<(), Box<dyn Error>> {
 
         let mut config = prost_build::Config::new();
         config.bytes(["."]);
+        // Otherwise this rare field doubles the size of every `Command`.
+        config.boxed(".telegraft.internal.v1.InheritSettings.limits");
         #[cfg(feature = "grpc")]
         tonic_prost_build::configure().compile_fds_with_config(descriptors, config)?;
         #[cfg(not(feature = "grpc"))]

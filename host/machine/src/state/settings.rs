@@ -86,7 +86,7 @@ impl Inherited {
 
 fn digest(entry: &InheritSettings) -> Digest {
     let mut encoded: Vec<u8> = entry.settings.iter().flat_map(Message::encode_length_delimited_to_vec).collect();
-    if let Some(set_at) = entry.limits.and_then(|limits| limits.set_at) {
+    if let Some(set_at) = entry.limits.as_ref().and_then(|limits| limits.set_at) {
         // No setting is empty, so this byte ends them.
         encoded.push(0);
         encoded.extend(set_at.encode_to_vec());

@@ -39,7 +39,7 @@ fn lacking(host: &HostState, directory: &State, group: u64, machine: &MachineRea
         defaults: Some(host.initial_limits().into()),
     });
     let (origin, version) = (host.origin(group), directory.rules.settings_version);
-    let entry = InheritSettings { origin, version, settings, limits };
+    let entry = InheritSettings { origin, version, settings, limits: limits.map(Box::new) };
     (!Inherited::covers(machine.inherited().as_deref(), &entry)).then_some(entry)
 }
 
