@@ -120,7 +120,10 @@ async fn a_backup_without_a_damaged_kept_state_is_written_and_fails() -> Result<
     let (mut cluster, folder) = (start().await?, tempfile::tempdir()?);
     let index = cluster.install(telegraft_modules::KV).await?.index;
     let (host, here) = (cluster.client(1)?, folder.path());
-    succeed(host, here, "telegraft backup whole.tar").await?;
+    for line in ["telegraft backup whole.tar", "telegraft backup --machine main main.tar"] {
+        let ran = shell(host, here, line).await?;
+        ensure!(ran.code == 0 && ran.stderr.contains("the data of main from before an activation"), "{line}: {ran:?}");
+    }
     fs::write(cluster.host(1)?.data_dir().join(format!("machines/1/kept-{index}.db")), "")?;
     for line in ["telegraft backup b.tar", "telegraft backup --machine main - > b.tar"] {
         let ran = shell(host, here, line).await?;
@@ -128,7 +131,8 @@ async fn a_backup_without_a_damaged_kept_state_is_written_and_fails() -> Result<
         ensure!(succeed(host, here, "telegraft backup inspect b.tar").await?.contains("left out"));
     }
     succeed(host, here, "telegraft restore b.tar --into copy").await?;
-    succeed(host, here, "telegraft module prune --rollbacks 0; telegraft backup --machine main b.tar").await?;
+    let ran = shell(host, here, "telegraft module prune --rollbacks 0; telegraft backup --machine main b.tar").await?;
+    ensure!(ran.code == 0 && !ran.stderr.contains("before an activation"), "{ran:?}");
     cluster.passed()
 }
 

@@ -148,6 +148,12 @@ impl BackupInfo {
         let lost = self.files.iter().filter(|file| file.bytes == kept::LOST.len() as u64);
         lost.filter_map(|file| kept::index_of(&file.name))
     }
+
+    /// Whether it has a state that is kept for a rollback, with the rows of that time.
+    #[must_use]
+    pub fn has_kept_state(&self) -> bool {
+        self.files.iter().any(|file| file.bytes != kept::LOST.len() as u64 && kept::index_of(&file.name).is_some())
+    }
 }
 
 /// An entry of a backup.

@@ -14,13 +14,13 @@ use telegraft_cli_base::{
     streams::stderr_line,
 };
 use telegraft_directory::{MAIN_NAME, records::counts};
-use telegraft_machine::{ClusterInfo, ClusterWriter, SavedMachine};
+use telegraft_machine::{BackupInfo, ClusterInfo, ClusterWriter, SavedMachine};
 use telegraft_proto::v1::{BackupMachine, BackupPart, GetDefaultLimits, MachineInfo};
 use tonic::{Code, Streaming};
 use tonic_types::StatusExt as _;
 
 use super::{
-    file::{lacking_in, not_written, plain},
+    file::{lacking_in, not_written, note_kept_states, plain},
     records,
 };
 use crate::cli::machine::lifecycle;
@@ -105,12 +105,14 @@ pub async fn receive(
     }
     let Saving { writer, bar, cluster, mut saved, unreached, .. } = saving;
     bar.finish_and_clear();
+    let with_kept_states = saved.values().filter(|(_, info)| info.has_kept_state());
+    note_kept_states(&with_kept_states.map(|(_, info)| &*info.machine).collect::<Vec<_>>());
     let (mut machines, mut lacking) = (Vec::new(), Vec::new());
     for MachineInfo { name, group, replicas, .. } in listed {
         match saved.remove(&group) {
-            Some((machine, lacks)) => {
+            Some((machine, info)) => {
                 machines.push(SavedMachine { name, group, replicas, ..machine });
-                lacking.extend(lacks);
+                lacking.extend(lacking_in(&info));
             }
             None if unreached.contains_key(&group) => lacking.push(format!(
                 "the machine {name} is missing. Try another surviving host with --host: {}",
@@ -148,8 +150,8 @@ struct Saving<'a, W> {
     bar: ProgressBar,
     bytes: u64,
     cluster: String,
-    /// The machines in the file, by their groups, each with what its backup lacks.
-    saved: BTreeMap<u64, (SavedMachine, Vec<String>)>,
+    /// The machines in the file, by their groups, each with the description of its backup.
+    saved: BTreeMap<u64, (SavedMachine, BackupInfo)>,
     /// Why a survivor has no backup of the others, by their groups.
     unreached: BTreeMap<u64, String>,
 }
@@ -190,7 +192,7 @@ impl<W: Write> Saving<'_, W> {
         self.cluster.clone_from(&info.cluster);
         // Otherwise, this may be the data of another machine that has got the name.
         if info.machine == machine.name && self.has_its_name(machine).await? {
-            self.saved.insert(machine.group, (saved, lacking_in(&info)));
+            self.saved.insert(machine.group, (saved, info));
         }
         Ok(())
     }

@@ -219,6 +219,20 @@ pub fn lacking_in(info: &BackupInfo) -> Vec<String> {
     info.lost_kept_states().map(lacking).collect()
 }
 
+/// Says that the backup has earlier states of these machines, because it may be passed on after data was erased.
+pub fn note_kept_states(machines: &[&str]) {
+    let (whose, name) = match machines {
+        [] => return,
+        [only] => (plain(only), plain(only)),
+        many => (counted(many.len() as u64, "machine"), "NAME".to_owned()),
+    };
+    stderr_line(format_args!(
+        "note: for a rollback, the backup also has the data of {whose} from before an activation, with rows that were deleted \
+         since. `telegraft module prune --rollbacks 0 --machine {name}` gives up the rollbacks, and so keeps that out of \
+         later backups"
+    ));
+}
+
 async fn open(file: &Path) -> Result<Content, Failure> {
     let (location, name) = place(file)?;
     location.read(&name).await.map_err(|why| unusable(&why))

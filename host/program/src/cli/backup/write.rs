@@ -26,7 +26,7 @@ use super::{
     cluster::{self, TIMEOUT},
     compression::Compression,
     contents::Contents,
-    file::{lacking_in, not_written, place, show},
+    file::{lacking_in, not_written, note_kept_states, place, show},
     stream,
 };
 use crate::cli::many::is_prefix;
@@ -158,5 +158,7 @@ async fn receive_machine(connection: &Connection, survivor: bool, to: &mut dyn W
     }
     bar.finish_and_clear();
     // A later version's format is passed on, even if this one cannot read it.
-    Ok(inspect_backup(&head[..]).map(|info| lacking_in(&info)).unwrap_or_default())
+    let Ok(info) = inspect_backup(&head[..]) else { return Ok(Vec::new()) };
+    note_kept_states(info.has_kept_state().then_some(&*info.machine).as_slice());
+    Ok(lacking_in(&info))
 }
