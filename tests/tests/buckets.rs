@@ -203,7 +203,8 @@ async fn a_point_is_restored_from_a_bucket_with_object_lock() -> Result<()> {
     ensure!(of_archive.all(|seen| seen.line.contains(".segment")), "a small segment needs no draft: {seen:?}");
     until("the backups of all machines", PATIENCE, async || {
         let listed = at(host, &["backup", "list", PLACE]).await?;
-        Ok(ensure!(listed.stdout.contains("has 2 machines") && !listed.stdout.contains("no backup"), "{listed:?}"))
+        ensure!(listed.stdout.contains("has 2 machines") && !listed.stdout.contains("no backup"), "{listed:?}");
+        Ok(())
     })
     .await?;
     expect(at(host, &["restore", PLACE, "--all", "--replace", "--yes"]), 0, "replaced, at index").await?;

@@ -94,6 +94,14 @@ impl Site {
         self.topics.lock().unwrap_or_else(PoisonError::into_inner).iter().any(|seen| seen == topic)
     }
 
+    async fn until_had(&self, events: &[&str]) -> Result<()> {
+        until("the events", PATIENCE, async || {
+            ensure!(events.iter().all(|event| self.has_had(event)), "{events:?}");
+            Ok(())
+        })
+        .await
+    }
+
     /// Starts the first host of a cluster that does not exist yet.
     async fn first_host(&self, hosts: u64, has_key: bool) -> Result<Cluster> {
         let [admin, backups, key] = ["admin.token", "backups", "secrets.key"].map(|name| self.file(name));
@@ -250,7 +258,7 @@ async fn a_cluster_with_a_hundred_machines_comes_back_by_the_runbook() -> Result
     write_to_venues(&lost, &shop, 1).await?;
     let changes = "telegraft machine drop gone --yes; telegraft machine rename old new; telegraft token revoke leaked";
     site.sh(&lost, &format!("{changes}; {}", emit("before"))).await?;
-    until("the event", PATIENCE, async || Ok(ensure!(site.has_had("own before")))).await?;
+    site.until_had(&["own before"]).await?;
     site.until_saved(&lost, 1).await?;
     let records = site.sh(&lost, RECORDS).await?;
     for id in lost.ids() {
@@ -271,7 +279,7 @@ async fn a_cluster_with_a_hundred_machines_comes_back_by_the_runbook() -> Result
             )
             .await?;
             site.sh(&cluster, &emit("probed")).await?;
-            until("an event of a new webhook", PATIENCE, async || Ok(ensure!(site.has_had("probe probed")))).await?;
+            site.until_had(&["probe probed"]).await?;
             ensure!(!site.has_had("own held") && !site.has_had("all held"), "a restored webhook has not waited");
             let listed = site.sh(&cluster, "telegraft webhook list").await?;
             let waits = |name: &str| listed.contains(&format!("{name}: it comes from a backup"));
@@ -279,7 +287,8 @@ async fn a_cluster_with_a_hundred_machines_comes_back_by_the_runbook() -> Result
         }
         let run = async || {
             let ran = site.script(&cluster, &format!("{exported}{block}")).await?;
-            Ok(ensure!(ran.code == 0, "{block}: {ran:?}"))
+            ensure!(ran.code == 0, "{block}: {ran:?}");
+            Ok(())
         };
         if block.contains("status") {
             until("health", LONG, run).await?
@@ -300,8 +309,7 @@ async fn a_cluster_with_a_hundred_machines_comes_back_by_the_runbook() -> Result
     let others: Vec<_> = machines.iter().take(2).map(|machine| json!([machine["name"], machine["replicas"]])).collect();
     ensure!(machines.len() == VENUES + 2 && others == [json!(["main", null]), json!(["new", 1])], "{listed}");
     swap(&cluster, (&shop, "venue/next"), "by the restored template", false).await?;
-    until("the held events", PATIENCE, async || Ok(ensure!(site.has_had("own held") && site.has_had("all held"))))
-        .await?;
+    site.until_had(&["own held", "all held"]).await?;
     cluster.passed()
 }
 
@@ -372,7 +380,8 @@ async fn an_earlier_time_has_its_machines_and_settings_but_no_revoked_token() ->
     ensure!(records.contains("EUR") && records.contains("kv") && !records.contains("leaked"), "{records}");
     until("the new cluster's own backups", PATIENCE, async || {
         let unclear = site.try_sh(&cluster, "telegraft restore backups --all").await?;
-        Ok(ensure!(unclear.code == 2 && unclear.stderr.contains("--origin"), "{unclear:?}"))
+        ensure!(unclear.code == 2 && unclear.stderr.contains("--origin"), "{unclear:?}");
+        Ok(())
     })
     .await?;
     cluster.passed()

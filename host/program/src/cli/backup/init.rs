@@ -70,8 +70,8 @@ impl<'a> Beginning<'a> {
             Found::Cluster(plan) => plan,
         };
         let options = Options { machines: true, records: !without_records, hold: *hold, ..Options::default() };
-        let connection =
-            connection.map_err(|failure| failure.after(&format!("{LACKS_DATA}. {}", options.to_continue(&plan))))?;
+        let connection = connection
+            .map_err(|failure| failure.after(&format!("{LACKS_DATA}. {}", options.how_to_continue(&plan))))?;
         whole::run(&connection, &plan, options).await?.report(result, false, output)
     }
 }

@@ -60,7 +60,7 @@ pub struct Options<'a> {
 
 impl Options<'_> {
     /// The advice for a restore that has not ended.
-    pub fn to_continue(&self, plan: &Plan) -> String {
+    pub fn how_to_continue(&self, plan: &Plan) -> String {
         let selector = format!(" --machine '{}'", self.selector);
         let flags = [
             (self.machines, " --all"),
@@ -96,14 +96,14 @@ pub struct Restored<'p> {
 /// If no machine was tried, or the command was interrupted. Says how to continue.
 pub async fn run<'p>(connection: &Connection, plan: &'p Plan, options: Options<'p>) -> Result<Restored<'p>, Failure> {
     let (existing, has_empty_main) =
-        existing(connection, plan).await.map_err(|failure| failure.after(&options.to_continue(plan)))?;
+        existing(connection, plan).await.map_err(|failure| failure.after(&options.how_to_continue(plan)))?;
     confirm(&existing, options)?;
     let restored = tokio::select! {
         restored = restore(connection, plan, options, (existing, has_empty_main)) => restored,
         // So that the temporary copies of the data are removed.
         Ok(()) = tokio::signal::ctrl_c() => Err(Failure::refused("interrupted")),
     };
-    restored.map_err(|failure| failure.after(&options.to_continue(plan)))
+    restored.map_err(|failure| failure.after(&options.how_to_continue(plan)))
 }
 
 /// The planned machines that the cluster has, and whether it has the `main` of a new cluster. That one does not count, because
@@ -244,7 +244,7 @@ impl Restored<'_> {
         let mut failures = outcomes.conclude().err().into_iter().chain(refused).chain(rest);
         let Some(mut failure) = failures.next() else { return Ok(()) };
         failures.for_each(|other| failure.message += &format!("\n\n{}", other.message));
-        Err(if can_continue { failure.after(&options.to_continue(plan)) } else { failure })
+        Err(if can_continue { failure.after(&options.how_to_continue(plan)) } else { failure })
     }
 
     fn added_to(&self, mut result: Value) -> Value {
