@@ -342,7 +342,10 @@ fn advice(code: Code, reason: &str, applied: &str, cause: &str) -> Option<&'stat
             Some("put a valid token into the variable TELEGRAFT_TOKEN, or name its file with --token-file")
         }
         ("DENIED", _) => Some("`telegraft whoami` shows your roles; an admin can give you others"),
-        ("POSITION_TOO_OLD" | "POSITION_AHEAD" | "OTHER_ORIGIN", _) => Some(
+        ("OTHER_ORIGIN", _) => Some(
+            "check that you mean the machine that has this name now; a `watch` without --after begins with its new events",
+        ),
+        ("POSITION_TOO_OLD" | "POSITION_AHEAD", _) => Some(
             "`telegraft machine events` shows which events are kept; a `watch` without --after begins with the new ones",
         ),
         ("OVERLOADED", _) => Some("try again in a moment, or with fewer clients at once"),

@@ -112,18 +112,20 @@ async fn change_all(
     })
 }
 
-/// Has the statement applied once. A session makes it safe to send again, also to another host.
+/// Has the statement applied once. A session makes it safe to send again, also to another host, and the origin
+/// keeps it from a machine that gets the name meanwhile.
 async fn change(target: &Target, mut connection: Connection, sql: &str) -> Result<ChangedRows, Failure> {
     let machine = connection.machine.clone();
     let request = connection.request(LocateMachine { machine: machine.clone() });
     let located = TelegraftClient::new(connection.channel.clone()).locate(request).await;
-    let committed = located.map_err(|status| Failure::of_read("finding the machine", &status))?.get_ref().index;
+    let located = located.map_err(|status| Failure::of_read("finding the machine", &status))?.into_inner();
     let request = ChangeRows {
         machine: machine.clone(),
         sql: sql.to_owned(),
         client_id: format!("sql-{:032x}", rand::random::<u128>()),
         request_id: 1,
-        expires_index: committed + REMEMBERED / 2,
+        expires_index: located.index + REMEMBERED / 2,
+        origin: located.origin,
     };
     let attempts = async {
         let (begun, mut doubt) = (Instant::now(), None);

@@ -206,10 +206,16 @@ impl Named {
         deadline: Instant,
     ) -> Result<(), Refusal> {
         check_form(&self.host, method, payload_bytes)?;
-        if !origin.is_empty() && origin != self.origin {
-            return Err(Box::pin(self.refuse_origin(name, deadline)).await);
-        }
+        self.check_origin(name, origin, deadline).await?;
         self.until_set_up(deadline).await
+    }
+
+    /// Refuses a call that is meant for another machine of this name. An empty origin stands for any.
+    pub(super) async fn check_origin(&self, name: &str, origin: &str, deadline: Instant) -> Result<(), Refusal> {
+        if origin.is_empty() || origin == self.origin {
+            return Ok(());
+        }
+        Err(Box::pin(self.refuse_origin(name, deadline)).await)
     }
 }
 

@@ -35,9 +35,10 @@ const NAMES_BYTES: usize = 1 << 10;
 
 /// Runs a statement through the log.
 pub async fn change(machine: &Named, by: &Requester<'_>, asked: ChangeRows) -> Result<ChangedRows, Refusal> {
-    let ChangeRows { machine: name, sql, client_id, request_id, expires_index } = asked;
+    let ChangeRows { machine: name, sql, client_id, request_id, expires_index, origin } = asked;
     check_length(&sql)?;
     check_session(&client_id, request_id)?;
+    machine.check_origin(&name, &origin, by.deadline()).await?;
     check_possible(machine, by).await?;
     let (detail, caller) = (audited(&sql), by.who.calling(by.host, Permission::Repair, &name)?);
     let body = Some(Body::RunSql(RunSql { sql, rows: 1, ..RunSql::default() }));
@@ -49,6 +50,7 @@ pub async fn change(machine: &Named, by: &Requester<'_>, asked: ChangeRows) -> R
 /// Runs a statement on a copy of a state that has all acknowledged writes.
 pub async fn try_change(machine: &Named, by: &Requester<'_>, asked: ChangeRows) -> Result<TriedRows, Refusal> {
     check_length(&asked.sql)?;
+    machine.check_origin(&asked.machine, &asked.origin, by.deadline()).await?;
     machine.check_not_halted()?;
     machine.until_current(by.deadline()).await?;
     machine.group.refresh().await;
@@ -75,12 +77,13 @@ pub async fn progress(machine: &Named, by: &Requester<'_>, asked: GetImport) -> 
         Refusal::new(Cause::NoSuchTarget, message)
     })?;
     let request_bytes_max = by.host.settings.requests.payload_bytes_max.min((MESSAGE_BYTES_MAX - NAMES_BYTES) as u64);
-    Ok(ImportProgress { request_bytes_max, ..progress })
+    Ok(ImportProgress { request_bytes_max, origin: machine.origin.clone(), ..progress })
 }
 
 /// Adds a batch of rows through the log.
 pub async fn import(machine: &Named, by: &Requester<'_>, asked: ImportRows) -> Result<ImportedRows, Refusal> {
     let (rows, sql) = (check_batch(&asked)?, insertion(&asked)?);
+    machine.check_origin(&asked.machine, &asked.origin, by.deadline()).await?;
     let ImportRows { machine: name, table, id, from, to, columns, values, source, .. } = asked;
     let (values, bytes_max) = (SqlValues { values }.encode_to_vec(), by.host.settings.requests.payload_bytes_max);
     if values.len() as u64 > bytes_max {

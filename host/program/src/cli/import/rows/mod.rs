@@ -89,6 +89,7 @@ async fn import(
         id,
         on_conflict: args.on_conflict().into(),
         source: input::name(file),
+        origin: table.origin.clone(),
         ..ImportRows::default()
     };
     let mut sender = Sender { target, connection, table, places, request, reached };
