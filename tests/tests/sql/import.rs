@@ -38,6 +38,8 @@ PRAGMA foreign_keys = OFF;
 CREATE TABLE posts(id INTEGER PRIMARY KEY, body, parent REFERENCES posts);
 INSERT INTO posts VALUES (1, zeroblob(2000000), NULL), (2, CAST(x'ff' AS TEXT), 99);
 CREATE VIRTUAL TABLE search USING fts5(body, content = posts);
+CREATE TABLE search_node(id);
+INSERT INTO search_node VALUES (1);
 CREATE TRIGGER indexed AFTER INSERT ON posts BEGIN INSERT INTO search(rowid, body) VALUES (new.id, new.body); END;
 CREATE TRIGGER harmless AFTER INSERT ON posts BEGIN SELECT 1; END;
 CREATE TABLE visits(at DEFAULT (datetime('now', 'localtime')));
@@ -136,7 +138,7 @@ async fn problems_leave_no_machine(host: &HostClient, folder: &Path) -> Result<(
     ensure!(!at(host, &["machine", "list"]).await?.stdout.contains("blog"));
 
     let flags = format!("blog.db {rest} --allow-orphans --limit value_bytes=2MiB");
-    has(&import(&flags).await?, 0, &["2 rows in 1 table", "not UTF-8", "search_data"])?;
+    has(&import(&flags).await?, 0, &["3 rows in 2 tables", "not UTF-8", "search_data"])?;
     let posts = "SELECT group_concat(typeof(body) || octet_length(body)) FROM posts";
     ensure!(value(host, "blog", posts).await? == "blob2000000,text1");
     Ok(())

@@ -12,9 +12,13 @@ const LOCK_PATIENCE: Duration = Duration::from_secs(10);
 /// Where a file's header has the version that is needed to write it (<https://www.sqlite.org/fileformat.html>), and its value in
 /// WAL mode.
 const WAL_MODE: (usize, u8) = (18, 2);
-/// The endings of the tables in which FTS3, FTS4, FTS5 and R*Tree keep the data of a virtual table.
-const SHADOWS: [&str; 11] =
-    ["config", "content", "data", "docsize", "idx", "node", "parent", "rowid", "segdir", "segments", "stat"];
+/// SQLite's modules of virtual tables, and the endings of the tables in which they keep their data.
+const SHADOWS: [(&[&str], &[&str]); 4] = [
+    (&["fts3"], &["content", "segdir", "segments", "stat"]),
+    (&["fts4"], &["content", "docsize", "segdir", "segments", "stat"]),
+    (&["fts5"], &["config", "content", "data", "docsize", "idx"]),
+    (&["geopoly", "rtree", "rtree_i32"], &["node", "parent", "rowid"]),
+];
 
 /// A table, index, view or trigger.
 pub(super) struct Object {
@@ -34,9 +38,20 @@ impl Object {
         self.sql.get(..14).is_some_and(|words| words.eq_ignore_ascii_case("CREATE VIRTUAL"))
     }
 
+    /// The endings of the tables behind this virtual one. Those of an unknown module count as ordinary tables.
+    fn shadow_endings(&self) -> &'static [&'static str] {
+        let sql = self.sql.to_ascii_lowercase();
+        let words =
+            || sql.split(|letter: char| !letter.is_alphanumeric() && letter != '_').filter(|word| !word.is_empty());
+        let mut modules = words().zip(words().skip(1)).filter_map(|(word, next)| (word == "using").then_some(next));
+        let known = modules.find_map(|module| SHADOWS.into_iter().find(|(modules, _)| modules.contains(&module)));
+        known.map(|(_, endings)| endings).unwrap_or_default()
+    }
+
     fn is_shadow_of(&self, other: &Object) -> bool {
-        let is_named =
-            |(owner, ending): (&str, &str)| owner.eq_ignore_ascii_case(&other.name) && SHADOWS.contains(&ending);
+        let is_named = |(owner, ending): (&str, &str)| {
+            owner.eq_ignore_ascii_case(&other.name) && other.shadow_endings().contains(&ending)
+        };
         other.is_virtual() && self.table.rsplit_once('_').is_some_and(is_named)
     }
 }
