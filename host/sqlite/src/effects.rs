@@ -121,6 +121,8 @@ struct EntryEffects {
     offsets: BTreeMap<String, i64>,
     /// The tables whose changes are listed.
     watched: Option<Arc<[String]>>,
+    /// The number of changes that are listed of each; `None` for all.
+    sample: Option<usize>,
     outputs: Outputs,
 }
 
@@ -148,6 +150,7 @@ impl Effects {
         self.replace_entry(|old| EntryEffects {
             grown_max: old.grown_max,
             watched: old.watched.take(),
+            sample: old.sample,
             ..EntryEffects::default()
         });
     }
@@ -165,6 +168,12 @@ impl Effects {
     /// Lists the changes of these tables in the entry that has begun.
     pub fn watch(&self, tables: Arc<[String]>) {
         self.recorder().entry.watched = Some(tables);
+    }
+
+    /// Like [`Self::watch`], but lists only the first `rows` changes of each table.
+    pub fn sample(&self, tables: Arc<[String]>, rows: usize) {
+        self.watch(tables);
+        self.recorder().entry.sample = Some(rows);
     }
 
     /// Adds an event or a change of an alarm.
@@ -402,7 +411,7 @@ impl EntryEffects {
         let bytes = self.buffer.len() - before;
         self.shorten_buffer();
         if let Some(watched) = &self.watched {
-            self.outputs.see(watched, table, case, bytes);
+            self.outputs.see(watched, self.sample, table, case, bytes);
         }
         (bytes, offset)
     }

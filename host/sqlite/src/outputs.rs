@@ -121,9 +121,21 @@ impl Outputs {
         Ok(self.of_guest.push_mut(output))
     }
 
-    /// Lists a change of `bytes` bytes, if its table is among `watched`.
-    pub(crate) fn see(&mut self, watched: &[String], table: &str, case: &PreUpdateCase, bytes: usize) {
+    /// Lists a change of `bytes` bytes, if its table is among `watched`. With `sample`, only so many of each table are listed,
+    /// and the others leave the room to later tables.
+    pub(crate) fn see(
+        &mut self,
+        watched: &[String],
+        sample: Option<usize>,
+        table: &str,
+        case: &PreUpdateCase,
+        bytes: usize,
+    ) {
         let Some(table) = watched.iter().find(|watched| watched.eq_ignore_ascii_case(table)) else { return };
+        let listed = || self.rows.iter().filter(|row| row.table == *table).count();
+        if sample.is_some_and(|sample| bytes > EVENT_BYTES_MAX || listed() >= sample) {
+            return;
+        }
         self.row_bytes = self.row_bytes.saturating_add(bytes);
         if self.rows.len() >= COUNT_MAX || self.row_bytes > BYTES_MAX || bytes > EVENT_BYTES_MAX {
             if !self.unlisted.contains(table) {

@@ -63,7 +63,7 @@ fn try_on(database: &mut Database, text: &str, meta: &Meta) -> Result<Result<Tri
     })?;
     let (effects, room) = (database.effects(), limits.database_bytes.saturating_sub(meta.data_bytes));
     effects.begin(i64::try_from(room).unwrap_or(i64::MAX));
-    effects.watch(tables.into());
+    effects.sample(tables.into(), ROWS_SHOWN_MAX);
     effects.count_tables(true);
     let begun = Instant::now();
     let changed = match (Statement { sql: text, rows: 1, values: &[] }).run(database, meta, &limits)?.changed {
@@ -82,7 +82,7 @@ fn try_on(database: &mut Database, text: &str, meta: &Meta) -> Result<Result<Tri
             let stored = side.iter().flatten().zip(&all).filter(|(_, (_, is_stored))| *is_stored);
             stored.map(|(value, _)| sql_value(value.clone())).collect()
         };
-        let rows = rows.iter().filter(|row| row.table == name).take(ROWS_SHOWN_MAX);
+        let rows = rows.iter().filter(|row| row.table == name);
         let rows = rows.map(|ChangedRow { old, new, .. }| TriedRow { before: shown(old), after: shown(new) }).collect();
         let columns = all.into_iter().filter_map(|(column, is_stored)| is_stored.then_some(column)).collect();
         tables.push(TriedTable { name, inserted, updated, deleted, columns, rows });
