@@ -174,5 +174,5 @@ pub use self::{
 };
 pub use telegraft_sqlite::{
     CHANGES_PREFIX, CHECKPOINT_BYTES, Output, Rows, SQL_BYTES_MAX, THREAD_STACK_BYTES, TracedStatement, Value,
-    files::free_bytes, keep_less_memory, quote, return_free_memory, stop_counting_memory,
+    enable_memory_budgets, files::free_bytes, keep_less_memory, quote, return_free_memory, stop_counting_memory,
 };

@@ -78,6 +78,7 @@ const INTERVAL: Duration = Duration::from_millis(5);
 /// Fails if the host cannot start, or if a fault (of the disk, of the machine) stops it.
 pub fn serve(settings: Settings) -> anyhow::Result<()> {
     telegraft_machine::stop_counting_memory();
+    telegraft_machine::enable_memory_budgets();
     telegraft_machine::keep_less_memory();
     if settings.overload.urgent_threads {
         priority::allow();

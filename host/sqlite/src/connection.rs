@@ -358,9 +358,9 @@ impl Database {
         self.transact("BEGIN -- _telegraft_")
     }
 
-    /// Ends the transaction of [`Database::begin_read`].
+    /// Ends the transaction of [`Database::begin_read`], unless a statement that ran out of memory has done so.
     pub fn end_read(&self) -> Result<(), MachineFault> {
-        self.transact("COMMIT -- _telegraft_")
+        if self.conn.is_autocommit() { Ok(()) } else { self.transact("COMMIT -- _telegraft_") }
     }
 
     fn transact(&self, sql: &str) -> Result<(), MachineFault> {

@@ -24,6 +24,7 @@
 //! | `value`, `limits`, `bounds`, `names` | values and errors, the limits of a call, constant bounds, names in SQL |
 //! | `stack`, `heap` | the stack that a guest's SQL needs; the memory that SQLite has freed |
 //! | [`files`], `answer`, `tables` | database files on disk; the results of SQL functions; the kind of a table |
+//! | `budget` | a bound on the memory of a statement that is not replicated |
 //! | `background`, `pace` | work that leaves the disk to others: long copies; WAL checkpoints |
 //! | [`checksums`] | a checksum in each page of a file |
 //! | `cost` | the cost of a statement: its compilation, steps by the length of values, temporary files, keys |
@@ -50,6 +51,7 @@
 mod answer;
 mod background;
 mod bounds;
+mod budget;
 mod call;
 mod checkpointer;
 pub mod checksums;
@@ -78,6 +80,7 @@ mod wal;
 
 pub use background::{Background, sync_in_steps};
 pub use bounds::SQL_BYTES_MAX;
+pub use budget::enable_memory_budgets;
 pub use compact::{Compacted, compact};
 pub use connection::{CallEnd, Database};
 pub use copy::{CopyOptions, copy};
@@ -91,7 +94,7 @@ pub use outputs::{CHANGES_PREFIX, ChangedRow, NAME_BYTES_MAX, Output, Outputs};
 pub use settings::has_settings;
 pub use stack::{STACK_BYTES, THREAD_STACK_BYTES, on_large_stack};
 pub use stamp::Stamp;
-pub use statement::Sink;
+pub use statement::{Sink, column};
 pub use tables::is_without_rowid;
 pub use trace::{Trace, TracedStatement};
 pub use value::{Rows, StoreError, Value};

@@ -139,10 +139,13 @@ async fn large_and_failing_exports(desk: &Desk) -> Result<()> {
     );
 
     let names = || anyhow::Ok(fs::read_dir(&desk.folder)?.count());
+    let columns: Vec<_> = (0..40).map(|i| format!("zeroblob(8000000 + {i}) AS c{i}")).collect();
+    let wide = format!("--query 'SELECT {}'", columns.join(", "));
     let before = names()?;
     for (flags, code, part) in [
         ("--table nowhere", 1, "no such table: nowhere"),
         ("--query 'DELETE FROM odd'", 1, "a query cannot write"),
+        (wide.as_str(), 1, "256 MiB of memory"),
         ("--table _telegraft_meta", 1, "the host's"),
         ("--query \"SELECT 1 AS a UNION ALL SELECT CAST(x'ff' AS TEXT)\"", 1, "column a of row 2 is not UTF-8"),
         ("", 2, "--table or --query"),

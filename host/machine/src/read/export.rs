@@ -15,7 +15,10 @@ use telegraft_sqlite::{
     Background, Database, Sink, SqlEnd, SqlLimits, StoreError, fault, files::file_fault, on_large_stack, quote,
 };
 
-use super::{reader::MachineReader, select::SelectError};
+use super::{
+    reader::MachineReader,
+    select::{MEMORY_MIB, SelectError},
+};
 use crate::{
     modules::kept::{self, Object},
     state::{
@@ -92,7 +95,7 @@ impl MachineReader {
             let kinds = schema::sql("a table's columns", || kinds(database.host(), table))?;
             let mut sink = ToFile { file, path, style, kinds, writer: Err(io::ErrorKind::NotFound.into()), rows: 0 };
             database.enter_query(&LIMITS, &context(&meta).stamp(), cancellation);
-            let ended = database.stream(sql, &mut sink);
+            let ended = database.within_memory(MEMORY_MIB, |database| database.stream(sql, &mut sink));
             database.leave_guest();
             if let Err(end) = ended {
                 return SelectError::of(end).map(Err);
@@ -184,7 +187,7 @@ impl Sink for ToFile<'_> {
     fn row(&mut self, row: &Row<'_>) -> Result<(), SqlEnd> {
         self.rows += 1;
         let value = |column| {
-            Ok(match row.get_ref(column).map_err(|error| SqlEnd::Ended(fault("cannot read a row", error).into()))? {
+            Ok(match telegraft_sqlite::column(row, column)? {
                 Sql::Null => ValueRef::Null,
                 Sql::Integer(integer) => ValueRef::Integer(integer),
                 Sql::Real(real) => ValueRef::Real(real),

@@ -15,6 +15,7 @@ use rusqlite::{
     types::ValueRef,
 };
 
+use super::scalar::scalar;
 use crate::{
     answer::{Answer, too_big},
     call::GuestCall,
@@ -35,17 +36,17 @@ pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>, name: &str, arg
     let call = Arc::clone(call);
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS;
     match name {
-        "random" => conn.create_scalar_function(name, arguments, flags, move |_| -> rusqlite::Result<Answer> {
+        "random" => scalar(conn, name, arguments, flags, move |_| -> rusqlite::Result<Answer> {
             call.meter.charge(1)?;
             let mut bytes = [0; 8];
             call.entry.fill(&mut bytes);
             // Like SQLite, never returns the one number that has no absolute value.
             Ok(Answer::Integer(i64::from_le_bytes(bytes).max(-i64::MAX)))
         }),
-        "randomblob" => conn.create_scalar_function(name, arguments, flags, move |ctx| random_blob(&call, ctx)),
+        "randomblob" => scalar(conn, name, arguments, flags, move |ctx| random_blob(&call, ctx)),
         _ => {
             let function = DateFunction::named(name);
-            conn.create_scalar_function(name, arguments, flags, move |ctx| {
+            scalar(conn, name, arguments, flags, move |ctx| {
                 let arguments: Vec<ValueRef<'_>> = (0..ctx.len()).map(|i| ctx.get_raw(i)).collect();
                 function.answer(&call, &arguments)
             })

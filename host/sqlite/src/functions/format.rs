@@ -9,6 +9,7 @@ use rusqlite::{
     types::ValueRef,
 };
 
+use super::scalar::scalar;
 use crate::{answer::Answer, call::GuestCall};
 
 /// Bytes of arguments, and of the answer, for one step.
@@ -22,7 +23,7 @@ pub(super) const FUNCTIONS: &[&str] = &["char", "format", "printf"];
 pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>, name: &str, arguments: i32) -> rusqlite::Result<()> {
     let (call, called) = (Arc::clone(call), name.to_owned());
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS | FunctionFlags::SQLITE_DETERMINISTIC;
-    conn.create_scalar_function(name, arguments, flags, move |ctx| answer(&call, &called, ctx))
+    scalar(conn, name, arguments, flags, move |ctx| answer(&call, &called, ctx))
 }
 
 fn answer(call: &GuestCall, name: &str, ctx: &Context<'_>) -> rusqlite::Result<Answer> {

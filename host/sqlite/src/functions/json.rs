@@ -14,10 +14,11 @@ use rusqlite::{
     types::ValueRef,
 };
 
-use super::text;
+use super::{scalar::scalar, text};
 use crate::{
     answer::{Answer, too_big},
     bounds::FUNCTION_ARGUMENTS_MAX,
+    budget::{self, Held},
     call::GuestCall,
 };
 
@@ -67,15 +68,13 @@ pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>, name: &str, arg
         return register_with_paths(conn, &call, name, flags);
     }
     match name {
-        "json_pretty" => conn.create_scalar_function(name, arguments, flags, move |ctx| pretty(&call, ctx)),
+        "json_pretty" => scalar(conn, name, arguments, flags, move |ctx| pretty(&call, ctx)),
         "json_patch" | "jsonb_patch" | "unhex" => {
             let subtype = if name == "json_patch" { JSON } else { None };
             let places = vec!["?"; usize::try_from(arguments).unwrap_or(1)].join(",");
             let sql = format!("SELECT {name}({places})");
             let pairs_per_step = if name == "unhex" { UNHEX_PAIRS_PER_STEP } else { PATCH_PAIRS_PER_STEP };
-            conn.create_scalar_function(name, arguments, flags, move |ctx| {
-                Ok((computed(&call, ctx, &sql, pairs_per_step)?, subtype))
-            })
+            scalar(conn, name, arguments, flags, move |ctx| Ok((computed(&call, ctx, &sql, pairs_per_step)?, subtype)))
         }
         _ => {
             let collection = Collection { call, pairs: name.ends_with("object"), binary: name.starts_with("jsonb") };
@@ -96,7 +95,7 @@ fn register_with_paths(
     let values = !name.ends_with("extract") && !name.ends_with("remove");
     for arguments in CHARGED_ARGUMENTS {
         let call = Arc::clone(call);
-        conn.create_scalar_function(name, arguments, flags, move |ctx| {
+        scalar(conn, name, arguments, flags, move |ctx| {
             let passed: Vec<ValueRef<'_>> = (0..ctx.len()).map(|i| ctx.get_raw(i)).collect();
             let first = passed.first().map_or(0, |json| size(*json));
             let all = passed.iter().map(|value| size(*value)).sum::<u64>();
@@ -203,6 +202,8 @@ struct Group {
     start: usize,
     /// Lengths of the members. A pair without a name has length zero, and is left out.
     sizes: VecDeque<usize>,
+    /// The memory of both.
+    held: Held,
 }
 
 impl Collection {
@@ -277,7 +278,11 @@ impl Aggregate<Group, (Answer, SubType)> for Collection {
 
     fn step(&self, ctx: &mut Context<'_>, group: &mut Group) -> rusqlite::Result<()> {
         let before = group.text.len();
-        self.member(ctx, &mut group.text)?;
+        budget::unrefused(|| {
+            self.member(ctx, &mut group.text)?;
+            group.held.set(group.text.capacity() + group.sizes.capacity() * size_of::<usize>());
+            Ok(())
+        })?;
         let size = group.text.len() - before;
         self.call.meter.charge(size as u64 / BYTES_PER_STEP)?;
         group.sizes.push_back(size);
@@ -286,13 +291,13 @@ impl Aggregate<Group, (Answer, SubType)> for Collection {
     }
 
     fn finalize(&self, _ctx: &mut Context<'_>, group: Option<Group>) -> rusqlite::Result<(Answer, SubType)> {
-        self.answer(group.as_ref())
+        budget::unrefused(|| self.answer(group.as_ref()))
     }
 }
 
 impl WindowAggregate<Group, (Answer, SubType)> for Collection {
     fn value(&self, group: Option<&mut Group>) -> rusqlite::Result<(Answer, SubType)> {
-        self.answer(group.as_deref())
+        budget::unrefused(|| self.answer(group.as_deref()))
     }
 
     fn inverse(&self, _ctx: &mut Context<'_>, group: &mut Group) -> rusqlite::Result<()> {

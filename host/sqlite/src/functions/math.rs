@@ -11,6 +11,7 @@ use rusqlite::{
 pub(super) use telegraft_guest_math::FUNCTIONS;
 use telegraft_guest_math::{Formula, NUMBER_OF_TEXT, Number};
 
+use super::scalar::scalar;
 use crate::{answer::Answer, call::GuestCall};
 
 /// Bytes of text that are read as a number for one step.
@@ -25,7 +26,7 @@ pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>) -> rusqlite::Re
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS | FunctionFlags::SQLITE_DETERMINISTIC;
     for (name, formula) in FUNCTIONS {
         let call = Arc::clone(call);
-        conn.create_scalar_function(*name, formula.arguments(), flags, move |ctx| answer(*formula, &call, ctx))?;
+        scalar(conn, name, formula.arguments(), flags, move |ctx| answer(*formula, &call, ctx))?;
     }
     Ok(())
 }

@@ -25,6 +25,7 @@ mod format;
 mod json;
 mod math;
 mod pattern;
+mod scalar;
 mod text;
 
 use std::{

@@ -10,7 +10,10 @@ use rusqlite::{
     types::ValueRef,
 };
 
-use super::pattern::{Pattern, next, until_nul};
+use super::{
+    pattern::{Pattern, next, until_nul},
+    scalar::scalar,
+};
 use crate::{
     answer::{Answer, too_big},
     call::GuestCall,
@@ -32,13 +35,13 @@ pub(super) fn register(conn: &Connection, call: &Arc<GuestCall>, name: &str, arg
     let call = Arc::clone(call);
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_INNOCUOUS | FunctionFlags::SQLITE_DETERMINISTIC;
     match name {
-        "instr" => conn.create_scalar_function(name, arguments, flags, move |ctx| instr(&call, ctx)),
-        "replace" => conn.create_scalar_function(name, arguments, flags, move |ctx| replace(&call, ctx)),
-        "like" => conn.create_scalar_function(name, arguments, flags, move |ctx| like(&call, ctx)),
-        "glob" => conn.create_scalar_function(name, arguments, flags, move |ctx| glob(&call, ctx)),
+        "instr" => scalar(conn, name, arguments, flags, move |ctx| instr(&call, ctx)),
+        "replace" => scalar(conn, name, arguments, flags, move |ctx| replace(&call, ctx)),
+        "like" => scalar(conn, name, arguments, flags, move |ctx| like(&call, ctx)),
+        "glob" => scalar(conn, name, arguments, flags, move |ctx| glob(&call, ctx)),
         _ => {
             let (left, right) = (name != "rtrim", name != "ltrim");
-            conn.create_scalar_function(name, arguments, flags, move |ctx| trim(&call, ctx, left, right))
+            scalar(conn, name, arguments, flags, move |ctx| trim(&call, ctx, left, right))
         }
     }
 }

@@ -50,7 +50,7 @@ use std::{ops::ControlFlow, sync::Arc};
 
 use telegraft_ports::{Cause, Ended, Rejection, cause::Limit};
 
-pub use self::rows::Sink;
+pub use self::rows::{Sink, column};
 use self::{
     bind::bind,
     context::Context,

@@ -4,6 +4,7 @@ use rusqlite::{Row, Statement, types::ValueRef};
 use telegraft_ports::cause::Limit;
 
 use crate::{
+    budget,
     errors::{SqlEnd, fault, over},
     limits::SqlLimits,
     value::{Rows, StoreError, Value},
@@ -16,8 +17,17 @@ const VALUE_OVERHEAD_BYTES: u64 = 16;
 pub trait Sink {
     /// Called when the statement begins, or begins again. Earlier rows are dropped.
     fn begin(&mut self, statement: &Statement<'_>);
-    /// Takes a row. An error ends the statement.
+    /// Takes a row, whose values are read with [`column()`]. An error ends the statement.
     fn row(&mut self, row: &Row<'_>) -> Result<(), SqlEnd>;
+}
+
+/// A value of a row.
+///
+/// # Errors
+///
+/// If reading it exceeds the statement's memory.
+pub fn column<'r>(row: &'r Row<'_>, at: usize) -> Result<ValueRef<'r>, SqlEnd> {
+    budget::unrefused(|| row.get_ref(at)).map_err(|e| SqlEnd::Ended(fault("cannot read a row", e).into()))
 }
 
 /// Ignores all rows.
@@ -66,26 +76,25 @@ impl Sink for Collected {
         if self.count > limits.rows {
             return Err(over(Limit::Rows, limits.rows));
         }
-        for (i, column) in self.rows.columns.iter().enumerate() {
-            let value = match row.get_ref(i) {
-                Ok(ValueRef::Null) => Value::Null,
-                Ok(ValueRef::Integer(i)) => Value::Integer(i),
-                Ok(ValueRef::Real(r)) => Value::Real(r),
-                Ok(ValueRef::Text(t)) => {
+        for (i, name) in self.rows.columns.iter().enumerate() {
+            let value = match column(row, i)? {
+                ValueRef::Null => Value::Null,
+                ValueRef::Integer(i) => Value::Integer(i),
+                ValueRef::Real(r) => Value::Real(r),
+                ValueRef::Text(t) => {
                     self.bytes += t.len() as u64;
                     match std::str::from_utf8(t) {
                         Ok(t) => Value::Text(t.to_owned()),
                         Err(_) => {
-                            let why = format!("the text in column {column} is not UTF-8");
+                            let why = format!("the text in column {name} is not UTF-8");
                             return Err(SqlEnd::Guest(StoreError::Invalid(why)));
                         }
                     }
                 }
-                Ok(ValueRef::Blob(b)) => {
+                ValueRef::Blob(b) => {
                     self.bytes += b.len() as u64;
                     Value::Blob(b.to_vec())
                 }
-                Err(e) => return Err(SqlEnd::Ended(fault("cannot read a row", e).into())),
             };
             self.bytes += VALUE_OVERHEAD_BYTES;
             if self.bytes > limits.result_bytes {

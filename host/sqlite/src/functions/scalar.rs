@@ -1,0 +1,19 @@
+//! Registers this crate's scalar functions, so that they can read their arguments within a budget of memory.
+
+use rusqlite::{
+    Connection,
+    functions::{Context, FunctionFlags, SqlFnOutput},
+};
+
+use crate::budget;
+
+/// Registers a function.
+pub(super) fn scalar<T: SqlFnOutput>(
+    conn: &Connection,
+    name: &str,
+    arguments: i32,
+    flags: FunctionFlags,
+    answer: impl Fn(&Context<'_>) -> rusqlite::Result<T> + Send + 'static,
+) -> rusqlite::Result<()> {
+    conn.create_scalar_function(name, arguments, flags, move |ctx| budget::unrefused(|| answer(ctx)))
+}
