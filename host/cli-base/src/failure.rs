@@ -93,6 +93,20 @@ impl Failure {
         self
     }
 
+    /// Whether the machine lacks a table that the request names.
+    pub fn lacks_table(&self) -> bool {
+        let said = self.details["message"].as_str().unwrap_or_default();
+        said.starts_with("no such table: ") || said.starts_with("the machine has no table ")
+    }
+
+    /// If a table is missing and the command has named no machine, says which one it has asked.
+    pub fn with_default_machine(mut self, machine: &str) -> Self {
+        if machine.is_empty() && self.lacks_table() {
+            self.message.push_str("\n  note: without --machine NAME, the machine is main");
+        }
+        self
+    }
+
     /// If this machine has rejected an entry, adds its index, and the command that explains it.
     pub fn with_entry(mut self, machine: &str) -> Self {
         if let Some(index) = self.details["index"].as_u64() {

@@ -82,6 +82,38 @@ impl Destination {
     }
 }
 
+/// What the beginning of a file says that it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Content {
+    /// It has no byte.
+    Empty,
+    /// A SQLite database.
+    Sqlite,
+    /// A tar archive, as every backup is.
+    Archive,
+    /// Anything else.
+    Other,
+}
+
+impl Content {
+    /// Reads the beginning of a file, which must not be a pipe.
+    ///
+    /// # Errors
+    ///
+    /// If it cannot be read.
+    pub fn of(file: &Path) -> io::Result<Self> {
+        let mut start = Vec::new();
+        io::Read::read_to_end(&mut io::Read::take(File::open(file)?, 512), &mut start)?;
+        Ok(match start.get(257..263) {
+            _ if start.is_empty() => Self::Empty,
+            _ if start.starts_with(b"SQLite format 3\0") => Self::Sqlite,
+            // The two forms of tar's mark. A text may have these letters here too, but no zero.
+            Some(b"ustar\0" | b"ustar ") if start.contains(&0) => Self::Archive,
+            _ => Self::Other,
+        })
+    }
+}
+
 /// Standard output, for binary data.
 ///
 /// # Errors

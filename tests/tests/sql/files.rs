@@ -115,6 +115,7 @@ async fn an_export_that_is_imported_again_gives_equal_rows() -> Result<()> {
     desk.expect("machine create empty --replicas 1", 0, &[]).await?;
     desk.expect("export empty.db --machine empty", 0, &["0 rows"]).await?;
     ensure!(fs::read(desk.folder.join("empty.db"))?.starts_with(b"SQLite format 3"));
+    mistaken_files_and_machines(&desk).await?;
     large_and_failing_exports(&desk).await?;
 
     let free = 514 << 20;
@@ -124,6 +125,32 @@ async fn an_export_that_is_imported_again_gives_equal_rows() -> Result<()> {
     until("the free space", PATIENCE, has_noticed).await?;
     desk.expect(&format!("export - --query '{ENDLESS} SELECT i FROM n'"), 1, &["needs more than 1 MiB"]).await?;
     cluster.passed()
+}
+
+async fn mistaken_files_and_machines(desk: &Desk) -> Result<()> {
+    desk.expect("backup empty.tar --machine empty", 0, &[]).await?;
+    for (file, what) in [("second.db", "a SQLite database"), ("empty.tar", "a backup")] {
+        let before = fs::read(desk.folder.join(file))?;
+        desk.expect(&format!("export {file} --machine empty"), 2, &[what, "--replace"]).await?;
+        ensure!(fs::read(desk.folder.join(file))? == before, "{file} has changed");
+    }
+    desk.expect("export second.db --machine empty --replace", 0, &["0 rows"]).await?;
+    desk.expect("import empty.tar", 2, &["telegraft restore"]).await?;
+    fs::write(desk.folder.join("dump.sql"), "CREATE TABLE a (b);\n")?;
+    desk.expect("import dump.sql", 2, &["sqlite3 app.db"]).await?;
+    desk.expect("import csv.csv --machine absent", 1, &["only the import of a SQLite file creates"]).await?;
+    for line in [
+        "import csv.csv --table absent",
+        "export - --table absent",
+        "sql 'SELECT * FROM absent'",
+        "sql --write 'DELETE FROM absent'",
+        "sql --write --dry-run 'DELETE FROM absent'",
+    ] {
+        desk.expect(line, 1, &["the machine is main"]).await?;
+    }
+    desk.expect("sql --write --dry-run 'INSERT INTO odd (i) VALUES (1)'", 0, &["2 rows in all", "change 1 row"])
+        .await?;
+    Ok(())
 }
 
 async fn large_and_failing_exports(desk: &Desk) -> Result<()> {

@@ -14,7 +14,7 @@ use serde_json::json;
 use telegraft_cli_base::{
     connect::Target,
     failure::Failure,
-    files::{self, Destination},
+    files::{self, Content, Destination},
     output::{Output, counted, grouped, quoted},
     signals::StopSignals,
     streams::stderr_line,
@@ -59,6 +59,9 @@ pub struct ExportArgs {
     /// Begin CSV with a byte order mark, without which Excel does not read it as UTF-8
     #[arg(long)]
     bom: bool,
+    /// Replace the file even if it is a SQLite database or a backup
+    #[arg(long)]
+    replace: bool,
     #[command(flatten)]
     freshness: Freshness,
 }
@@ -134,6 +137,11 @@ pub async fn run(target: &Target, args: &ExportArgs, output: Output) -> Result<(
     let request = args.request(&target.machine, format)?;
     let not_written = |error: io::Error| files::not_written(&args.file, &error);
     let destination = Destination::of(&args.file).map_err(|error| Failure::usage(not_written(error).message))?;
+    if let Destination::File(path) = &destination
+        && !args.replace
+    {
+        check_replaceable(path)?;
+    }
     let bar = if output.json { ProgressBar::hidden() } else { ProgressBar::new_spinner() };
     let received = match &destination {
         Destination::Stream(stream) => receive(target, request, stream, &bar).await,
@@ -145,7 +153,7 @@ pub async fn run(target: &Target, args: &ExportArgs, output: Output) -> Result<(
         // Its reader has seen enough.
         Err(Ended::NotWritten(error)) if error.kind() == ErrorKind::BrokenPipe => return Ok(()),
         Err(Ended::NotWritten(error)) => return Err(not_written(error)),
-        Err(Ended::Failed(failure)) => return Err(failure),
+        Err(Ended::Failed(failure)) => return Err(failure.with_default_machine(&target.machine)),
     };
     let what = format!("{} at index {} ({})", counted(rows, "row"), grouped(index), HumanBytes(bytes));
     let format = format.to_possible_value().map(|value| value.get_name().to_owned());
@@ -166,6 +174,19 @@ pub async fn run(target: &Target, args: &ExportArgs, output: Output) -> Result<(
         ));
     }
     Ok(())
+}
+
+/// Refuses a file that may be the only copy of a database, as when someone means `import`.
+fn check_replaceable(file: &Path) -> Result<(), Failure> {
+    let what = match Content::of(file) {
+        Ok(Content::Sqlite) => "a SQLite database",
+        Ok(Content::Archive) => "a backup or another archive",
+        _ => return Ok(()),
+    };
+    Err(Failure::usage(format!(
+        "{} exists, and is {what}\n  what to do: choose another name, or add --replace, which loses what the file has now",
+        quoted(file)
+    )))
 }
 
 /// Why an export is incomplete.
@@ -204,6 +225,8 @@ async fn to_file(
     }
     let mut signals = StopSignals::without_hangup()?;
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    // The error of a draft would have the draft's name.
+    folder.metadata()?;
     let draft = tempfile::Builder::new().prefix(".export-").suffix(".part").tempfile_in(folder)?;
     let exported = tokio::select! {
         exported = receive(target, request, draft.as_file(), bar) => exported?,

@@ -89,7 +89,7 @@ pub async fn run(target: &Target, args: &SqlArgs, output: Output) -> Result<(), 
     spinner.enable_steady_tick(Duration::from_millis(100));
     let selected = select(&connection, &asked).await;
     spinner.finish_and_clear();
-    let selected = selected?;
+    let selected = selected.map_err(|failure| failure.with_default_machine(&target.machine))?;
     if output.json {
         output.json(&as_json(&selected))?;
     } else if args.csv {

@@ -64,10 +64,12 @@ pub async fn run(target: &Target, command: &SqlCommand, output: Output) -> Resul
     let (sql, is_one) = (command.read.text()?, !many::is_prefix(&target.machine));
     if command.dry_run {
         let work = async |own: Connection| dry_run(&own, &sql).await.map(|tried| report(&tried, is_one));
-        return many::run_or_one(target, "trying the statement", output, work).await;
+        let tried = many::run_or_one(target, "trying the statement", output, work).await;
+        return tried.map_err(|failure| failure.with_default_machine(&target.machine));
     }
     let work = async |own: Connection| {
-        let ChangedRows { changed, index } = change(target, own, &sql).await?;
+        let ChangedRows { changed, index } =
+            change(target, own, &sql).await.map_err(|failure| failure.with_default_machine(&target.machine))?;
         let at = if is_one { format!(" at index {}", grouped(index)) } else { String::new() };
         Ok(Done::new(format!("changed {}{at}", counted(changed, "row")), json!({ "changed": changed, "index": index })))
     };
@@ -185,6 +187,10 @@ fn report(tried: &TriedRows, is_one: bool) -> Done {
             lines.extend(rows.iter().map(|row| format!("  {}", row_line(columns, row))));
             lines.extend((not_shown(table) > 0).then(|| format!("  {} not shown", counted(not_shown(table), "row"))));
         }
+    }
+    let all: u64 = tried.tables.iter().map(|table| table.inserted + table.updated + table.deleted).sum();
+    if all > tried.changed {
+        lines.push(format!("{} in all, with those that triggers, foreign keys or REPLACE change", counted(all, "row")));
     }
     let cost = format!(" of the state at index {}; writes would wait {}", grouped(tried.index), elapsed(tried.time_ns));
     let (changed, cost) = (counted(tried.changed, "row"), if is_one { &*cost } else { "" });

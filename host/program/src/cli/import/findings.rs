@@ -98,6 +98,9 @@ fn advice(remedy: Remedy) -> &'static str {
 pub fn print(report: &ImportReport, created: Option<&MachineInfo>, output: Output) -> Result<(), Failure> {
     let ImportReport { tables, notes, module, .. } = report;
     let rows: u64 = tables.iter().map(|(_, rows)| rows).sum();
+    let has_backfill = tables.iter().any(|(name, _)| name == "telegraft_backfills");
+    let notes: Vec<&str> =
+        notes.iter().map(String::as_str).chain(has_backfill.then_some(UNFINISHED_BACKFILL)).collect();
     if output.json {
         let tables: Vec<Value> = tables.iter().map(|(name, rows)| json!({ "table": name, "rows": rows })).collect();
         let module = module.as_ref().map(|TakenSchema { label, schema, from_schema }| {
@@ -121,6 +124,9 @@ pub fn print(report: &ImportReport, created: Option<&MachineInfo>, output: Outpu
     });
     Ok(())
 }
+
+const UNFINISHED_BACKFILL: &str = "the file was exported during a backfill, so some rows are not filled yet. Only a later migration \
+                                   finishes it; `telegraft machine backfills` shows whether one is left";
 
 const NO_MODULE: &str =
     "without --module, only `telegraft sql` uses the data; docs/operating/import.md says how a module takes it";

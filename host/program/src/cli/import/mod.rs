@@ -4,20 +4,19 @@ mod findings;
 mod rows;
 mod sqlite;
 
-use std::{
-    fs::File,
-    io::Read as _,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use clap::Args;
-use telegraft_cli_base::{connect::Target, failure::Failure, files, output::Output};
+use telegraft_cli_base::{
+    connect::Target,
+    failure::Failure,
+    files::{self, Content},
+    output::Output,
+};
 use telegraft_ports::input;
 
 use self::{rows::RowsArgs, sqlite::SqliteArgs};
 
-/// The beginning of every SQLite file.
-const SQLITE_HEADER: &[u8] = b"SQLite format 3\0";
 /// The extensions that SQLite files usually have.
 const SQLITE_EXTENSIONS: [&str; 4] = ["db", "db3", "sqlite", "sqlite3"];
 
@@ -54,19 +53,29 @@ pub async fn run(target: &Target, args: &ImportArgs, output: Output) -> Result<(
     }
 }
 
-/// Whether a file is a SQLite database. One that only its name calls so is refused. A pipe is none: SQLite must seek.
+/// Whether a file is a SQLite database. One that only its name calls so is refused, like a backup or a dump. A pipe is none:
+/// SQLite must seek.
 fn is_sqlite(file: &Path) -> Result<bool, Failure> {
     if files::is_stream(file) {
         return Ok(false);
     }
-    let mut header = Vec::new();
-    let read = File::open(file).and_then(|opened| opened.take(SQLITE_HEADER.len() as u64).read_to_end(&mut header));
-    read.map_err(|error| files::not_read(file, &error))?;
-    let is_named_so =
-        file.extension().is_some_and(|own| SQLITE_EXTENSIONS.iter().any(|usual| own.eq_ignore_ascii_case(usual)));
-    if is_named_so && header != SQLITE_HEADER {
-        let what = if header.is_empty() { "it is empty" } else { "it may be encrypted, compressed or damaged" };
-        return Err(Failure::usage(format!("{} does not begin like a SQLite file: {what}", input::name(file))));
-    }
-    Ok(header == SQLITE_HEADER)
+    let (content, name) = (Content::of(file).map_err(|error| files::not_read(file, &error))?, input::name(file));
+    let is_named = |usual: &str| file.extension().is_some_and(|own| own.eq_ignore_ascii_case(usual));
+    let mistake = match content {
+        Content::Sqlite => return Ok(true),
+        Content::Archive => {
+            "is a tar archive\n  what to do: `telegraft restore` reads a backup; unpack any other archive"
+        }
+        Content::Empty if SQLITE_EXTENSIONS.into_iter().any(is_named) => {
+            "does not begin like a SQLite file: it is empty"
+        }
+        Content::Other if SQLITE_EXTENSIONS.into_iter().any(is_named) => {
+            "does not begin like a SQLite file: it may be encrypted, compressed or damaged"
+        }
+        Content::Other if is_named("sql") => {
+            "is named like a dump of SQL statements\n  what to do: make a SQLite file of it with `sqlite3 app.db < FILE`, and import that"
+        }
+        Content::Empty | Content::Other => return Ok(false),
+    };
+    Err(Failure::usage(format!("{name} {mistake}")))
 }

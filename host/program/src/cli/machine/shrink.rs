@@ -53,7 +53,11 @@ pub async fn run(target: &Target, args: &ShrinkArgs, output: Output) -> Result<(
     if many::is_prefix(selector) {
         return selection.each("shrinking", work).await.report(output);
     }
-    work(selection.connection.to_machine(selector)).await?.print(output)
+    work(selection.connection.to_machine(selector)).await?.print(output)?;
+    if !output.json {
+        output.line(&format!("the machine {selector} is shrunk{}", if args.here { " on this host" } else { "" }));
+    }
+    Ok(())
 }
 
 impl Places {

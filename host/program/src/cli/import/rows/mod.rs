@@ -108,12 +108,21 @@ async fn open(
     let is_stream = files::is_stream(file);
     let of_name = || file.file_stem().filter(|_| !is_stream).map(|stem| stem.to_string_lossy().into_owned());
     let name = args.table.clone().or_else(of_name);
-    let name = name.ok_or_else(|| Failure::usage("name the table that gets the rows with --table"))?;
+    let name = name.ok_or_else(|| {
+        Failure::usage("name the table that gets the rows with --table; a SQLite file cannot come through a pipe")
+    })?;
     let file_name = file.file_name().unwrap_or_default().to_string_lossy();
     let mut id = args.id.clone().unwrap_or_else(|| cut(&file_name, ID_BYTES_MAX).to_owned());
-    let mut table = progress(connection, &name, &id).await.map_err(|failure| match args.table {
-        None => failure.after("without --table, the table has the name of the file"),
-        Some(_) => failure,
+    let mut table = progress(connection, &name, &id).await.map_err(|failure| {
+        let note = match args.table {
+            None if failure.lacks_table() => {
+                "without --table, the table has the name of the file. An import of rows creates no table"
+            }
+            _ if failure.lacks_table() => "an import of rows creates no table, and does not write to a view",
+            _ if failure.details["code"] == "NOT_FOUND" => "only the import of a SQLite file creates a machine",
+            _ => return failure,
+        };
+        failure.after(note).with_default_machine(&connection.machine)
     })?;
     if let Some(column) = args.options().unknown_column(&source::columns(&table)) {
         return Err(Failure::usage(format!("the table {} has no column {column:?}", table.table)));
