@@ -101,6 +101,7 @@ pub(crate) fn change(state: &mut State, change: ChangeTemplate) -> Outcome {
     let ChangeTemplate { machines, module, limits, unset_limits, quota, replicas } = change;
     let old = state.templates.get(&machines).map(|old| TemplateRecord::clone(old)).unwrap_or_default();
     let (set, unset) = (limits.unwrap_or_default(), unset_limits.unwrap_or_default());
+    let before = if unset == Limits::default() { Vec::new() } else { limits_set_at(state, &machines) };
     let changed = |old: Option<Limits>, new: Limits| {
         let kept = old.unwrap_or_default().zip(unset, |old, unset| if unset == 0 { old } else { 0 });
         Some(kept.zip(new, |kept, new| if new == 0 { kept } else { new })).filter(|all| *all != Limits::default())
@@ -118,9 +119,7 @@ pub(crate) fn change(state: &mut State, change: ChangeTemplate) -> Outcome {
         state.claim_module(&module.digest)?;
         state.set_template_module(&machines, Some(module));
     }
-    if unset != Limits::default() {
-        keep_limits(state, &machines, state.index);
-    }
+    pass_over_uncovered(state, before);
     state.rules.settings_version = state.index;
     Ok(Bytes::new())
 }
@@ -151,18 +150,36 @@ fn check(state: &State, change: &ChangeTemplate) -> Result<(), Rejection> {
 /// Removes a template.
 pub(crate) fn remove(state: &mut State, machines: &str) -> Outcome {
     check_machines(machines).or_else(|why| refuse(Code::InvalidArgument, why))?;
-    let Some(removed) = state.templates.remove(machines) else {
+    let before = limits_set_at(state, machines);
+    if state.templates.remove(machines).is_none() {
         return refuse(Code::NotFound, format!("there is no template for {machines}: see `telegraft template list`"));
-    };
-    if removed.limits.is_some() {
-        keep_limits(state, machines, state.index);
     }
+    pass_over_uncovered(state, before);
     state.rules.settings_version = state.index;
     Ok(Bytes::new())
 }
 
-/// Keeps the machines of a prefix from taking limits that were set before the entry `first`, such as those of a shorter prefix
-/// which a template no longer hides.
+/// The machines of a prefix that templates give limits, each with the indexes of the entries that set these.
+fn limits_set_at(state: &State, machines: &str) -> Vec<(Arc<MachineRecord>, Limits)> {
+    let all = state.named(machines.trim_end_matches('*'), None);
+    all.filter_map(|machine| Some((machine.clone(), state.template_limits(&machine.name)?.1))).collect()
+}
+
+/// Keeps machines from taking the limits of shorter prefixes that this entry has uncovered. `limits_after` rises no further than
+/// that needs, because a machine may have yet to take other limits.
+fn pass_over_uncovered(state: &mut State, before: Vec<(Arc<MachineRecord>, Limits)>) {
+    let index = state.index;
+    for (machine, before) in before {
+        let (_, now) = state.template_limits(&machine.name).unwrap_or_default();
+        let uncovered = now.zip(before, |now, before| if [0, before, index].contains(&now) { 0 } else { now + 1 });
+        let limits_after = uncovered.named().into_iter().map(|(_, first)| first).max().unwrap_or(0);
+        if limits_after > machine.limits_after {
+            state.put_machine(MachineRecord { limits_after, ..MachineRecord::clone(&machine) });
+        }
+    }
+}
+
+/// Keeps the machines of a prefix from taking limits that were set before the entry `first`.
 pub(crate) fn keep_limits(state: &mut State, machines: &str, first: u64) {
     if state.template_limits(machines).is_none() {
         return;
@@ -186,4 +203,30 @@ pub(crate) fn detail(change: &ChangeTemplate, limits: String) -> String {
         Some(limits).filter(|limits| !limits.is_empty()),
     ];
     parts.into_iter().flatten().chain(unset.map(|(name, _)| format!("unset {name}"))).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_machine_passes_over_an_uncovered_limit_but_not_over_later_ones() {
+        let mut state = State::default();
+        state.put_machine(MachineRecord { group: 2, name: "a/1".into(), ..MachineRecord::default() });
+        let none = Limits::default();
+        let (rows, fuel) = (Limits { rows: 5, ..none }, Limits { fuel: 5, ..none });
+        let steps =
+            [("*", rows, none), ("a*", fuel, none), ("a/*", rows, none), ("a/*", fuel, none), ("a/1*", rows, none)];
+        let unsets = [("a*", none, fuel), ("a/*", none, rows)];
+        for (machines, set, unset) in steps.into_iter().chain(unsets) {
+            state.index += 1;
+            let (machines, limits, unset_limits) = (machines.into(), Some(set), Some(unset));
+            change(&mut state, ChangeTemplate { machines, limits, unset_limits, ..ChangeTemplate::default() }).unwrap();
+        }
+        assert_eq!(state.machines[&2].limits_after, 0, "nothing is uncovered yet");
+        state.index += 1;
+        remove(&mut state, "a/1*").unwrap();
+        let (_, set_at) = state.template_limits("a/1").unwrap();
+        assert_eq!((set_at.rows, state.machines[&2].limits_after, set_at.fuel), (1, 2, 4));
+    }
 }
