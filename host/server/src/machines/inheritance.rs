@@ -43,6 +43,11 @@ fn lacking(host: &HostState, directory: &State, group: u64, machine: &MachineRea
     (!Inherited::covers(machine.inherited().as_deref(), &entry)).then_some(entry)
 }
 
+/// Whether this host's replica has what prefixes give it in this host's directory.
+pub(super) fn has_inherited(host: &HostState, group: &GroupState, machine: &MachineReader) -> bool {
+    lacking(host, &host.directory.current(), group.id, machine).is_none()
+}
+
 /// Waits until this host's replica has the settings that prefixes give it in this host's directory.
 ///
 /// # Errors
@@ -55,7 +60,7 @@ pub async fn until_inherited(
     deadline: Instant,
 ) -> Result<(), Refusal> {
     let (mut applied, mut rules) = (group.watch_applied(), host.directory.watch_settings());
-    while lacking(host, &host.directory.current(), group.id, machine).is_some() {
+    while !has_inherited(host, group, machine) {
         tokio::select! {
             _ = applied.changed() => {}
             _ = rules.changed() => {}

@@ -169,7 +169,8 @@ impl Machine {
         if self.reader.active().is_some() {
             return Ok(());
         }
-        Box::pin(setup::until_set_up(&self.host, &self.group, &self.reader, deadline)).await
+        let has_inherited = || inheritance::has_inherited(&self.host, &self.group, &self.reader);
+        Box::pin(setup::until_set_up(&self.host, &self.group, &self.reader, has_inherited, deadline)).await
     }
 }
 

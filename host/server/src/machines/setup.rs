@@ -62,7 +62,8 @@ pub(super) async fn activate_owed(
     }
 }
 
-/// Waits until this host's replica of a new machine has the module of its template.
+/// Waits until this host's replica of a new machine has the module of its template. `has_inherited` says whether it has the
+/// template's limits.
 ///
 /// # Errors
 ///
@@ -71,6 +72,7 @@ pub async fn until_set_up(
     host: &HostState,
     group: &GroupState,
     machine: &MachineReader,
+    has_inherited: impl Fn() -> bool,
     deadline: Instant,
 ) -> Result<(), Refusal> {
     let (mut applied, mut templates) = (group.watch_applied(), host.directory.watch_settings());
@@ -81,7 +83,7 @@ pub async fn until_set_up(
             return Ok(());
         };
         let name = host.machine_name(group.id);
-        if let Some(why) = refusal_of(module, machine)? {
+        if let Some(why) = refusal_of(module, machine, has_inherited())? {
             let message = format!(
                 "the machine {name} has refused the module of its template: {why}. It tries again after each `telegraft \
                  template set`"
@@ -103,7 +105,14 @@ pub async fn until_set_up(
 }
 
 /// Why the machine has refused a module, if nothing has happened to it since.
-fn refusal_of(module: &ClusterModule, machine: &MachineReader) -> Result<Option<String>, Refusal> {
+fn refusal_of(module: &ClusterModule, machine: &MachineReader, has_inherited: bool) -> Result<Option<String>, Refusal> {
+    // A refused upload has no line in the history.
+    if has_inherited && read_blocking(|| machine.has_limits())? {
+        let (size, max) = (module.size, read_blocking(|| machine.limits())?.1.module_bytes);
+        if size > max {
+            return Ok(Some(format!("it has {size} bytes, but the machine's limit module_bytes is {max}")));
+        }
+    }
     let newest = read_blocking(|| machine.history(1))?.into_iter().next();
     let is_of_module = |digest: Digest| digest.0 == *module.digest;
     let refused = newest.filter(|line| line.what == "activation-refused" && line.digest.is_some_and(is_of_module));
