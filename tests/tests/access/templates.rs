@@ -186,6 +186,8 @@ async fn a_machine_creates_another_within_the_quota(closed: &Closed, signup: &st
     ensure!(why == "QUOTA_USED" && metadata["applied"] == "no" && !metadata.contains_key("index"), "{full:?}");
     closed.json(1, ADMIN, "machine drop t/new1 --yes").await?;
     write(closed, 1, signup, deposit("t/new2")).await??;
+    closed.json(1, ADMIN, "template set t/x* --limit rows=5").await?;
+    ensure!(closed.json(1, ADMIN, "template show t/x*").await?["creating_template"] == "t/*");
     closed.json(1, ADMIN, "template set t/* --no-create-on-write").await?;
     ensure!(write(closed, 1, signup, deposit("t/new3")).await?.is_err_and(|status| status.code() == Code::NotFound));
     Ok(())
@@ -214,6 +216,14 @@ async fn the_later_change_of_a_limit_wins(closed: &Closed) -> Result<()> {
     closed.json(1, ADMIN, "template set t/* --limit fuel=99000000").await?;
     ensure!(limits(closed, "t/own").await? == json!([9, 99_000_000]));
     ensure!(limits(closed, "t/restored").await? == json!([600, 99_000_000]));
+    Ok(())
+}
+
+async fn a_write_learns_that_the_module_is_too_large(closed: &Closed) -> Result<()> {
+    closed.json(1, ADMIN, "template set s/x* --limit module_bytes=1KiB").await?;
+    closed.json(1, ADMIN, "template set s/* --module FOLDER/teller.wasm --create-on-write --quota 1").await?;
+    let failed = write(closed, 1, ADMIN, deposit("s/x1")).await?.err().context("the module has fit")?;
+    ensure!(failed.code() == Code::FailedPrecondition && failed.message().contains("module_bytes"), "{failed:?}");
     Ok(())
 }
 
@@ -249,6 +259,10 @@ async fn an_empty_machine_gets_its_module_later_and_a_new_one_is_rolled_out(clos
         let described = closed.run(1, ADMIN, &format!("module list --machine {machine}")).await?;
         ensure!(described.stdout.contains("2.0.0"), "{described:?}");
     }
+    closed.json(1, ADMIN, "role set deploy --permissions modules").await?;
+    let deploy = closed.token("d --role deploy@p/*").await?;
+    let rolled = closed.json(1, &deploy, "template set p/* --module FOLDER/2.wasm").await?;
+    ensure!(rolled["template"].is_null() && rolled["rollout"]["state"] == "done", "{rolled}");
     let shown = closed.run(1, ADMIN, "template show t/*").await?;
     ensure!(["teller", "rows", "600", "opening"].iter().all(|word| shown.stdout.contains(word)), "{shown:?}");
     let operator = closed.token("p --role operator@p/*").await?;
@@ -274,6 +288,7 @@ async fn machines_follow_their_templates_and_first_writes_create_them() -> Resul
     every_path_creates_a_machine_that_has_everything(&closed, &signup).await?;
     a_machine_creates_another_within_the_quota(&closed, &signup).await?;
     the_later_change_of_a_limit_wins(&closed).await?;
+    a_write_learns_that_the_module_is_too_large(&closed).await?;
     an_empty_machine_gets_its_module_later_and_a_new_one_is_rolled_out(&mut closed).await?;
     closed.cluster.passed()
 }

@@ -248,14 +248,16 @@ async fn roll_out(
     let started = Operation::repeatable("starting the rollout").run(connection.rollouts().start(request)).await;
     let started = started.map_err(|failure| failure.after("the template has the other changes, but not the module"))?;
     let rollout = if detaches { started } else { watch::until_over(target, started).await? };
-    // The first host may have gone meanwhile.
-    let all = list(&Connection::to_any(&target.hosts, target.timeout).await?).await?;
-    let template = all.into_iter().find(|one| one.machines == rollout.machines).unwrap_or_default();
+    // The first host may have gone meanwhile. The rollout is reported in any case, also to a caller who may not inspect templates.
+    let all = async { list(&Connection::to_any(&target.hosts, target.timeout).await?).await }.await.unwrap_or_default();
+    let template = all.iter().find(|one| one.machines == rollout.machines);
     if output.json {
-        output.json(&json!({ "template": to_json(&template), "rollout": shown::summary_json(&rollout) }))?;
+        output.json(&json!({ "template": template.map(to_json), "rollout": shown::summary_json(&rollout) }))?;
     } else {
-        print(&template, output);
-        output.line("");
+        if let Some(template) = template {
+            print(template, &all, output);
+            output.line("");
+        }
         shown::print(&rollout, output)?;
     }
     if detaches || rollout.state() == State::Done { Ok(()) } else { Err(shown::failure(&rollout)) }
@@ -275,7 +277,7 @@ async fn until_taken(selection: Selection, template: &Template, version: u64, ou
     };
     let outcomes = selection.at_once(AT_ONCE).each("changing the machines", wait).await;
     if !output.json {
-        print(template, output);
+        print(template, &[], output);
     }
     outcomes
         .report_with(json!({ "template": to_json(template) }), output)
@@ -286,7 +288,8 @@ async fn show(connection: &Connection, machines: &str, output: Output) -> Result
     let request = connection.request(GetPrefixSettings { machines: machines.to_owned() });
     let settings = connection.settings().get_of_prefix(request).await;
     let settings = settings.map_err(|status| Failure::of_read("getting the template", &status))?.into_inner().settings;
-    let Some(template) = list(connection).await?.into_iter().find(|one| one.machines == machines) else {
+    let all = list(connection).await?;
+    let Some(template) = all.iter().find(|one| one.machines == machines) else {
         return Err(Failure::refused(format!("there is no template for {machines}: see `telegraft template list`")));
     };
     // Only a caller who may inspect the whole cluster sees webhooks.
@@ -296,13 +299,14 @@ async fn show(connection: &Connection, machines: &str, output: Output) -> Result
         Err(status) => return Err(Failure::of_read("listing the webhooks", &status)),
     };
     if output.json {
-        let mut shown = to_json(&template);
+        let mut shown = to_json(template);
+        shown["creating_template"] = creating(machines, &all).map(|one| one.machines.as_str()).into();
         let object = |v1::Setting { name, value, source }| json!({ "name": name, "value": value, "source": source });
         shown["settings"] = settings.into_iter().map(object).collect();
         shown["webhooks"] = webhooks.map(|all| all.iter().map(webhook::to_json).collect::<Vec<_>>()).into();
         return output.json(&shown);
     }
-    print(&template, output);
+    print(template, &all, output);
     for v1::Setting { name, value, source } in &settings {
         let source = if source == machines { String::new() } else { format!(" (from {source})") };
         output.line(&format!("setting    {name}={}{source}", printable(value)));
@@ -331,12 +335,20 @@ fn module_of(template: &Template) -> String {
     template.module.as_ref().map_or_else(|| "none".to_owned(), label)
 }
 
-fn print(template: &Template, output: Output) {
+/// The one of these templates by which writes create the machines of a prefix.
+fn creating<'t>(machines: &str, all: &'t [Template]) -> Option<&'t Template> {
+    let creates = |one: &&Template| one.quota > 0 && machines.starts_with(one.machines.trim_end_matches('*'));
+    all.iter().filter(creates).max_by_key(|one| one.machines.len())
+}
+
+/// Prints a template. `known` may lack templates of shorter prefixes, which the caller may not inspect.
+fn print(template: &Template, known: &[Template], output: Output) {
     let Template { machines, quota, replicas, machine_count, .. } = template;
     output.line(&format!("template   {machines}, with {}", counted((*machine_count).into(), "machine")));
     output.line(&format!("module     {}", module_of(template)));
-    output.line(&match quota {
-        0 => "creation   not by writes".to_owned(),
+    output.line(&match (quota, creating(machines, known)) {
+        (0, Some(wider)) => format!("creation   by the first write, as the template of {} says", wider.machines),
+        (0, None) => "creation   not by writes, unless the template of a shorter prefix says so".to_owned(),
         _ => {
             let (quota, replicas) = (counted((*quota).into(), "machine"), counted((*replicas).into(), "replica"));
             format!("creation   by the first write, up to {quota} with {replicas} each")
