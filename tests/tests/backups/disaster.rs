@@ -326,6 +326,8 @@ async fn check_files(site: &Site, cluster: &Cluster) -> Result<()> {
     let prefix = site.json(cluster, "telegraft backup --machine 'venue/*' venues.tar").await?;
     ensure!(names(&prefix["machines"]) == ["venue/0"] && prefix["records"].is_null(), "{prefix}");
     ensure!(site.json(cluster, "telegraft backup all.tar").await?["records"]["token"] == 3);
+    let part = site.sh(cluster, "telegraft restore all.tar --all --machine 'venue/*' --records").await?;
+    ensure!(part.contains("not restored: the webhook all, because main is not known to be held"), "{part}");
     site.sh(cluster, "telegraft token revoke saver; telegraft role set customer --permissions read").await?;
     let kept = site.sh(cluster, "telegraft restore all.tar --records").await?;
     ensure!(

@@ -83,6 +83,8 @@ pub struct Plan {
     pub machines: Vec<Planned>,
     /// The machines that existed, and cannot be restored.
     pub lost: Vec<(String, Failure)>,
+    /// The names of the machines outside the prefix.
+    pub others: Vec<String>,
     /// The cluster's records, if the backup has them.
     pub records: Option<ClusterRecords>,
 }
@@ -140,9 +142,12 @@ impl Plan {
             index: saved.index,
             source: Source::File(saved.clone()),
         };
-        let machines = info.machines.iter().filter(|saved| saved.name.starts_with(prefix)).map(planned).collect();
+        let (chosen, others): (Vec<_>, Vec<_>) = info.machines.iter().partition(|saved| saved.name.starts_with(prefix));
+        let machines = chosen.into_iter().map(planned).collect();
+        let others = others.into_iter().map(|saved| saved.name.clone()).collect();
         let (place, records) = (backup.file.clone(), backup.records().await?);
-        let plan = Self { place, flags: String::new(), file: Some(backup), machines, lost: Vec::new(), records };
+        let plan =
+            Self { place, flags: String::new(), file: Some(backup), machines, lost: Vec::new(), others, records };
         Ok(Found::Cluster(Box::new(plan.unless_empty(prefix)?)))
     }
 
@@ -156,7 +161,9 @@ impl Plan {
                  `telegraft machine list`",
             );
         }
-        let tenures = written.machines(time_us).into_iter().filter(|tenure| tenure.name.starts_with(prefix));
+        let (tenures, others): (Vec<_>, Vec<_>) =
+            written.machines(time_us).into_iter().partition(|tenure| tenure.name.starts_with(prefix));
+        let others = others.into_iter().map(|tenure| tenure.name).collect();
         let listed =
             stream::iter(tenures).map(async |tenure| written.pasts(tenure.group).await.map(|pasts| (tenure, pasts)));
         let listed: Vec<_> = listed.buffered(LISTED_AT_ONCE).try_collect().await.map_err(|why| unusable(&why))?;
@@ -188,7 +195,7 @@ impl Plan {
         // The new cluster may write to this place too.
         let flags =
             format!("{at} --origin {}{}", plain(written.cluster), if choice.partial { " --partial" } else { "" });
-        Self { place: folder.name.clone(), flags, file: None, machines, lost, records }.unless_empty(prefix)
+        Self { place: folder.name.clone(), flags, file: None, machines, lost, others, records }.unless_empty(prefix)
     }
 
     fn unless_empty(self, prefix: &str) -> Result<Self, Failure> {
@@ -200,6 +207,12 @@ impl Plan {
             )));
         }
         Ok(self)
+    }
+
+    /// The names of all machines that the cluster had, whether or not they are planned.
+    pub fn all_names(&self) -> impl Iterator<Item = &str> {
+        let (planned, lost) = (self.machines.iter().map(|one| &one.name), self.lost.iter().map(|(name, _)| name));
+        planned.chain(lost).chain(&self.others).map(String::as_str)
     }
 
     /// The command that restores the same, with these further flags.

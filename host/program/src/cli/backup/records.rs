@@ -14,7 +14,7 @@ use telegraft_cli_base::{
 };
 use telegraft_directory::records;
 use telegraft_proto::{
-    internal::ClusterRecords,
+    internal::{ClusterRecords, SavedWebhook},
     v1::{RecordsPart, RestoredRecord, RestoredRecords, SaveRecords, records_client::RecordsClient, restored_record},
 };
 use tonic::{Code, transport::Channel};
@@ -98,8 +98,18 @@ pub fn fit_webhooks(saved: &mut ClusterRecords, machines: &BTreeMap<u64, (&str, 
             (at.index, at.number) = (at.index, at.number).min((*index, u32::MAX));
             true
         });
-        !webhook.positions.is_empty() || webhook.record.as_ref().is_some_and(|record| !record.machines.is_empty())
+        !webhook.positions.is_empty() || is_of_prefix(webhook)
     });
+}
+
+/// Whether a webhook is for all machines of a prefix.
+pub fn is_of_prefix(webhook: &SavedWebhook) -> bool {
+    webhook.record.as_ref().is_some_and(|record| !record.machines.is_empty())
+}
+
+/// Whether the templates among these records let a write create a machine with this name.
+pub fn creates(saved: &ClusterRecords, name: &str) -> bool {
+    saved.templates.iter().any(|one| one.quota > 0 && name.starts_with(one.machines.trim_end_matches('*')))
 }
 
 /// What has become of the records that were sent.
@@ -132,6 +142,18 @@ impl Report {
         Ok(())
     }
 
+    /// Takes the webhooks of prefixes out of these records, and reports them with this reason.
+    pub fn leave_out_webhooks_of_prefixes(&mut self, saved: &mut ClusterRecords, reason: &str) {
+        let left_out = saved.webhooks.iter().filter(|webhook| is_of_prefix(webhook));
+        self.0.records.extend(left_out.filter_map(|webhook| webhook.record.as_ref()).map(|record| RestoredRecord {
+            kind: records::WEBHOOK.to_owned(),
+            name: record.name.clone(),
+            result: restored_record::Result::Kept.into(),
+            reason: reason.to_owned(),
+        }));
+        saved.webhooks.retain(|webhook| !is_of_prefix(webhook));
+    }
+
     fn with(&self, wanted: restored_record::Result) -> impl Iterator<Item = &RestoredRecord> {
         self.0.records.iter().filter(move |record| record.result() == wanted)
     }
@@ -159,7 +181,7 @@ impl Report {
             output.line("the webhooks send nothing of a restored machine until it is released");
         }
         let named = |record: &RestoredRecord| one_line(&format!("the {} {}", record.kind, record.name)).into_owned();
-        let (differing, revoked): (Vec<_>, Vec<_>) = self.with(Kept).partition(|record| record.reason.is_empty());
+        let (differing, left_out): (Vec<_>, Vec<_>) = self.with(Kept).partition(|record| record.reason.is_empty());
         if !differing.is_empty() {
             let names: Vec<String> = differing.into_iter().map(named).collect();
             let names = some_of(names.iter().map(String::as_str));
@@ -167,7 +189,7 @@ impl Report {
                 "not restored, because the cluster has its own: {names}\n  --records --replace overwrites these"
             ));
         }
-        for record in revoked {
+        for record in left_out {
             output.line(&format!("not restored: {}, because {}", named(record), one_line(&record.reason)));
         }
         if !self.0.missing_keys.is_empty() {

@@ -13,9 +13,13 @@ use telegraft_cli_base::{
     failure::Failure,
     machines,
     output::{Output, counted, grouped},
+    streams::stderr_line,
 };
 use telegraft_directory::{MAIN_GROUP, MAIN_NAME, records::counts};
-use telegraft_proto::v1::{ListModules, MachineInfo};
+use telegraft_proto::{
+    internal::ClusterRecords,
+    v1::{ListCalls, ListModules, MachineInfo, calls_client::CallsClient},
+};
 use telegraft_wasm::Compiler;
 
 use super::{
@@ -174,7 +178,8 @@ async fn restore<'p>(
     let (mut outcomes, mut rest) = (selection.each("restoring", one).await, None);
     match &steps {
         Some([_, last]) if outcomes.failed.is_empty() => {
-            rest = report.send(connection, last, options.replace).await.err()
+            let has_new_main = outcomes.done.iter().any(|(name, _)| name == MAIN_NAME);
+            rest = send_last(connection, (plan, options), (last.clone(), has_new_main), &mut report).await.err();
         }
         Some([_, last]) if !counts(last).is_empty() => {
             rest = Some(Failure::refused(format!(
@@ -187,6 +192,53 @@ async fn restore<'p>(
     let lost = plan.lost.iter().filter(|_| options.machines);
     outcomes.failed.extend(lost.map(|(name, why)| (name.clone(), Failure::refused(&*why.message))));
     Ok(Restored { plan, options, outcomes, existing, records: steps.map(|_| report), rest })
+}
+
+/// Restores the records that need the machines. `has_new_main` is set if this command has restored `main`.
+async fn send_last(
+    connection: &Connection,
+    (plan, options): (&Plan, Options<'_>),
+    (mut last, has_new_main): (ClusterRecords, bool),
+    report: &mut Report,
+) -> Result<(), Failure> {
+    // For the machines that were not restored, only a held `main` keeps a prefix's webhook from the original's endpoint.
+    let is_unguarded =
+        last.webhooks.iter().any(records::is_of_prefix) && !has_new_main && !main_is_held(connection).await;
+    if is_unguarded && options.machines {
+        let reason = format!(
+            "main is not known to be held, so new machines would send to its endpoint at once. If the original no longer runs, \
+             add it with `{}`",
+            plan.command(" --records")
+        );
+        report.leave_out_webhooks_of_prefixes(&mut last, &reason);
+    } else if is_unguarded {
+        stderr_line(
+            "warning: unless main is held, the webhooks of prefixes send the events of machines that were not restored at once. \
+             If this cluster is a copy, remove them: see `telegraft webhook list`",
+        );
+    }
+    report.send(connection, &last, options.replace).await?;
+    let mut missing: BTreeSet<&str> = plan.all_names().filter(|name| records::creates(&last, name)).collect();
+    if !missing.is_empty() {
+        for machine in machines::all(connection, "").await? {
+            missing.remove(machine.name.as_str());
+        }
+    }
+    if !missing.is_empty() {
+        stderr_line(format_args!(
+            "warning: the cluster lacks {} of the backup, and a restored template lets the next write create an empty one with \
+             the same name: {}. To prevent that, run `telegraft template set 'PREFIX*' --no-create-on-write`",
+            counted(missing.len() as u64, "machine"),
+            plain(&some_of(missing.iter().copied()))
+        ));
+    }
+    Ok(())
+}
+
+/// Whether `main` waits for a release. False if it does not tell.
+async fn main_is_held(connection: &Connection) -> bool {
+    let request = connection.request(ListCalls { machine: MAIN_NAME.to_owned(), limit: 1, ..ListCalls::default() });
+    CallsClient::new(connection.channel.clone()).list(request).await.is_ok_and(|list| list.get_ref().held)
 }
 
 /// Restores one machine. Returns it with the index of its state.

@@ -78,7 +78,8 @@ impl Deliveries {
 }
 
 /// Whether a webhook must wait because it was restored: the original may still send to its endpoint. A machine that was created
-/// in a restored cluster has no hold of its own, so that of `main` stands in.
+/// in a restored cluster has no hold of its own, so that of `main` stands in. Where `main` is not held, `restore --all` leaves
+/// out the webhooks of prefixes.
 pub(super) fn is_held(machines: &Machines, machine: &Machine, record: &MachineRecord, webhook: &WebhookRecord) -> bool {
     let is_new = record.restored.is_empty() && !webhook.machines.is_empty();
     let holds = |machine: &Machine| machine.outgoing.summary().held;
