@@ -213,7 +213,8 @@ async fn only_what_it_has_changed_is_rolled_back(operator: &Operator) -> Result<
     operator.until_all_have("1", &["t/1"]).await?;
     let rest = operator.json("module rollback --machine t/*").await?;
     ensure!(outcomes(&rest)["changed"] == ["t/1"], "{rest}");
-    operator.refuses("module rollback --machine t/*", "--from DIGEST").await?;
+    let twice = operator.run("module rollback --machine t/*").await?;
+    ensure!(twice.code == 1 && twice.stderr.contains("--from DIGEST") && !twice.stderr.contains("upload"), "{twice:?}");
     operator.until_all_have("1", &[]).await?;
 
     let audit = operator.run("audit --json").await?.stdout;

@@ -125,7 +125,8 @@ fn module_to_leave(
             labels if labels.is_empty() => "see `telegraft machine list`".to_owned(),
             labels => format!("name the module to roll back from with --from DIGEST; active are {labels}"),
         };
-        Refusal::new(Cause::NoModule, format!("{problem}: {advice}"))
+        let cause = if active.is_empty() { Cause::NoModule } else { Cause::NotChanged };
+        Refusal::new(cause, format!("{problem}: {advice}"))
     })
 }
 

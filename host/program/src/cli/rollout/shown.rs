@@ -136,6 +136,11 @@ fn advice(rollout: &Rollout) -> Option<String> {
             "what to do: remove the cause and run {resume}, or activate a corrected module. {rollback} undoes it, and {cancel} \
              leaves the machines as they are"
         ),
+        // For example, an activation was repeated, and an earlier rollout has changed the machines.
+        State::RolledBack if rollout.changed == 0 && rollout.unchanged > 0 => format!(
+            "no machine was changed. If some have this module from elsewhere, `telegraft module rollback --machine '{}'` returns them",
+            rollout.machines
+        ),
         State::Unspecified | State::Done | State::RolledBack | State::Canceled => return None,
     })
 }
