@@ -45,7 +45,7 @@ use self::{
     compression::Compression,
     file::{Backup, show, verify_file},
     plan::{Choice, Found, Plan, replicas_for},
-    points::Point,
+    points::{Point, folder_of},
     put::{Continues, REPLICAS, Wanted, live_index, put, put_replayed},
     replay::Replay,
     whole::Options,
@@ -98,14 +98,14 @@ enum BackupCommand {
 /// `telegraft restore`
 #[derive(Args, Debug)]
 pub struct RestoreArgs {
-    /// The backup, which may be compressed: a file, s3://BUCKET/NAME, or `-` for standard input. With --all or --records,
-    /// also the place that `backups.folder` names; with --at and --into, a machine's folder in it
+    /// The backup, which may be compressed: a file, s3://BUCKET/NAME, or `-` for standard input. Also the place that
+    /// `backups.folder` names, with --all or --records, or with --machine, --at and --into; or a machine's folder in it
     file: PathBuf,
     #[command(flatten)]
     choice: Choice,
     /// Name of the new machine. From a cluster's backup, this restores the machine that --machine names, otherwise the only
     /// one, otherwise the one with this name
-    #[arg(long, value_name = "NAME", required_unless_present_any = ["all", "records"], conflicts_with = "partial")]
+    #[arg(long, value_name = "NAME", conflicts_with = "partial")]
     into: Option<String>,
     /// Restore all machines under their names, or those of --machine 'PREFIX*'. Keeps those that exist, unless --replace is given
     #[arg(long, conflicts_with_all = ["into", "replicas"])]
@@ -157,6 +157,9 @@ pub async fn backup(target: &Target, args: &BackupArgs, output: Output) -> Resul
 /// Returns the cluster's refusal, or why the file cannot be used.
 pub async fn restore(target: &Target, args: &RestoreArgs, output: Output) -> Result<(), Failure> {
     match (&args.into, args.choice.at) {
+        (None, _) if !args.all && !args.records => Err(Failure::usage(
+            "say what to restore: --into NAME for one machine, --all for all of them or those of --machine 'PREFIX*', or --records",
+        )),
         (None, _) => restore_all(target, args, output).await,
         _ if is_prefix(&target.machine) => Err(Failure::usage("--into restores one machine: for a prefix, use --all")),
         (Some(into), Some(point)) => restore_point(target, (into, point), args, output).await,
@@ -194,7 +197,8 @@ async fn restore_point(
     args: &RestoreArgs,
     output: Output,
 ) -> Result<(), Failure> {
-    let replay = Replay::plan(&args.file, args.choice.origin.as_deref(), point).await?;
+    let folder = folder_of(&args.file, &target.machine).await;
+    let replay = Replay::plan(&folder, args.choice.origin.as_deref(), point).await?;
     // Clients may hold the indexes of the entries that are left out. Their reads must not wait for these.
     let (connection, newest) = (target.connect().await?.to_machine(""), replay.newest_index());
     if args.replace {

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     fmt,
-    path::Path,
+    path::{Path, PathBuf},
     str::FromStr,
     time::{Duration, SystemTime},
 };
@@ -12,7 +12,7 @@ use anyhow::{Context as _, bail, ensure};
 use serde_json::{Value, json};
 use telegraft_backup::{
     Location,
-    names::{Archived, Kept, archive_in, end_of, segments_after},
+    names::{Archived, Kept, archive_in, end_of, machine_of, segments_after},
 };
 use telegraft_machine::{BadBackup, inspect_backup};
 use telegraft_raft::Index;
@@ -88,6 +88,16 @@ impl fmt::Display for Moment {
     }
 }
 
+/// The folder of a machine within a place that has those of all machines; otherwise the place itself.
+pub async fn folder_of(place: &Path, machine: &str) -> PathBuf {
+    let inner = match Location::open(place) {
+        // Whoever lists the place next reports the error.
+        Ok(location) if !machine.is_empty() => location.inner().await.unwrap_or_default(),
+        _ => Vec::new(),
+    };
+    inner.iter().find(|name| machine_of(name) == machine).map_or_else(|| place.to_owned(), |name| place.join(name))
+}
+
 /// The backups and segments of one origin.
 #[derive(Clone)]
 pub struct Past {
@@ -108,8 +118,8 @@ impl Past {
     ///
     /// If they cannot be listed, or there is no backup.
     pub async fn all_in(folder: &Path) -> anyhow::Result<Vec<Self>> {
-        const ADVICE: &str = "name the folder of one machine in `backups.folder`, such as /mnt/backups/telegraft/main. `restore --all` takes \
-                              the whole folder";
+        const ADVICE: &str = "name the folder of one machine in `backups.folder`, such as /mnt/backups/telegraft/main. `restore` takes \
+                              the whole folder with --all, or with --machine and a name that `telegraft backup list` shows";
         let location = Location::open(folder).context("the place of the backups")?;
         ensure!(!folder.is_file(), "{} is a file: {ADVICE}", folder.display());
         let mut origins = BTreeMap::<String, Vec<Kept>>::new();

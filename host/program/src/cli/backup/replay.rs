@@ -29,6 +29,11 @@ pub struct Replay {
     through: Index,
 }
 
+/// Whether `--origin` names this origin of a machine, or its cluster.
+fn names(given: &str, origin: &str) -> bool {
+    origin == given || origin.split_once('.').is_some_and(|(cluster, _)| cluster == given)
+}
+
 impl Replay {
     /// Finds the files that lead to a point, in the folder of a machine's backups.
     ///
@@ -38,8 +43,9 @@ impl Replay {
     pub async fn plan(folder: &Path, origin: Option<&str>, point: Point) -> Result<Self, Failure> {
         let mut all = Past::all_in(folder).await.map_err(|why| Failure::usage(format!("{why:#}")))?;
         // Each origin has indexes of its own, and the newest one may be the empty machine of a new cluster.
-        let Some(found) = all.iter().position(|past| origin.map_or(all.len() == 1, |origin| past.origin == origin))
-        else {
+        let meant: Vec<_> =
+            (0..all.len()).filter(|one| origin.is_none_or(|given| names(given, &all[*one].origin))).collect();
+        let [found] = meant[..] else {
             let mut message = format!("choose among the machines with backups in {}, by --origin:", folder.display());
             for past in &all {
                 message += &past.describe().await;
