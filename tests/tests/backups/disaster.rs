@@ -237,6 +237,19 @@ fn runbook() -> Result<Vec<String>> {
     Ok(page.split("```").filter_map(|block| block.strip_prefix("sh\n")).map(str::to_owned).collect())
 }
 
+/// Checks that the list of webhooks and the status say which webhooks wait for a release.
+async fn check_reports_of_holds(site: &Site, cluster: &Cluster) -> Result<()> {
+    let listed = site.sh(cluster, "telegraft webhook list").await?;
+    let waits = |name: &str| listed.contains(&format!("{name}: it comes from a backup"));
+    ensure!(waits("own") && waits("all") && !waits("probe"), "{listed}");
+    until("the warning", PATIENCE, async || {
+        let status = site.try_sh(cluster, "telegraft status").await?;
+        ensure!(status.stdout.contains("the webhook own comes from a backup"), "{status:?}");
+        Ok(())
+    })
+    .await
+}
+
 /// The commands that show all records but the webhooks.
 const RECORDS: &str = "telegraft token list; telegraft role list; telegraft grant list; telegraft signer list
     telegraft destination list; telegraft secret list; telegraft setting list --machine 'venue/*'; telegraft template list
@@ -281,9 +294,7 @@ async fn a_cluster_with_a_hundred_machines_comes_back_by_the_runbook() -> Result
             site.sh(&cluster, &emit("probed")).await?;
             site.until_had(&["probe probed"]).await?;
             ensure!(!site.has_had("own held") && !site.has_had("all held"), "a restored webhook has not waited");
-            let listed = site.sh(&cluster, "telegraft webhook list").await?;
-            let waits = |name: &str| listed.contains(&format!("{name}: it comes from a backup"));
-            ensure!(waits("own") && waits("all") && !waits("probe"), "{listed}");
+            check_reports_of_holds(&site, &cluster).await?;
         }
         let run = async || {
             let ran = site.script(&cluster, &format!("{exported}{block}")).await?;
@@ -337,6 +348,8 @@ async fn check_files(site: &Site, cluster: &Cluster) -> Result<()> {
     let replaced =
         site.sh(cluster, "telegraft restore all.tar --records --replace --yes; telegraft token list").await?;
     ensure!(replaced.contains("replaced 1 role") && replaced.matches("saver").count() == 1, "{replaced}");
+    let unclear = site.try_sh(cluster, "telegraft restore all.tar").await?;
+    ensure!(unclear.code == 2 && unclear.stderr.contains("--into NAME for one machine, --all"), "{unclear:?}");
     Ok(())
 }
 
@@ -361,6 +374,8 @@ async fn an_earlier_time_has_its_machines_and_settings_but_no_revoked_token() ->
     let cluster = site.first_host(1, false).await?;
     let late = site.try_sh(&cluster, "telegraft cluster init --from backups --at 2999-01-01T00:00:00Z").await?;
     ensure!(late.code == 1 && late.stderr.contains("--at latest"), "{late:?}");
+    let early = site.try_sh(&cluster, "telegraft restore backups --all").await?;
+    ensure!(early.code != 0 && early.stderr.contains("`telegraft cluster init --from backups"), "{early:?}");
     // A damaged backup stands for any interruption.
     let damage = "cp -r backups/gone whole; for file in backups/gone/*.tar; do printf x | dd of=$file bs=1 seek=9000 conv=notrunc; done";
     site.sh(&cluster, damage).await?;
@@ -386,6 +401,10 @@ async fn an_earlier_time_has_its_machines_and_settings_but_no_revoked_token() ->
         Ok(())
     })
     .await?;
+    let origin = again.split(' ').skip_while(|word| *word != "--origin").nth(1).context("no origin")?;
+    let one = format!("telegraft restore backups --origin {origin} --machine venue/0 --at latest --into venue/copy");
+    site.sh(&cluster, &one).await?;
+    ensure!(swap(&cluster, (&shop, "venue/copy"), "", true).await? == "later");
     cluster.passed()
 }
 

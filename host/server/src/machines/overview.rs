@@ -17,6 +17,7 @@ use telegraft_raft::{Index, NodeId, Role};
 use super::{Logs, Machine, Machines};
 use crate::{
     access::{expiry::Due, who::Who},
+    events::webhooks::requests::held_warnings,
     host::{
         checks::Check,
         troubles::{alarms, failing_webhooks, stopped, troubles},
@@ -289,15 +290,16 @@ impl Machines {
         hosts.collect()
     }
 
-    /// Describes the tokens that expire soon or have expired, and the rollouts that have stopped. All hosts know them, so only
-    /// the directory's leader does.
+    /// Describes the tokens that expire soon or have expired, the rollouts that have stopped, and the webhooks that are held. All
+    /// hosts know them, so only the directory's leader does.
     fn of_directory(&self) -> Vec<String> {
         let host = &self.shared.host;
         if !self.replica(DIRECTORY_GROUP).is_some_and(|directory| directory.group.leads()) {
             return Vec::new();
         }
         let state = host.directory.current();
-        [Due::of(&state.access, host.settings.access.expiry_alarm).alarms(), rollouts::shown::warnings(&state)].concat()
+        let tokens = Due::of(&state.access, host.settings.access.expiry_alarm).alarms();
+        [tokens, rollouts::shown::warnings(&state), held_warnings(self, &state)].concat()
     }
 
     /// The status of this host, as `who` may see it.

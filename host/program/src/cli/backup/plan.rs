@@ -202,9 +202,13 @@ impl Plan {
         if self.machines.is_empty() {
             let which = if prefix.is_empty() { String::new() } else { format!(" of {prefix}*") };
             let place = input::name(&self.place);
-            return Err(Failure::refused(format!(
-                "{place} has no machine{which} that can be restored as of that point"
-            )));
+            let advice = match self.file {
+                Some(_) => ": `telegraft backup inspect` lists its machines",
+                None => {
+                    " that can be restored as of that point: `telegraft backup list` shows the machines, and their times in UTC"
+                }
+            };
+            return Err(Failure::refused(format!("{place} has no machine{which}{advice}")));
         }
         Ok(self)
     }
@@ -218,6 +222,11 @@ impl Plan {
     /// The command that restores the same, with these further flags.
     pub fn command(&self, flags: &str) -> String {
         format!("telegraft restore {}{}{flags}", quoted(&self.place), self.flags)
+    }
+
+    /// Like [`Self::command`], for a host that is in no cluster yet.
+    pub fn init_command(&self, flags: &str) -> String {
+        format!("telegraft cluster init --from {}{}{flags}", quoted(&self.place), self.flags)
     }
 }
 

@@ -99,8 +99,12 @@ pub struct Restored<'p> {
 ///
 /// If no machine was tried, or the command was interrupted. Says how to continue.
 pub async fn run<'p>(connection: &Connection, plan: &'p Plan, options: Options<'p>) -> Result<Restored<'p>, Failure> {
-    let (existing, has_empty_main) =
-        existing(connection, plan).await.map_err(|failure| failure.after(&options.how_to_continue(plan)))?;
+    let advised = |failure: Failure| match failure.details["reason"] == "NO_CLUSTER" {
+        true => failure
+            .after(&format!("To create a cluster from the backup, run `{}`", plan.init_command(options.hold.flag()))),
+        false => failure.after(&options.how_to_continue(plan)),
+    };
+    let (existing, has_empty_main) = existing(connection, plan).await.map_err(advised)?;
     confirm(&existing, options)?;
     let restored = tokio::select! {
         restored = restore(connection, plan, options, (existing, has_empty_main)) => restored,
