@@ -11,7 +11,8 @@ fn rows(rows: u64) -> Limits {
 /// Gives the machine a template's limit that was set by `version`. Returns the limit that holds afterwards.
 fn inherit(rig: &mut Rig, origin: &str, value: u64, version: u64) -> u64 {
     let limits = InheritedLimits { values: Some(rows(value)), set_at: Some(rows(version)), ..Default::default() };
-    let entry = InheritSettings { origin: origin.into(), version, limits: Some(limits), ..Default::default() };
+    let entry =
+        InheritSettings { origin: origin.into(), version, limits: Some(Box::new(limits)), ..Default::default() };
     rig.one(Body::InheritSettings(entry)).unwrap();
     rig.reader.limits().unwrap().1.rows
 }
