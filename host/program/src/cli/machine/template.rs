@@ -208,7 +208,7 @@ async fn set(target: &Target, args: &SetArgs, output: Output) -> Result<(), Fail
     };
     // Otherwise the rollout changes the template, when the module has passed the first machines.
     if let Some(digest) = &digest
-        && machines::selected(&connection, machines.trim_end_matches('*')).await?.is_empty()
+        && is_known_to_be_empty(&connection, &machines).await?
     {
         asked.module.clone_from(digest);
     }
@@ -233,6 +233,14 @@ async fn set(target: &Target, args: &SetArgs, output: Output) -> Result<(), Fail
             until_taken(Selection::named(connection, &machines, names), &template.unwrap_or_default(), version, output)
                 .await
         }
+    }
+}
+
+/// Whether a prefix has no machines. False for a caller who may not list them.
+async fn is_known_to_be_empty(connection: &Connection, prefix: &str) -> Result<bool, Failure> {
+    match machines::selected(connection, prefix.trim_end_matches('*')).await {
+        Err(failure) if failure.details["reason"] == "DENIED" => Ok(false),
+        listed => Ok(listed?.is_empty()),
     }
 }
 
