@@ -309,7 +309,7 @@ async fn the_benchmark_counts_the_writes_that_a_given_cluster_has_applied() -> R
         "{runs:?}"
     );
     for (command, reason) in [
-        ("bench stress --rate 5", "only for ramp, throttle, snapshot and join"),
+        ("bench stress --rate 5", "only for ramp, throttle, snapshot, join and rollout"),
         ("bench stress --report .", "is a folder"),
         ("bench etcd --module m.wasm --rows 64 --systems health", "none of these systems"),
     ] {
