@@ -39,6 +39,10 @@ fn methods() -> Result<Vec<Method>> {
             let mut messages = files.iter().flat_map(|file| &file.message_type);
             let input = messages.find(|message| method.input_type().rsplit('.').next() == Some(message.name()));
             let name = format!("{}/{}", service.name(), method.name());
+            // It is about a host, whatever the metadata says.
+            if name == "Monitor/Replicas" {
+                continue;
+            }
             let wanted =
                 if ["Machines/Rebuild", "Machines/Survivor", "Machines/Salvage", "Machines/Drop", "Machines/Rename"]
                     .contains(&&*name)
@@ -115,6 +119,8 @@ async fn no_method_takes_a_call_for_another_machine_as_one_for_main() -> Result<
             );
         }
     }
+    let of_host = Call::json("/telegraft.v1.Monitor/Replicas", &json!({"machines": ["main"]}));
+    of_host.with(HEADER, "nowhere").send(host).await?.reply()?;
     let of_module = Call::json(PUT, &json!({"key": "a"}));
     of_module.clone().with(HEADER, "main").with(HEADER, "nowhere").send(host).await?.error(
         400,

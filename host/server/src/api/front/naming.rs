@@ -40,6 +40,8 @@ const BY_NAME: [(&str, Use); 5] = [
     ("/telegraft.v1.Machines/Drop", Use::Explicit),
     ("/telegraft.v1.Machines/Rename", Use::Explicit),
 ];
+/// The method whose field is [`Use::Optional`].
+const OF_ONE_HOST: &str = "/telegraft.v1.Monitor/Replicas";
 /// Maximum length of a name that a refusal repeats, in bytes. No machine has a longer one.
 const NAME_BYTES_SHOWN_MAX: usize = 128;
 
@@ -52,6 +54,8 @@ enum Use {
     Here,
     /// It takes the name away from the machine, so metadata that was set for all calls must not choose it.
     Explicit,
+    /// It is about the host that is called, unless its field asks for a host with a replica. The metadata does not count.
+    Optional,
 }
 
 /// For the path of each of the host's own methods that name a machine: the number of that field, and its use.
@@ -59,7 +63,8 @@ static FIELDS: LazyLock<HashMap<String, (u32, Use)>> = LazyLock::new(|| {
     let with_field = descriptors::methods().into_iter().filter_map(|(name, method)| {
         let path = format!("/{name}");
         let by_name = BY_NAME.iter().find(|(listed, _)| *listed == path);
-        let (field, used) = by_name.map_or(("machine", Use::Replica), |(_, used)| ("name", *used));
+        let usual = if path == OF_ONE_HOST { Use::Optional } else { Use::Replica };
+        let (field, used) = by_name.map_or(("machine", usual), |(_, used)| ("name", *used));
         Some((path, (method.input().get_field_by_name(field)?.number(), used)))
     });
     with_field.collect()
@@ -122,14 +127,15 @@ pub async fn settle(request: Request, settings: &Settings) -> Result<(Request, O
     let rest = messages.map_err(explained).map_ok(|message| framed(PLAIN, &message));
     let body = Body::from_stream(stream::iter([Ok(first)]).chain(rest));
     head.headers.remove(http::header::CONTENT_LENGTH);
-    Ok((Request::from_parts(head, body), (used == Use::Replica).then_some(name)))
+    let is_for_any_replica = used == Use::Replica || (used == Use::Optional && !name.is_empty());
+    Ok((Request::from_parts(head, body), is_for_any_replica.then_some(name)))
 }
 
 /// The frame of a message with the machine's name in its field, and that name. `named` is the one in the metadata.
 fn completed(message: Bytes, (field, used): (u32, Use), named: &str) -> Result<(Bytes, String), Refusal> {
     let in_field = text_field(message.clone(), field)?;
     // The command line sends the metadata of --machine also when it renames a machine that it has made on the way.
-    let named = if used == Use::Explicit && !in_field.is_empty() { "" } else { named };
+    let named = if used == Use::Optional || (used == Use::Explicit && !in_field.is_empty()) { "" } else { named };
     let name = agreed(named, &in_field)?.to_owned();
     if name == in_field {
         return Ok((framed(PLAIN, &message), name));
