@@ -233,7 +233,7 @@ async fn send_last(
             "warning: the cluster lacks {} of the backup, and a restored template lets the next write create an empty one with \
              the same name: {}. To prevent that, run `telegraft template set 'PREFIX*' --no-create-on-write`",
             counted(missing.len() as u64, "machine"),
-            plain(&some_of(missing.iter().copied()))
+            plain(some_of(missing.iter().copied()))
         ));
     }
     Ok(())
