@@ -119,8 +119,6 @@ async fn no_method_takes_a_call_for_another_machine_as_one_for_main() -> Result<
             );
         }
     }
-    let of_host = Call::json("/telegraft.v1.Monitor/Replicas", &json!({"machines": ["main"]}));
-    of_host.with(HEADER, "nowhere").send(host).await?.reply()?;
     let of_module = Call::json(PUT, &json!({"key": "a"}));
     of_module.clone().with(HEADER, "main").with(HEADER, "nowhere").send(host).await?.error(
         400,
@@ -148,6 +146,8 @@ async fn the_metadata_alone_reaches_a_machine_through_every_host() -> Result<()>
         let send = async |call: Call| call.with(HEADER, "solo").send(host).await;
         until("the machine", PATIENCE, async || send(Call::get("/kv.v1.Kv/Scan", &json!({}))).await?.reply()).await?;
         send(Call::json("/telegraft.v1.Telegraft/ClientRequest", &write)).await?.reply()?;
+        let own = send(Call::json("/telegraft.v1.Monitor/Replicas", &json!({"machines": ["main"]}))).await?.reply()?;
+        ensure!(own["status"]["clientAddress"] == host.to_string().as_str(), "another host has answered: {own}");
 
         let calls = stream_of([json!({"id": 1, "write": write}), json!({"id": 2, "write": for_main})]);
         let (replies, _) = send(Call::post("/telegraft.v1.Telegraft/ClientStream", STREAM, calls)).await?.streamed()?;
