@@ -2,7 +2,7 @@
 
 use std::{
     cell::{Cell, RefCell},
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     rc::Rc,
 };
@@ -51,6 +51,8 @@ pub struct Rollouts {
     /// The number of the newest rollout that has ended.
     ended: Cell<u64>,
     known: RefCell<BTreeMap<String, Known>>,
+    /// The tenants that the newest rollbacks say they have changed. A history without that is of a replica that is behind.
+    returned: RefCell<BTreeSet<String>>,
 }
 
 fn text(value: &Value) -> String {
@@ -64,9 +66,9 @@ fn objects(list: &Value) -> impl DoubleEndedIterator<Item = &Value> {
 impl Rollouts {
     pub fn new(stage: &Rc<Stage>, operator: &Operator, tenants: &Rc<Tenants>) -> Result<Self> {
         fs::write(MODULES[1], [telegraft_modules::KV, SECTION].concat())?;
-        let (module, digests, ended, known) = Default::default();
+        let (module, digests, ended, known, returned) = Default::default();
         let (stage, operator, tenants) = (stage.clone(), operator.clone(), tenants.clone());
-        Ok(Self { stage, operator, tenants, module, digests, ended, known })
+        Ok(Self { stage, operator, tenants, module, digests, ended, known, returned })
     }
 
     /// Has the hosts compile the second module, for the campaign's other worlds.
@@ -127,6 +129,7 @@ impl Rollouts {
                 started["rollout"].as_u64().context("a rollout has no number")?
             }
         };
+        self.returned.take();
         // A start that was repeated after its rollout had ended has begun another one.
         for number in (self.ended.replace(newest) + 1..=newest).rev() {
             self.complete(number, intent.goes_back).await?;
@@ -156,6 +159,8 @@ impl Rollouts {
         };
         let shown = self.stage.until("a rollout does not end", has_ended).await?;
         ensure!(shown["state"] == aim, "a tenant refuses a rollout's step: {shown}");
+        let changed = objects(&shown["machines"]).filter(|one| goes_back && one["outcome"] == "changed");
+        self.returned.borrow_mut().extend(changed.map(|one| text(&one["machine"])));
         self.stage.note(format_args!("{ENDED}: {shown}"));
         Ok(())
     }
@@ -192,7 +197,8 @@ impl Rollouts {
             let (due, is_explained) = match intent.filter(|intent| intent.digest != had) {
                 None => (had, changes.is_empty()),
                 Some(Intent { goes_back: true, .. }) => {
-                    (had, changes.is_empty() || changes == ["activated", "rolled-back"])
+                    let is_untouched = changes.is_empty() && !self.returned.borrow().contains(&name);
+                    (had, is_untouched || changes == ["activated", "rolled-back"])
                 }
                 Some(Intent { digest, .. }) => (digest.clone(), changes == ["activated"]),
             };
