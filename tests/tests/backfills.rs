@@ -57,6 +57,8 @@ async fn kill_leader(cluster: &mut Cluster) -> Result<()> {
     let [totals, lines] = [0, 1].map(|position| &listed["backfills"][position]);
     ensure!(totals["state"] == "done" && totals["rows_done"] == ORDERS && totals["rows_total"] == ORDERS, "{listed}");
     ensure!(lines["failure"].to_string().contains("negative quantity") && listed["done"] == false, "{listed}");
+    let is_near = |listed: &Value| listed["backfills"][1]["failed_key"][0].as_i64() > Some(ORDERS - 100);
+    until_listed(&other, is_near).await?;
     for selector in ["main", "*"] {
         let shown = at(&other, &["machine", "backfills", "--machine", selector]).await?;
         ensure!(shown.stdout.contains("30,000 of 30,000") && shown.stdout.contains("lines"), "{shown:?}");

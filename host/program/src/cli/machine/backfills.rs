@@ -15,10 +15,15 @@ use telegraft_proto::v1::{
 };
 use tonic_types::StatusExt as _;
 
-use crate::cli::many::{Selection, is_prefix};
+use crate::cli::{
+    many::{Selection, is_prefix},
+    sql::{json_value, shown},
+};
 
 const ALARM: &str = "telegraft/backfill";
 const PROGRESS: &str = "SELECT name, phase, rows_done, rows_total FROM telegraft_backfills ORDER BY position";
+/// The mark's name, then the key of the first row of the next step.
+const NEXT_KEY: &str = "SELECT * FROM telegraft_backfill_keys WHERE mark = 'from'";
 /// Number of alarms that one call lists.
 const PAGE: u32 = 1_000;
 
@@ -74,6 +79,8 @@ struct Backfill {
     rows_total: Option<u64>,
     /// Why its last step has failed; may be empty.
     failure: String,
+    /// The key of the first row of the step that has failed; otherwise empty.
+    failed_key: Vec<SqlValue>,
 }
 
 impl Backfill {
@@ -90,7 +97,16 @@ impl Backfill {
             rows_done: u64::try_from(*done).ok()?,
             rows_total,
             failure: String::new(),
+            failed_key: Vec::new(),
         })
+    }
+
+    fn last_failure(&self) -> String {
+        if self.failed_key.is_empty() {
+            return self.failure.clone();
+        }
+        let key: Vec<String> = self.failed_key.iter().map(shown).collect();
+        format!("in the step from the key {}: {}", key.join(", "), self.failure)
     }
 
     fn rows(&self) -> String {
@@ -157,19 +173,26 @@ async fn look(connection: Connection) -> Result<Vec<Backfill>, Failure> {
             Some(_) => current.state,
         };
         current.failure = alarm.filter(|alarm| alarm.failures > 0).map(|alarm| alarm.failure).unwrap_or_default();
+        if !current.failure.is_empty() {
+            current.failed_key = select(&connection, NEXT_KEY).await?.into_iter().skip(1).collect();
+        }
     }
     Ok(backfills)
 }
 
-async fn progress(connection: &Connection) -> Result<Vec<Backfill>, Failure> {
+async fn select(connection: &Connection, sql: &str) -> Result<Vec<SqlValue>, Failure> {
     let (machine, consistency) = (connection.machine.clone(), Consistency::Linearizable.into());
-    let request = SelectRows { machine, sql: PROGRESS.to_owned(), consistency, ..SelectRows::default() };
-    let values = match connection.machines().select(connection.request(request)).await {
-        Ok(selected) => selected.into_inner().values,
-        // The table exists only while a backfill is unfinished.
-        Err(status) if is_invalid(&status) => Vec::new(),
-        Err(status) => return Err(Failure::of_read("reading the backfills", &status)),
-    };
+    let request = SelectRows { machine, sql: sql.to_owned(), consistency, ..SelectRows::default() };
+    match connection.machines().select(connection.request(request)).await {
+        Ok(selected) => Ok(selected.into_inner().values),
+        // The tables exist only while a backfill is unfinished.
+        Err(status) if is_invalid(&status) => Ok(Vec::new()),
+        Err(status) => Err(Failure::of_read("reading the backfills", &status)),
+    }
+}
+
+async fn progress(connection: &Connection) -> Result<Vec<Backfill>, Failure> {
+    let values = select(connection, PROGRESS).await?;
     let backfills: Option<Vec<Backfill>> = values.chunks(4).map(Backfill::of).collect();
     backfills.ok_or_else(|| Failure::refused("the table telegraft_backfills has a row that no library has written"))
 }
@@ -222,16 +245,20 @@ fn print(machines: &[(String, Vec<Backfill>)], output: Output) {
             state => output.bad(state.name()),
         };
         let [name, failure] =
-            [&backfill.name, &backfill.failure].map(|text| Cell::new(text.replace(char::is_control, " ")));
+            [&backfill.name, &backfill.last_failure()].map(|text| Cell::new(text.replace(char::is_control, " ")));
         table.add_row([Cell::new(machine), name, state, Cell::new(backfill.rows()), failure]);
     }
     output.print_table(&table);
 }
 
 fn as_json(backfills: &[Backfill]) -> Value {
-    let one = |Backfill { name, state, rows_done, rows_total, failure }: &Backfill| {
+    let one = |Backfill { name, state, rows_done, rows_total, failure, failed_key }: &Backfill| {
         let failure = Some(failure).filter(|failure| !failure.is_empty());
-        json!({ "name": name, "state": state.name(), "rows_done": rows_done, "rows_total": rows_total, "failure": failure })
+        let failed_key = (!failed_key.is_empty()).then(|| failed_key.iter().map(json_value).collect::<Vec<_>>());
+        json!({
+            "name": name, "state": state.name(), "rows_done": rows_done, "rows_total": rows_total, "failure": failure,
+            "failed_key": failed_key,
+        })
     };
     json!({ "done": backfills.is_empty(), "backfills": backfills.iter().map(one).collect::<Vec<_>>() })
 }
