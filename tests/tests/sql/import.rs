@@ -9,6 +9,7 @@ use telegraft_tests::{
     client::HostClient,
     cluster::Cluster,
     command::{Ran, at, shell},
+    polling::{PATIENCE, until},
     probe::{PROBE, Probe, RUN, write},
 };
 
@@ -66,6 +67,7 @@ async fn a_sqlite_file_becomes_a_machine_or_all_its_problems_are_named() -> Resu
     a_file_in_use_arrives_as_it_is(host, folder).await?;
     problems_leave_no_machine(host, folder).await?;
     a_module_takes_the_schema(host, folder).await?;
+    a_backfill_continues_in_the_cluster(host, folder).await?;
     cluster.wait_for_agreement().await?;
     cluster.passed()
 }
@@ -126,6 +128,9 @@ async fn problems_leave_no_machine(host: &HostClient, folder: &Path) -> Result<(
     has(&import("blog.db").await?, 1, &["rowid 1", "value_bytes", "--allow-orphans", rest])?;
     has(&import("blog.db --leave-out nothing").await?, 2, &["no table, index, view or trigger"])?;
 
+    let orphaned = ["table shop_book: it has a foreign key to the table shop_author", "--leave-out shop_book"];
+    has(&import("'app data' --leave-out shop_author").await?, 1, &orphaned)?;
+
     let whole = fs::read(folder.join("app data"))?;
     let mut damaged = whole.clone();
     damaged[1024..2048].fill(0xff);
@@ -170,4 +175,20 @@ async fn a_module_takes_the_schema(host: &HostClient, folder: &Path) -> Result<(
     has(&newer("--schema-version 1").await?, 0, &["from schema version 1"])?;
     ensure!(value(host, "new", "SELECT v || (SELECT count(*) FROM more) FROM t").await? == "x0");
     Ok(())
+}
+
+async fn a_backfill_continues_in_the_cluster(host: &HostClient, folder: &Path) -> Result<()> {
+    let first =
+        "CREATE TABLE orders (id INTEGER PRIMARY KEY, quantity INTEGER NOT NULL); INSERT INTO orders VALUES (1, 2);
+                 CREATE TABLE rings (count INTEGER NOT NULL)";
+    drop(create(folder, "orders.db", first)?);
+    fs::write(folder.join("orders.wasm"), telegraft_modules::ORDERS)?;
+    let line = "telegraft import orders.db --machine orders --module orders.wasm --schema-version 1";
+    let imported = shell(host, folder, line).await?;
+    ensure!(imported.code == 0 && !imported.stdout.contains("telegraft_backfill"), "{imported:?}");
+    until("the backfill", PATIENCE, async || {
+        ensure!(value(host, "orders", "SELECT total FROM orders").await? == 6);
+        Ok(())
+    })
+    .await
 }

@@ -221,6 +221,12 @@ impl Filler<'_> {
         if parents.iter().any(|parent| missing.iter().any(|name| name.eq_ignore_ascii_case(parent))) {
             return Ok(());
         }
+        let is_copied = |parent: &&String| self.source.objects.iter().any(|one| one.name.eq_ignore_ascii_case(parent));
+        if let Some(parent) = parents.iter().find(|parent| !is_copied(parent)) {
+            let why = format!("it has a foreign key to the table {parent}, which is left out or not in the file");
+            self.report.refuse(table.id(), why, Remedy::Change);
+            return Ok(());
+        }
         let insertion = format!("INSERT INTO {} DEFAULT VALUES", quote(&table.name));
         if let Err(error) = self.as_guest(|to| to.check_change(&insertion, 0))? {
             self.report.refuse(table.id(), format!("no row can be added: {}", error.into_message()), Remedy::Change);

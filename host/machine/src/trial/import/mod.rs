@@ -42,6 +42,9 @@ use crate::{
     },
 };
 
+/// The guest libraries keep these while a backfill runs, which it never does in an empty machine.
+const BACKFILL_TABLES: [&str; 2] = ["telegraft_backfills", "telegraft_backfill_keys"];
+
 /// The import of a SQLite file.
 pub struct SqliteImport<'a> {
     /// The file.
@@ -175,7 +178,8 @@ impl SqliteImport<'_> {
                 report.refuse(object.id(), why, Remedy::Schema);
             }
         }
-        let more: Vec<&str> = has.beyond(shape).map(|object| &*object.name).collect();
+        let more = has.beyond(shape).map(|object| &*object.name);
+        let more: Vec<&str> = more.filter(|name| !BACKFILL_TABLES.contains(name)).collect();
         if !more.is_empty() {
             report.notes.push(format!("these stay, although the module does not create them: {}", more.join(", ")));
         }
