@@ -8,6 +8,7 @@ use std::{
     fs::{self, File, OpenOptions},
     io::{Read, Seek, SeekFrom},
     net::{Ipv4Addr, SocketAddr, TcpListener},
+    ops::Range,
     os::unix::process::{CommandExt, ExitStatusExt},
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
@@ -547,6 +548,10 @@ pub fn tail(file: &Path) -> Vec<String> {
     lines.iter().skip(lines.len().saturating_sub(LOG_TAIL_LINES)).map(|line| (*line).to_owned()).collect()
 }
 
+/// The ports for temporary clusters. Linux gives those from 32768 on to outgoing connections, so a host that is restarted could
+/// find its own taken there.
+const TEMPORARY_PORTS: Range<u16> = 10_000..18_000;
+
 /// Finds unused ports for `hosts` hosts. They are not reserved: another process may take them first, so the caller must
 /// handle a failed start.
 ///
@@ -554,17 +559,13 @@ pub fn tail(file: &Path) -> Vec<String> {
 ///
 /// Fails if the system has no free port.
 pub fn free_ports(hosts: usize) -> Result<Vec<Ports>, Failure> {
-    let mut held = Vec::with_capacity(hosts * 3);
-    let mut port = || -> std::io::Result<u16> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        let port = listener.local_addr()?.port();
-        held.push(listener);
-        Ok(port)
-    };
-    (0..hosts)
-        .map(|_| Ok(Ports { client: port()?, peer: port()?, http: port()? }))
-        .collect::<std::io::Result<_>>()
-        .map_err(|error| Failure::refused(format!("cannot find a free port: {error}")))
+    let (Range { start, end }, first) = (TEMPORARY_PORTS, rand::random_range(TEMPORARY_PORTS));
+    let mut free =
+        (first..end).chain(start..first).filter(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok());
+    let ports = (0..hosts).map(|_| Some(Ports { client: free.next()?, peer: free.next()?, http: free.next()? }));
+    ports
+        .collect::<Option<_>>()
+        .ok_or_else(|| Failure::refused(format!("cannot find free ports from {start} to {end} on loopback")))
 }
 
 #[cfg(test)]
@@ -624,10 +625,11 @@ mod tests {
     }
 
     #[test]
-    fn free_ports_differ() {
+    fn free_ports_differ_and_are_not_those_of_outgoing_connections() {
         let ports = free_ports(5).unwrap();
         let all: BTreeSet<u16> = ports.iter().flat_map(|ports| [ports.client, ports.peer, ports.http]).collect();
         assert_eq!(all.len(), 15);
+        assert!(all.iter().all(|port| *port < 32_768), "{all:?}");
     }
 
     #[test]
