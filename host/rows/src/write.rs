@@ -6,7 +6,7 @@
 //! | integer | `-7` | `-7` |
 //! | real | `1.0`, `1e300`, `9e999` for infinity | the same, but `{"real":"inf"}` |
 //! | real in a column of integers | `1.5e0` | `1.5e0` |
-//! | text | in quotes, with a [guard](crate::guard) if it needs one | a string |
+//! | text | in quotes, with a [guard] if it needs one | a string |
 //! | text in a column of numbers or dates | with a guard | `{"text":"…"}` |
 //! | blob | `x'0aff'` | `{"blob":"0aff"}` |
 
