@@ -15,6 +15,8 @@ OPTIMIZED := $(TARGET_DIR)/release/telegraft
 PROFILED := $(TARGET_DIR)/pgo/telegraft
 MODULES := $(TARGET_DIR)/modules
 WASM_TARGET := wasm32-unknown-unknown
+# With any example, the dependencies get the features that they have in the tests, so the program is not compiled a second time.
+AS_FOR_TESTS := --example disk_preload
 
 # Seconds that `make bench` measures for.
 SECONDS_MEASURED ?= 10
@@ -68,7 +70,7 @@ test-console: setup-web modules ## Use the console in Chromium: all pages, a kil
 
 .PHONY: programs
 programs: setup announce ## The programs that `make demo` needs: telegraft, the modules, the demo
-	$(CARGO) build --workspace --bin telegraft --bin telegraft-modules --bin demo
+	$(CARGO) build --workspace --bin telegraft --bin telegraft-modules --bin demo $(AS_FOR_TESTS)
 
 .PHONY: build
 build: setup announce ## Everything: programs, tests, benches
@@ -193,7 +195,7 @@ test-steps: setup announce ## Kill a host before and after each durable step of 
 
 .PHONY: sim
 sim: setup announce ## Run whole nodes through simulated faults: make sim SEEDS=200 [FIRST=SEED] [MACHINE=plain]
-	@$(CARGO) build --workspace --bin telegraft-sim
+	@$(CARGO) build --workspace --bin telegraft-sim $(AS_FOR_TESTS)
 	@$(SIM) run --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) --machine $(MACHINE)
 
 SIM_HOSTS = --bin telegraft --bin sim-hosts --example lockstep_preload --example disk_preload
