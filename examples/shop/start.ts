@@ -60,6 +60,8 @@ async function servePage(shop: Shop) {
   const define = { SHOP: JSON.stringify(shop) };
   const bundle = { bundle: true, format: "esm", sourcemap: true, write: false } as const;
   const page = await esbuild.context({ entryPoints: ["page/page.ts"], outdir: "page", define, ...bundle });
+  // A serving esbuild may not notice that this process has ended, and would keep the port.
+  process.on("exit", () => void esbuild.stop());
   await page.serve({ servedir: "page", host: "127.0.0.1", port: pagePort });
 }
 
