@@ -12,8 +12,8 @@ import {
 } from "@bufbuild/protobuf";
 import { MethodOptions_IdempotencyLevel as Idempotency } from "@bufbuild/protobuf/wkt";
 import { Code, type StreamResponse, type Transport, type UnaryResponse } from "@connectrpc/connect";
-import { createConnectTransport } from "@connectrpc/connect-web";
 import { failed, isTransient, TelegraftError, told } from "./error.js";
+import { fetchTransport } from "./fetch.js";
 import { type Attempt, Host, PAUSES_MS, sleep } from "./host.js";
 import { Seen } from "./seen.js";
 import { type Source, Subscription } from "./subscription.js";
@@ -96,7 +96,7 @@ export class Client implements Transport {
     const tokens = new Tokens(options.token);
     if (options.stream && !options.transport)
       throw new TypeError("`stream` needs gRPC as the `transport`: see the README");
-    const transport = options.transport ?? ((baseUrl) => createConnectTransport({ baseUrl, useBinaryFormat: true }));
+    const transport = options.transport ?? fetchTransport;
     const scheme = options.tls ? "https" : "http";
     const all = hosts.map((address) => new Host(address, transport(`${scheme}://${address}`)));
     // `crypto.randomUUID` is missing in pages that were loaded without TLS.
