@@ -24,6 +24,7 @@ use crate::{
     leadership::leading::Leading,
     membership::moves::Moves,
     outside::{client::Client, keys::KeyFile},
+    process::thread_safe::thread_safe,
     refusal::{Cause, Refusal},
     replica::integrity::damage::Damage,
     transport::{
@@ -80,6 +81,11 @@ pub struct HostState {
     /// How much this host leads, and whether it should.
     pub leading: Leading,
 }
+
+thread_safe!(
+    HostState: settings, folder_id, member, address, started, directory, confirmations, peers, outsiders, ports,
+    issuers, subscribers, http, secret_keys, space, clock, backups, damage, moves, leading
+);
 
 impl HostState {
     /// Creates the state of a host that has not heard from any other.

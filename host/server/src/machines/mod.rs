@@ -96,7 +96,7 @@ use crate::{
         trials::{TrialRoom, Trials},
     },
     outgoing::state::{Callers, Outgoing},
-    process::{blame::Blame, crashes::Work, faults::spawn_task},
+    process::{blame::Blame, crashes::Work, faults::spawn_task, thread_safe::thread_safe},
     refusal::{Cause, Refusal},
     replica::{
         Replica, Shared,
@@ -158,6 +158,11 @@ pub struct Machine {
     pub readiness: Readiness,
 }
 
+thread_safe!(
+    Machine: host, group, origin, reader, log, writes, reads, events, outgoing, snapshots, node, replica, trials,
+    readiness
+);
+
 impl Machine {
     /// See [`Replica::until_current`].
     pub async fn until_current(&self, deadline: Instant) -> Result<(), Refusal> {
@@ -199,6 +204,11 @@ pub struct Machines {
     withheld: Arc<Withheld>,
     template_services: TemplateServices,
 }
+
+thread_safe!(
+    Machines: shared, logs, compiler, modules, read_threads, trial_room, callers, snapshot_turn, sql_turn,
+    checkpoint_turn, directory, running, some_are_elsewhere, failed, withheld, template_services
+);
 
 impl Machines {
     /// Starts the directory, and the machine `main` if the directory already knows it. Must be called within the runtime.

@@ -7,6 +7,7 @@
 //! | `blame`, `crashes` | which machine has crashed this process, or earlier ones |
 //! | `priority`, `work_queue`, `beat` | the precedence of threads, the queue of a pool, and the times of periodic tasks |
 //! | `simulated` | conditions that tests simulate |
+//! | `thread_safe` | the proof that large structs may be shared by threads |
 
 pub mod beat;
 pub mod blame;
@@ -16,4 +17,5 @@ pub mod priority;
 pub mod signals;
 pub mod simulated;
 pub mod systemd;
+pub mod thread_safe;
 pub mod work_queue;

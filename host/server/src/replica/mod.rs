@@ -64,6 +64,7 @@ use crate::{
     process::{
         crashes::Crashes,
         faults::{Faults, spawn_task},
+        thread_safe::thread_safe,
     },
     refusal::Refusal,
     routing::{forward::Forward, reads::until_linearizable, writes::Writes},
@@ -106,6 +107,8 @@ pub struct Replica {
     running: Mutex<Option<Tasks>>,
     tasks: Mutex<Vec<AbortHandle>>,
 }
+
+thread_safe!(Replica: group, node, writes, transfers, forks, behind_until, log_reader, running, tasks);
 
 impl Replica {
     /// Starts the group `id`, whose first members are `first_voters`. `given_up` has the promises of an earlier replica on

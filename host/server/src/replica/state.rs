@@ -27,7 +27,7 @@ use crate::{
     backup::archive::needs::Archive,
     host::state::HostState,
     membership::moves::MemberChange,
-    process::{blame::Blame, crashes::Work},
+    process::{blame::Blame, crashes::Work, thread_safe::thread_safe},
     snapshots::newest::{Replacement, Snapshots},
     telemetry::guests::{self, Logger},
 };
@@ -90,6 +90,11 @@ pub struct GroupState {
     match_indexes: Mutex<BTreeMap<NodeId, Index>>,
     logger: Logger,
 }
+
+thread_safe!(
+    GroupState: id, resumption, leadership, applied, ahead, status, replacement, gate, write_queue, read_queue,
+    quiescent, members, doubts, positions, files, snapshots, archive, change, is_electing, match_indexes, logger
+);
 
 impl GroupState {
     /// Creates the state of a group whose machine has applied `applied`.
