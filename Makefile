@@ -1,8 +1,7 @@
 # All tasks of this repository; `make` without arguments lists them.
 #
-# The benchmarks and the package use the optimized program (the profile `release` in Cargo.toml). All other tasks use the quick
-# build (`dev`) and one set of features (--workspace): another would compile the dependencies a second time. RocksDB is compiled once per
-# version and computer, by tools/build-rocksdb.
+# The benchmarks use the optimized build (the profile `release` in Cargo.toml), and the package uses `full`. All other tasks use the quick
+# build (`dev`) and one set of features (--workspace): another would compile the dependencies a second time.
 
 SHELL := bash
 .SHELLFLAGS := -eu -o pipefail -c
@@ -11,6 +10,9 @@ SHELL := bash
 CARGO ?= cargo
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),target)
 BIN := $(TARGET_DIR)/debug
+CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/telegraft
+# Tools that `make` installs with cargo.
+export PATH := $(CACHE)/tools/bin:$(PATH)
 OPTIMIZED := $(TARGET_DIR)/release/telegraft
 PROFILED := $(TARGET_DIR)/pgo/telegraft
 MODULES := $(TARGET_DIR)/modules
@@ -23,9 +25,8 @@ SECONDS_MEASURED ?= 10
 
 .PHONY: help
 help: ## List the tasks
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-18s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 	@echo
-	@echo "  The first build takes the longest. It compiles RocksDB, which later builds reuse; those take seconds to a few minutes."
 	@echo "  CARGO_TARGET_DIR sets the build folder (now: $(TARGET_DIR))."
 
 .PHONY: demo
@@ -36,9 +37,33 @@ demo: programs ## Three hosts, a chat, a killed leader, a swapped module; stays 
 demo-check: programs ## The same, stops by itself; fails unless everything worked
 	@$(BIN)/demo --check
 
+# Most tests wait for hosts, so two run for each core. .config/nextest.toml says which tests are slow.
+JOBS ?= $(shell echo $$((2 * $$(nproc))))
+NEXTEST = $(CARGO) nextest run --workspace --test-threads $(JOBS)
+# The tests of a run share compiled modules. They run the program that was just built, even if you edit its sources meanwhile.
+COMPILED := $(abspath $(TARGET_DIR))/tmp/compiled
+RUN_TESTS = @rm -rf $(COMPILED) && mkdir -p $(COMPILED) && \
+  SHARED_TEST_MODULES=$(COMPILED) TELEGRAFT_BIN=$${TELEGRAFT_BIN:-$(abspath $(BIN))/telegraft} $(NEXTEST)
+TESTED := --bin telegraft --example disk_preload --example system_preload --example lockstep_preload
+
 .PHONY: test
-test: setup setup-nginx setup-curl fmt-check lint lint-scripts build ## Formatting, lints, all tests (unit, scripts, whole clusters, documentation)
-	$(CARGO) test --workspace --no-fail-fast
+test: setup-tests announce ## The tests for each commit, or those of any tier with a text in their names: make test [ONLY=TEXT] [IN=PROGRAM]
+	$(CARGO) build --workspace $(TESTED) $(if $(IN),--test $(IN),--tests)
+	$(RUN_TESTS) $(if $(IN),--test $(IN)) $(if $(ONLY),--ignore-default-filter '$(ONLY)') $(ARGS)
+
+.PHONY: test-slow
+test-slow: setup-tests setup-node setup-venv announce ## The tests that `make test` leaves out, and the examples in the code's documentation
+	$(CARGO) build --workspace $(TESTED) --tests
+	$(RUN_TESTS) --ignore-default-filter --filterset 'not default()' $(ARGS)
+	$(CARGO) test --workspace --doc --quiet
+
+# The checks that .ci/run leaves out, the quick ones first.
+RELEASE_CHECKS := docs audit test-web test-console sim-defects call-defects upgrade-check install-check test-steps fuzz \
+  sim-hosts-defects optimized-check package-check image-check chart-check
+
+.PHONY: release-check
+release-check: ## Every check that .ci/run leaves out, with one line for each; continues where it stopped [ONLY="audit fuzz"]
+	@tools/release-check $(TARGET_DIR)/release-check $(or $(ONLY),$(RELEASE_CHECKS))
 
 CHROMIUM ?= chromium
 
@@ -69,29 +94,24 @@ test-console: setup-web modules ## Use the console in Chromium: all pages, a kil
 	  node --test --test-concurrency=1 console/tests/*.test.js
 
 .PHONY: programs
-programs: setup announce ## The programs that `make demo` needs: telegraft, the modules, the demo
+programs: announce ## The programs that `make demo` needs: telegraft, the modules, the demo
 	$(CARGO) build --workspace --bin telegraft --bin telegraft-modules --bin demo $(AS_FOR_TESTS)
 
-.PHONY: build
-build: setup announce ## Everything: programs, tests, benches
-	$(CARGO) build --workspace --all-targets
-
 .PHONY: optimized
-optimized: setup ## The program as `cargo install` builds it, in target/release
-	@test -x $(OPTIMIZED) || echo "This is the first optimized build in $(TARGET_DIR): it takes about 20 minutes on two cores."
+optimized: announce ## The program as `cargo install` builds it, in target/release
 	$(CARGO) build --release --package telegraft-program
 
 .PHONY: profiled
 profiled: setup setup-curl setup-llvm-tools ## The program of the package, with profile-guided optimization, as target/pgo/telegraft
 	@if ! test -x $(PROFILED) || test -n "$$(find . \( -samefile $(TARGET_DIR) -o -name .git -o -name .cargo \) -prune -o -type f -newer $(PROFILED) -print -quit)"; then \
-	  echo "This compiles the program twice, which takes about half an hour on two cores."; \
+	  echo "This compiles the program twice, with all optimization."; \
 	  CARGO=$(CARGO) tools/pgo/build $(dir $(PROFILED)); \
 	fi
 
 .PHONY: optimized-check
-optimized-check: optimized profiled ## Check that modules get the same results from these two programs as from the quick build
-	TELEGRAFT_BIN=$(abspath $(OPTIMIZED)) $(CARGO) test --workspace --test hostile --test sql
-	TELEGRAFT_BIN=$(abspath $(PROFILED)) $(CARGO) test --workspace --test hostile --test sql
+optimized-check: setup-tests optimized profiled ## Check that modules get the same results from these two programs as from the quick build
+	TELEGRAFT_BIN=$(abspath $(OPTIMIZED)) $(NEXTEST) --test cluster --ignore-default-filter --filterset 'test(/^(hostile|sql)::/)'
+	TELEGRAFT_BIN=$(abspath $(PROFILED)) $(NEXTEST) --test cluster --ignore-default-filter --filterset 'test(/^(hostile|sql)::/)'
 
 # With PGO=1 the benchmarks measure the program of the package.
 MEASURED = $(if $(filter 1,$(PGO)),$(PROFILED),$(OPTIMIZED))
@@ -163,9 +183,9 @@ image: package ## The container image, from the package: make image [ENGINE=podm
 	$(ENGINE) build --file deploy/container/Containerfile --build-arg BASE=$(BASE) --tag $(IMAGE) $(PACKAGES)
 
 .PHONY: install-check
-install-check: setup ## Install the newest commit with `cargo install --git`, and run the README's commands with it (40 minutes)
+install-check: setup-tests ## Install the newest commit with `cargo install --git`, and run the README's commands with it
 	tests/install/check $(TARGET_DIR)/installed
-	TELEGRAFT_BIN=$(abspath $(TARGET_DIR))/installed/bin/telegraft $(CARGO) test --workspace --test manual
+	TELEGRAFT_BIN=$(abspath $(TARGET_DIR))/installed/bin/telegraft $(NEXTEST) --test cluster --ignore-default-filter --filterset 'test(/^manual::/)'
 
 .PHONY: package-check
 package-check: setup-package-check package ## As root: install, join, upgrade and remove the package on three systems with systemd
@@ -180,9 +200,10 @@ chart-check: setup-chart-check package ## As root: install the Helm chart into a
 	@deploy/check/chart $(PACKAGES)/telegraft.deb
 
 .PHONY: raft-scripts
-raft-scripts: setup ## Run interaction scripts against the consensus core: make raft-scripts SCRIPTS=DIR
+raft-scripts: announce ## Run interaction scripts against the consensus core: make raft-scripts SCRIPTS=DIR
 	@test -n "$(SCRIPTS)" || { echo "Name the folder of the scripts: make raft-scripts SCRIPTS=DIR" >&2; exit 2; }
-	$(CARGO) run -p telegraft-raft --example raft_scripts -- $(SCRIPTS)
+	$(CARGO) build --workspace --example raft_scripts
+	$(BIN)/examples/raft_scripts $(SCRIPTS)
 
 # Without FIRST, a new seed is drawn and printed. MACHINE: wasm, plain. KEEP: numbers of the faults to keep.
 SEEDS ?= 200
@@ -190,43 +211,46 @@ MACHINE ?= wasm
 SIM = $(BIN)/telegraft-sim
 
 .PHONY: test-steps
-test-steps: setup announce ## Kill a host before and after each durable step of each command that changes a cluster (up to half an hour)
-	TELEGRAFT_TEST_ALL_STEPS=1 $(CARGO) test --workspace --test steps -- --nocapture
+test-steps: ## Kill a host before and after each durable step of each command that changes a cluster
+	TELEGRAFT_TEST_ALL_STEPS=1 $(MAKE) test IN=cluster ONLY=steps:: ARGS=--profile=campaign
 
 .PHONY: sim
-sim: setup announce ## Run whole nodes through simulated faults: make sim SEEDS=200 [FIRST=SEED] [MACHINE=plain]
+sim: announce ## Run whole nodes through simulated faults: make sim SEEDS=200 [FIRST=SEED] [MACHINE=plain]
 	@$(CARGO) build --workspace --bin telegraft-sim $(AS_FOR_TESTS)
 	@$(SIM) run --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) --machine $(MACHINE)
 
+# With FAST=1, a campaign's hosts are the optimized program.
+HOSTS = $(if $(FAST),optimized)
+WITH_HOSTS = $(if $(FAST),TELEGRAFT_BIN=$(abspath $(OPTIMIZED)))
 SIM_HOSTS = --bin telegraft --bin sim-hosts --example lockstep_preload --example disk_preload
 
 .PHONY: sim-hosts
 sim-hosts: SEEDS = 20
-sim-hosts: setup announce ## Run clusters of the real program in simulated time: make sim-hosts SEEDS=20 [FIRST=SEED] [ARGS=--help]
+sim-hosts: announce $(HOSTS) ## Run clusters of the real program in simulated time: make sim-hosts SEEDS=20 [FIRST=SEED] [FAST=1] [ARGS=--help]
 	@$(CARGO) build --workspace $(SIM_HOSTS)
-	@$(BIN)/sim-hosts --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) $(ARGS)
+	@$(WITH_HOSTS) $(BIN)/sim-hosts --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) $(ARGS)
 
 .PHONY: sim-hosts-defects
-sim-hosts-defects: setup announce ## Show that sim-hosts finds the known bugs of the release 021b4586, which is built from git once
+sim-hosts-defects: announce ## Show that sim-hosts finds the known bugs of the release 021b4586, which is built from git once
 	@$(CARGO) build --workspace $(SIM_HOSTS)
 	CARGO=$(CARGO) tests/releases/build 021b4586 $(BUILT_RELEASES)/021b4586 $(TARGET_DIR)
 	tests/worlds/defects $(BIN)/sim-hosts $(BUILT_RELEASES)/021b4586/telegraft
 
 .PHONY: sim-replay
-sim-replay: setup announce ## Replay one simulated world and show every event: make sim-replay SEED=7 [KEEP=1,4] [MACHINE=plain]
+sim-replay: announce ## Replay one simulated world and show every event: make sim-replay SEED=7 [KEEP=1,4] [MACHINE=plain]
 	@test -n "$(SEED)" || { echo "Name the seed: make sim-replay SEED=7" >&2; exit 2; }
-	@$(CARGO) build --workspace --bin telegraft-sim
+	@$(CARGO) build --workspace --bin telegraft-sim $(AS_FOR_TESTS)
 	@$(SIM) replay --seed $(SEED) $(if $(KEEP),--keep $(KEEP)) $(if $(VOTERS),--voters $(VOTERS)) --machine $(MACHINE)
 
 .PHONY: sim-speed
-sim-speed: setup announce ## Simulated seconds per second on one core, with and without the Wasm guest
-	@$(CARGO) build --workspace --bin telegraft-sim
+sim-speed: announce ## Simulated seconds per second on one core, with and without the Wasm guest
+	@$(CARGO) build --workspace --bin telegraft-sim $(AS_FOR_TESTS)
 	@$(SIM) speed
 
 # Only this program, which is never shipped, is built with the switches that reintroduce known bugs.
 .PHONY: sim-defects
-sim-defects: setup announce ## Reintroduce known bugs, one at a time; show which checker finds each, after how many seeds
-	@$(CARGO) build --workspace --bin telegraft-sim --features telegraft-sim/defects
+sim-defects: announce ## Reintroduce known bugs, one at a time; show which checker finds each, after how many seeds
+	@$(CARGO) build --workspace --bin telegraft-sim $(AS_FOR_TESTS) --features telegraft-sim/defects
 	@$(SIM) defects $(if $(ONLY),--only $(ONLY))
 
 # Without SEED, a seed is drawn and printed. JSON=1 prints one line for programs. ONLY: a part of the names of the faults
@@ -234,24 +258,24 @@ sim-defects: setup announce ## Reintroduce known bugs, one at a time; show which
 ROUNDS ?= 5
 
 .PHONY: faults
-faults: setup announce ## Break the hosts, networks and disks of real clusters under load: make faults ROUNDS=5 [SEED=7] [ONLY=power]
+faults: announce $(HOSTS) ## Break the hosts, networks and disks of real clusters under load: make faults ROUNDS=5 [SEED=7] [ONLY=power] [FAST=1]
 	@$(CARGO) build --workspace --bin telegraft --bin faults --example disk_preload --example system_preload
-	@$(BIN)/faults --rounds $(ROUNDS) $(if $(SEED),--seed $(SEED)) $(if $(JSON),--json) \
+	@$(WITH_HOSTS) $(BIN)/faults --rounds $(ROUNDS) $(if $(SEED),--seed $(SEED)) $(if $(JSON),--json) \
 	  $(if $(ONLY),--only "$(ONLY)") $(if $(IGNORE_LOG_SYNCS),--ignore-log-syncs) $(if $(PROXIES),--proxies)
 
 .PHONY: call-defects
-call-defects: setup announce ## Build programs that lose and double a module's call, and show that sim-hosts and faults find both
+call-defects: announce ## Build programs that lose and double a module's call, and show that sim-hosts and faults find both
 	@$(CARGO) build --workspace --bin sim-hosts --bin faults --example lockstep_preload --example disk_preload --example system_preload
 	CARGO=$(CARGO) tests/defects/find $(BIN)
 
 # The releases, the oldest first. Each has a folder in tests/releases (docs/operating/releases.md).
-RELEASES := 21d23c1 021b4586
+RELEASES := 21d23c1 021b4586 9eb2c300
 # PREVIOUS may name a folder with a build of the newest one. Otherwise that is built from git, once.
-BUILT_RELEASES := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/telegraft/releases
+BUILT_RELEASES := $(CACHE)/releases
 BUILT_RELEASE := $(BUILT_RELEASES)/$(lastword $(RELEASES))
 
 .PHONY: upgrade-check
-upgrade-check: setup-node programs ## Upgrade hosts of the previous release under load, then run its clients: make upgrade-check [PREVIOUS=DIR] [ARGS=--help]
+upgrade-check: setup-node setup-venv programs ## Upgrade hosts of the previous release under load, then run its clients: make upgrade-check [PREVIOUS=DIR] [ARGS=--help]
 	$(if $(PREVIOUS),,CARGO=$(CARGO) tests/releases/build $(lastword $(RELEASES)) $(BUILT_RELEASE) $(TARGET_DIR))
 	tests/releases/upgrade.py $(or $(PREVIOUS),$(BUILT_RELEASE)) $(BIN)/telegraft $(ARGS)
 
@@ -263,6 +287,10 @@ proto-check: setup-node ## Fail on a change of the protobuf files that breaks a 
 # Seconds for each target. TARGET: one of fuzz/src/bin; without it, all run.
 SECONDS ?= 60
 
+.PHONY: fuzz-check
+fuzz-check: announce ## Check that the fuzz targets compile
+	$(CARGO) check --locked --manifest-path fuzz/Cargo.toml --target-dir $(TARGET_DIR)
+
 .PHONY: fuzz
 fuzz: setup setup-fuzz ## Feed each decoder of bytes from outside with damaged input: make fuzz SECONDS=60 [TARGET=name]
 	@CARGO_TARGET_DIR=$(TARGET_DIR) fuzz/run $(SECONDS) $(TARGET)
@@ -270,18 +298,18 @@ fuzz: setup setup-fuzz ## Feed each decoder of bytes from outside with damaged i
 PROMETHEUS_DIR ?= $(abspath $(TARGET_DIR))/prometheus
 
 .PHONY: alerts-check
-alerts-check: setup setup-prometheus announce ## Test the alert rules with promtool, and fire each one by a fault of a real cluster
-	$(CARGO) build --workspace --bin telegraft --example system_preload
-	PATH="$(PROMETHEUS_DIR)/usr/bin:$$PATH" $(CARGO) test --workspace --test monitoring -- --ignored
+alerts-check: setup-prometheus ## Test the alert rules with promtool, and fire each one by a fault of a real cluster
+	PATH="$(PROMETHEUS_DIR)/usr/bin:$$PATH" $(MAKE) test IN=cluster ONLY=monitoring::alerts:: ARGS=--run-ignored=only
 
 .PHONY: audit
-audit: setup-audit ## Check Cargo.lock against RustSec's advisories, and the licenses: make audit [DB=DIR, a copy of the database]
+audit: setup-advisories setup-audit ## Check Cargo.lock against RustSec's advisories, and the licenses: make audit [DB=DIR, a copy of the database]
 	$(CARGO) audit --deny warnings $(if $(DB),--db "$(DB)" --no-fetch)
 	$(CARGO) deny --locked check licenses
 
 .PHONY: lint
-lint: setup announce ## Clippy; every warning is an error
+lint: fmt-check announce ## Formatting, clippy, and the links in the code's documentation; every warning is an error
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
+	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --lib --bins $(AS_FOR_TESTS) --no-deps --document-private-items --keep-going
 
 LINTERS := $(TARGET_DIR)/linters
 
@@ -289,7 +317,7 @@ LINTERS := $(TARGET_DIR)/linters
 lint-scripts: setup-node setup-linters ## Ruff and mypy for Python, ESLint and tsc for TypeScript and JavaScript, ShellCheck
 	$(LINTERS)/bin/python tools/lint/check.py
 
-MDBOOK ?= $(or $(shell command -v mdbook),$(TARGET_DIR)/mdbook/bin/mdbook)
+MDBOOK ?= mdbook
 
 .PHONY: docs
 docs: setup-mdbook ## The manual as a site with search, in target/site [SOURCE_URL=where links to source code lead]
@@ -297,8 +325,8 @@ docs: setup-mdbook ## The manual as a site with search, in target/site [SOURCE_U
 	@echo "Open $(abspath $(TARGET_DIR))/site/index.html in a browser."
 
 .PHONY: reference
-reference: programs ## Write docs/reference from the program's commands, settings and metrics
-	UPDATE_GOLDENFILES=1 $(CARGO) test --workspace --test manual --test monitoring -- reference::
+reference: ## Write docs/reference from the program's commands, settings and metrics
+	UPDATE_GOLDENFILES=1 $(MAKE) test IN=cluster ONLY=::reference::
 
 .PHONY: fmt-check
 fmt-check: setup
@@ -310,16 +338,43 @@ fmt: setup ## Format the code (the only task here that changes it)
 	$(CARGO) fmt --all
 	$(CARGO) fmt --manifest-path fuzz/Cargo.toml
 
+# Cargo tells two clones' crates apart only by the times of their files, so it could take another clone's program for this one's.
 .PHONY: announce
 announce: setup
 	@if ! test -d $(BIN)/build; then \
-	  echo "This is the first build in $(TARGET_DIR): it takes minutes and a few gigabytes of disk. Later builds reuse it."; \
-	fi
+	  echo "This is the first build in $(TARGET_DIR). It takes many minutes and some gigabytes of disk; later builds reuse it."; \
+	elif test "$$(cat $(TARGET_DIR)/clone 2>/dev/null)" != "$(CURDIR)"; then \
+	  echo "Another clone has used $(TARGET_DIR), so Telegraft's own crates are compiled again."; \
+	  find $(TARGET_DIR)/{debug,release,guests} -path '*/.fingerprint/*' \( -name 'telegraft*' -o -name 'guest-*' \) -prune \
+	    -exec rm -r {} + 2>/dev/null || true; \
+	fi; \
+	mkdir -p $(TARGET_DIR) && echo "$(CURDIR)" >$(TARGET_DIR)/clone
 
-# What the build needs. Each step installs what is missing, or says exactly what to install.
+# What the build needs. Each step installs what is missing, or says exactly what to install. For `make release-check`, a
+# failure of a task `setup-…` means that this computer cannot run a check.
 
 .PHONY: setup
-setup: setup-rust setup-wasm setup-cxx setup-libclang rocksdb ## Install what the build needs, or say what to install
+setup: setup-rust setup-wasm setup-cxx setup-libclang ## Install what the build needs, or say what to install
+
+.PHONY: setup-tests
+setup-tests: setup setup-nextest setup-nginx setup-curl
+	@if ! type python3 xz >/dev/null 2>&1; then \
+	  $(call install,Python or xz,python3 xz-utils,or put them on the PATH.); \
+	fi
+
+.PHONY: setup-nextest
+setup-nextest: setup-rust setup-cxx
+	@if ! $(CARGO) nextest show-config version >/dev/null 2>&1; then \
+	  echo "Installing cargo-nextest, which runs the tests. That takes minutes; https://nexte.st has it compiled."; \
+	  $(CARGO) install cargo-nextest --version 0.9.143 --locked --debug --config profile.dev.debug=false --no-default-features \
+	    --features default-no-update --root $(CACHE)/tools; \
+	fi
+
+.PHONY: setup-venv
+setup-venv:
+	@if ! python3 -c 'import ensurepip' 2>/dev/null; then \
+	  $(call install,Python with venv,python3-venv,or put it on the PATH.); \
+	fi
 
 .PHONY: setup-rust
 setup-rust:
@@ -348,18 +403,16 @@ setup-wasm: setup-rust
 	  fi; \
 	fi
 
-# Installs packages as root on Debian and Ubuntu; otherwise prints the command. Arguments: what is
-# missing, the packages, what to do instead.
+# Runs apt-get as root, with sudo if needed.
+APT = $$(test "$$(id -u)" = 0 || echo sudo) env DEBIAN_FRONTEND=noninteractive apt-get
+
+# Installs packages on Debian and Ubuntu; otherwise prints the command. Arguments: what is missing, the packages, what to do instead.
 define install
-  echo "$(1) is missing."; \
-  if test "$$(id -u)" = 0 && command -v apt-get >/dev/null; then \
-    echo "Installing $(2)."; \
-    export DEBIAN_FRONTEND=noninteractive; \
-    apt-get install -y $(2) || { apt-get update && apt-get install -y $(2); }; \
+  if command -v apt-get >/dev/null && { test "$$(id -u)" = 0 || command -v sudo >/dev/null; }; then \
+    echo "$(1) is missing. Installing $(2)."; \
+    $(APT) install -y $(2) || { $(APT) update && $(APT) install -y $(2); }; \
   else \
-    echo "Install it; on Debian and Ubuntu with" >&2; \
-    echo "    sudo apt-get install -y $(2)" >&2; \
-    echo "$(3)" >&2; exit 1; \
+    echo "$(1) is missing. On Debian and Ubuntu, run as root: apt-get install $(2); $(3)" >&2; exit 1; \
   fi
 endef
 
@@ -369,12 +422,6 @@ setup-cxx:
 	if ! command -v "$${cxx%% *}" >/dev/null || ! command -v "$${cc%% *}" >/dev/null; then \
 	  $(call install,A C++ compiler (for RocksDB) or a C compiler (for SQLite),g++ make,or name yours in CXX and CC.); \
 	fi
-
-# RocksDB for every target folder, profile and set of features of this computer;
-# .cargo/config.toml tells cargo where it is.
-.PHONY: rocksdb
-rocksdb: setup-rust setup-cxx ## Compile RocksDB once, into the user's cache folder; does nothing if it is there
-	@$(CARGO) run --quiet --package telegraft-build-rocksdb
 
 # Where rocksdb's bindings look for it: LIBCLANG_PATH, the loader's cache, the folders of LLVM.
 .PHONY: setup-libclang
@@ -402,7 +449,7 @@ setup-prometheus:
 	  command -v apt-get >/dev/null || { echo "Put prometheus and promtool on the PATH: https://prometheus.io" >&2; exit 1; }; \
 	  echo "Unpacking Prometheus into $(PROMETHEUS_DIR)."; \
 	  mkdir -p "$(PROMETHEUS_DIR)"; cd "$(PROMETHEUS_DIR)"; \
-	  apt-get download prometheus || { apt-get update && apt-get download prometheus; }; \
+	  apt-get download prometheus || { $(APT) update && apt-get download prometheus; }; \
 	  if apt-cache show promtool 2>/dev/null | grep '^Package:' >/dev/null; then apt-get download promtool; fi; \
 	  for package in *.deb; do dpkg-deb --extract "$$package" .; rm "$$package"; done; \
 	fi
@@ -414,7 +461,7 @@ setup-nginx:
 	  command -v apt-get >/dev/null || { echo "Put nginx on the PATH: https://nginx.org" >&2; exit 1; }; \
 	  echo "Unpacking nginx into $(TARGET_DIR)/nginx."; \
 	  mkdir -p "$(TARGET_DIR)/nginx"; cd "$(TARGET_DIR)/nginx"; \
-	  apt-get download nginx || { apt-get update && apt-get download nginx; }; \
+	  apt-get download nginx || { $(APT) update && apt-get download nginx; }; \
 	  for package in *.deb; do dpkg-deb --extract "$$package" .; rm "$$package"; done; \
 	fi
 
@@ -431,7 +478,7 @@ setup-postgres:
 	      | awk '$$1 == "Inst" && $$2 ~ /^lib/ && $$2 !~ /^lib(llvm|z3|c6|c-)|perl/ { print $$2 }') && \
 	    apt-get download "postgresql-$$version" "postgresql-client-$$version" libpq5 $$missing; \
 	  }; \
-	  download || { apt-get update; download; }; \
+	  download || { $(APT) update; download; }; \
 	  for package in *.deb; do dpkg-deb --extract "$$package" .; rm "$$package"; done; \
 	  mv "$$PWD" "$$(dirname "$$PWD")/unpacked"; \
 	fi
@@ -449,8 +496,12 @@ setup-package:
 	  $(call install,dpkg-shlibdeps,dpkg-dev,The package is built on Debian or Ubuntu.); \
 	fi
 
+.PHONY: setup-root
+setup-root:
+	@test "$$(id -u)" = 0 && unshare --mount --net true || { echo "This needs root, with the right to create namespaces." >&2; exit 1; }
+
 .PHONY: setup-package-check
-setup-package-check:
+setup-package-check: setup-root
 	@if ! type debootstrap systemd-nspawn ip lintian zsh fish >/dev/null 2>&1; then \
 	  $(call install,A tool for the check of the package,--no-install-recommends debootstrap systemd-container iproute2 lintian zsh fish,and run the check as root.); \
 	fi
@@ -458,7 +509,7 @@ setup-package-check:
 CONTAINER_TOOLS := debootstrap iproute2 iptables buildah podman crun netavark aardvark-dns docker-compose
 
 .PHONY: setup-image-check
-setup-image-check:
+setup-image-check: setup-root
 	@if ! dpkg --status $(CONTAINER_TOOLS) >/dev/null 2>&1; then \
 	  $(call install,A tool for the check of the image,--no-install-recommends $(CONTAINER_TOOLS),and run the check as root.); \
 	fi
@@ -466,12 +517,15 @@ setup-image-check:
 .PHONY: setup-chart-check
 setup-chart-check: setup-image-check
 	@type helm kubectl kube-apiserver kube-controller-manager etcd curl openssl python3 >/dev/null || { \
-	  echo "Put the missing programs on the PATH. conda-forge has those of Kubernetes:" >&2; \
-	  echo "    micromamba create -p DIR -c conda-forge kubernetes-helm kubernetes-client kubernetes-server etcd" >&2; exit 1; }
+	  echo "Helm, Kubernetes or etcd is missing. conda-forge has kubernetes-helm, kubernetes-client, kubernetes-server and etcd." >&2; exit 1; }
 
 .PHONY: setup-node
 setup-node:
-	@command -v npm >/dev/null || { echo "Node.js 20.19 or later with npm is missing. Install it: https://nodejs.org" >&2; exit 1; }
+	@if ! command -v npm >/dev/null; then \
+	  $(call install,Node.js,--no-install-recommends nodejs npm,or see https://nodejs.org.); \
+	fi
+	@printf '%s\n' v20.19 "$$(node --version)" | sort --version-sort --check=quiet || { \
+	  echo "Node.js $$(node --version) is too old. Install 20.19 or later: https://nodejs.org" >&2; exit 1; }
 
 .PHONY: setup-curl
 setup-curl:
@@ -486,7 +540,7 @@ setup-web: setup-node setup-curl
 	fi
 
 .PHONY: setup-linters
-setup-linters:
+setup-linters: setup-venv
 	@test -x $(LINTERS)/bin/pip || python3 -m venv $(LINTERS)
 	@$(LINTERS)/bin/pip install --quiet --disable-pip-version-check ruff==0.17.8 mypy==2.5.0
 	@if ! command -v shellcheck >/dev/null; then \
@@ -497,15 +551,20 @@ setup-linters:
 setup-mdbook:
 	@if ! command -v $(MDBOOK) >/dev/null; then \
 	  echo "Installing mdBook. That takes minutes; conda-forge has it compiled."; \
-	  $(CARGO) install mdbook --version 0.5.2 --locked --debug --no-default-features --features search --root $(TARGET_DIR)/mdbook; \
+	  $(CARGO) install mdbook --version 0.5.2 --locked --debug --no-default-features --features search --root $(CACHE)/tools; \
 	fi
+
+.PHONY: setup-advisories
+setup-advisories:
+	@test -n "$(DB)" || git ls-remote https://github.com/RustSec/advisory-db HEAD >/dev/null 2>&1 || { \
+	  echo "RustSec's advisories cannot be reached. Name a copy of them in DB." >&2; exit 1; }
 
 .PHONY: setup-audit
 setup-audit: setup-rust
 	@for tool in audit deny; do \
 	  if ! $(CARGO) $$tool --version >/dev/null 2>&1; then \
 	    echo "Installing cargo-$$tool. That takes minutes; conda-forge has it compiled."; \
-	    $(CARGO) install cargo-$$tool --locked; \
+	    $(CARGO) install cargo-$$tool --locked --debug --root $(CACHE)/tools; \
 	  fi; \
 	done
 
@@ -513,5 +572,5 @@ setup-audit: setup-rust
 setup-fuzz: setup-rust
 	@if ! command -v cargo-fuzz >/dev/null; then \
 	  echo "Installing cargo-fuzz, which builds the fuzz targets."; \
-	  $(CARGO) install cargo-fuzz --locked; \
+	  $(CARGO) install cargo-fuzz --locked --debug --root $(CACHE)/tools; \
 	fi

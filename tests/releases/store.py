@@ -3,9 +3,10 @@
 
 BUILT has the release's `telegraft` and `modules/`. OUT gets:
 
-    files.tar.xz    one/ and three/: the data folders of a cluster each, its scheduled backups and its archive;
-                    machine.tar and cluster.tar: backups of the three hosts
-    reported.json   commands with their output, which tests/tests/upgrade/stored.rs repeats with the current program
+    files.tar.xz    one/, three/ and tenants/: the data folders of a cluster each, its scheduled backups and its archive;
+                    machine.tar and cluster.tar: backups of the three hosts; tenants.tar: one of that cluster;
+                    projects/: a new project in each language
+    reported.json   commands with their output, which tests/tests/upgrade repeats with the current program
 """
 
 import argparse
@@ -19,12 +20,15 @@ import tempfile
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 from hosts import HTTP, Cluster, Program, ensure, until
 
 # The data folders keep their addresses, which hosts try until they have found each other. No test listens on this one.
 IP = "127.77.0.1"
+# The server of the tenants' pending call. A test listens there, and takes it.
+SHOP = ("127.77.0.2", 17409)
+SECRET = "only for the tests of a release"
 TABLES = '[machine]\ndigest_interval = "200ms"\n[backups]\nfolder = "backups"\nlog_interval = "200ms"\n'
 # Keys of the output that depend on the program, the time or the newest index.
 CHANGING = {"engine", "lag_us", "failure", "default", "max", "activated_index", "origin", "database_bytes_used"}
@@ -43,6 +47,16 @@ class Endpoint(BaseHTTPRequestHandler):
 
     def log_message(self, *_: Any, **__: Any) -> None:
         pass
+
+
+class Busy(Endpoint):
+    """Notes the key of each call, and asks for another attempt."""
+
+    keys: ClassVar[set[str]] = set()
+
+    def do_POST(self) -> None:
+        self.keys.add(self.headers["idempotency-key"])
+        self.send_error(503)
 
 
 def lasting(value: Any) -> Any:
@@ -159,7 +173,7 @@ def fill_directory(cluster: Cluster, endpoint: str) -> tuple[str, list[Report]]:
     cluster.ask("machine", "limits", "--defaults", "--set", "rows=4321")
     cluster.program.run("signer", "keygen", "signer.key")
     cluster.ask("signer", "add", "release", "signer.key.pub")
-    (cluster.program.folder / "secret").write_text("only for the tests of a release")
+    (cluster.program.folder / "secret").write_text(SECRET)
     cluster.ask("webhook", "create", "paid", endpoint, "--topic", "paid", "--after", "0", "--secret-file", "secret")
     until("a delivery", lambda: cluster.ask("webhook", "list")["webhooks"][0]["position"] != "0")
     commands = [(kind, "list") for kind in ("role", "token", "grant", "signer")]
@@ -208,9 +222,57 @@ def of_three_hosts(cluster: Cluster, modules: Path, endpoint: str) -> Report:
     return reported | {"kept": kept, "backups": saved}
 
 
+def fill_templates(cluster: Cluster, modules: Path) -> None:
+    """Has writes create six machines from a template, and begins to roll out another module to them."""
+    parts = ["--limit", "rows=1234", "--setting", "currency=EUR", "--create-on-write", "--quota", "9", "--replicas", "1"]
+    cluster.ask("template", "set", "venue/*", "--module", modules / "kv.wasm", *parts)
+    for number in range(6):
+        cluster.ask("call", "kv.v1.Kv/Put", '{"key": "a"}', "--machine", f"venue/{number}")
+    cluster.ask("module", "activate", modules / "poll.wasm", "--machine", "venue/*", "--pause-after-first", "--detach")
+    until("the rollout to pause", lambda: cluster.ask("rollout", "show")["state"] == "paused")
+
+
+def of_tenants(cluster: Cluster, modules: Path) -> Report:
+    """One host with a call that waits for its server and has a secret, one for another machine, and a rollout under way."""
+    (cluster.program.folder / "secrets.key").write_text("5e" * 32)
+    (cluster.program.folder / "secret").write_text(SECRET)
+    cluster.tables += '[secrets]\nkey_file = "secrets.key"\n'
+    cluster.create()
+    wait_until_archived(cluster, 0)
+    cluster.ask("module", "activate", modules / "teller.wasm")
+    shop = f"http://{SHOP[0]}:{SHOP[1]}"
+    cluster.ask("setting", "set", "opening=100")
+    cluster.ask("destination", "allow", shop)
+    cluster.ask("secret", "set", "pay", "--destination", shop, "--file", "secret")
+    header = {"name": "authorization", "value": "Bearer ", "secret": "pay"}
+    call = {"url": f"{shop}/pay", "headers": [header], "pauseMaxMs": 1000, "giveUpAfterMs": CENTURY_US // 1000}
+    cluster.ask("call", "Request", json.dumps(call))
+    until("an attempt", lambda: len(Busy.keys) == 1)
+    # A restored machine is held, so its call of `main` stays pending.
+    cluster.ask("backup", "teller.tar", "--machine", "main")
+    cluster.ask("restore", "teller.tar", "--into", "held")
+    cluster.ask("machine", "calls", "cancel", "--pending", "--yes", "--machine", "held")
+    cluster.ask("call", "Transfer", '{"to": "main", "amount": 7}', "--machine", "held")
+    fill_templates(cluster, modules)
+    index = int(cluster.ask("call", "Deposit", '{"amount": 5}')["index"])
+    wait_until_archived(cluster, index)
+    commands = [(kind, "list") for kind in ("destination", "secret", "template")]
+    reported = {
+        "hosts": 1,
+        "records": [report(cluster, *command) for command in commands],
+        "rollout": [report(cluster, "rollout", "show")],
+        "main": [*rows(cluster, "main"), report(cluster, "setting", "list", machine="main")],
+        "call": {"address": f"{SHOP[0]}:{SHOP[1]}", "key": Busy.keys.pop(), "authorization": f"Bearer {SECRET}"},
+        "index": index,
+    }
+    cluster.ask("backup", "../tenants.tar")
+    cluster.kill(1)
+    return reported
+
+
 def pack(folder: Path, to: Path) -> None:
     """Writes the stored files, without compiled modules, RocksDB's own log, and the names of their owner."""
-    patterns = ["*.tar", "*/backups/**/*", "*/host-*/data/**/*"]
+    patterns = ["*.tar", "*/backups/**/*", "*/host-*/data/**/*", "*/secrets.key", "projects/**/*"]
     paths = {path for pattern in patterns for path in folder.glob(pattern)}
     paths = {path for path in paths if path.suffix != ".cwasm" and not path.name.startswith("LOG")}
     with lzma.open(to, "wb", preset=9) as packed, tarfile.open(fileobj=packed, mode="w") as archive:
@@ -232,15 +294,20 @@ def main() -> None:
     arguments = parser.parse_args()
     built, port = arguments.built.absolute(), arguments.port
     threading.Thread(target=HTTPServer((IP, port + 9), Endpoint).serve_forever, daemon=True).start()
+    threading.Thread(target=HTTPServer(SHOP, Busy).serve_forever, daemon=True).start()
     with tempfile.TemporaryDirectory() as name:
         folder, reported = Path(name), {}
-        for name, size in (("one", 1), ("three", 3)):
+        for name, size in (("one", 1), ("three", 3), ("tenants", 1)):
             (folder / name / "backups").mkdir(parents=True)
             with Cluster(Program(built / "telegraft", folder / name), size, port, TABLES, IP) as cluster:
-                if size == 1:
+                if name == "tenants":
+                    reported[name] = of_tenants(cluster, built / "modules")
+                elif size == 1:
                     reported[name] = of_one_host(cluster, built / "modules")
                 else:
                     reported[name] = of_three_hosts(cluster, built / "modules", f"http://{IP}:{port + 9}/events")
+        for language in ("javascript", "python", "rust", "typescript"):
+            Program(built / "telegraft", folder).run("module", "new", "poll", "--language", language, f"projects/{language}")
         pack(folder, folder / "files.tar.xz")
         arguments.out.mkdir(parents=True, exist_ok=True)
         shutil.copy(folder / "files.tar.xz", arguments.out)

@@ -26,7 +26,7 @@ TABLES = '[machine]\ndigest_interval = "1s"\n[backups]\nfolder = "backups"\nlog_
 # The machines with the key-value module, and their numbers of replicas.
 MACHINES = {"main": 3, "orders": 3, "orders/eu": 3, "solo": 1}
 WRITERS_PER_MACHINE = 2
-LANGUAGES = ["rust", "python", "javascript"]
+LANGUAGES = ["rust", "python", "javascript", "typescript"]
 # Commands that only read, so that both programs can run them.
 READS = """
 status --digest

@@ -8,21 +8,16 @@ use telegraft_proto::v1::{
     UploadedModule,
 };
 use tempfile::TempDir;
-use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::Status;
 
 use crate::{
     client::{HostClient, may_try_again},
-    compiled,
     host::{HostProcess, HostSettings},
     namespaces::Namespaces,
     network::Network,
     polling::{INTERVAL, PATIENCE, until},
     ports::{Addresses, PortBlock},
 };
-
-/// Maximum number of clusters that run at once in one test program. More would be too slow on two cores.
-static SLOTS: Semaphore = Semaphore::const_new(2);
 
 /// Size of each message of an upload, in bytes.
 const UPLOAD_CHUNK_BYTES: usize = 256 << 10;
@@ -92,7 +87,6 @@ pub struct Cluster {
     pub(crate) ports: Option<PortBlock>,
     pub(crate) network: Option<Network>,
     pub(crate) namespaces: Option<Namespaces>,
-    _slot: SemaphorePermit<'static>,
 }
 
 impl Cluster {
@@ -134,7 +128,6 @@ impl Cluster {
     ///
     /// If there are no free ports, or a folder cannot be created.
     pub async fn prepare(plan: Plan) -> Result<Self> {
-        let slot = SLOTS.acquire().await?;
         let folder = tempfile::Builder::new().prefix("telegraft-").tempdir().context("creating a folder for data")?;
         let (ports, addresses) = match plan.addresses {
             Some(addresses) => (None, addresses),
@@ -176,7 +169,7 @@ impl Cluster {
         }
         let clients = all.iter().map(|(_, addresses)| HostClient::new(addresses.client)).collect();
         let folder = Some(folder);
-        Ok(Self { hosts, clients, folder, discard: false, created: false, ports, network, namespaces, _slot: slot })
+        Ok(Self { hosts, clients, folder, discard: false, created: false, ports, network, namespaces })
     }
 
     /// Starts every host that is not running, and waits until all of them answer. The first call also creates the
@@ -410,19 +403,14 @@ impl Cluster {
         found
     }
 
-    /// Uploads and activates a module, and waits until every live host serves it. Unlike with [`Cluster::upload`], the hosts
-    /// get it compiled if an earlier test has installed it.
+    /// Uploads and activates a module, and waits until every live host serves it.
     ///
     /// # Errors
     ///
     /// A host's error, or a host that does not switch to the module.
     pub async fn install(&mut self, bytes: &[u8]) -> Result<ActivatedModule> {
         let through = self.live().first().copied().ok_or_else(|| anyhow!("no host runs"))?;
-        for id in self.live() {
-            let _ = compiled::give(bytes, &self.host(id)?.data_dir());
-        }
         let uploaded = self.upload(through, bytes).await.context("uploading a module")?;
-        let _ = compiled::keep(bytes, &uploaded.digest, &self.host(through)?.data_dir());
         let activated = self.activate(through, &uploaded.digest).await.context("activating a module")?;
         self.wait_for_module(&uploaded.digest).await?;
         Ok(activated)
@@ -439,6 +427,22 @@ impl Cluster {
                 let active = machine.module.map(|module| module.digest).unwrap_or_default();
                 ensure!(active == digest, "host {id} serves {active:?}, not {digest}");
             }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Waits until `count` more entries are committed. For tests in which clients keep writing.
+    ///
+    /// # Errors
+    ///
+    /// If there is no leader, or the entries do not come.
+    pub async fn wait_for_entries(&mut self, count: u64) -> Result<()> {
+        let leader = self.wait_for_leader().await?.id;
+        let wanted = self.machine(leader).await?.last_index + count;
+        until("more entries", PATIENCE, async || {
+            let committed = self.machine(leader).await?.commit_index;
+            ensure!(committed >= wanted, "{committed} of {wanted} are committed");
             Ok(())
         })
         .await

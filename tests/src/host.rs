@@ -22,39 +22,11 @@ use nix::{
 };
 use telegraft_disk::{DATA_VARIABLE, Disk, SYSTEM_VARIABLE, Slot, System};
 
-use crate::{ports::Addresses, process};
+pub use crate::built::{BINARY_VARIABLE, binary};
+use crate::{built::library, ports::Addresses, process};
 
-/// Name of the environment variable with the path of the binary to test.
-pub const BINARY_VARIABLE: &str = "TELEGRAFT_BIN";
-
-/// The path of the `telegraft` binary: the one in `TELEGRAFT_BIN`, or the one in the folder of the running executable.
-///
-/// # Errors
-///
-/// If there is none. The message says how to build it.
-pub fn binary() -> Result<PathBuf> {
-    if let Some(named) = std::env::var_os(BINARY_VARIABLE) {
-        let named = PathBuf::from(named);
-        if named.is_file() {
-            return Ok(named);
-        }
-        bail!("{BINARY_VARIABLE} is set to {}, which is not a file", named.display());
-    }
-    // Tests run from target/debug/deps, the demo from target/debug.
-    let here = std::env::current_exe().context("getting the path of the running executable")?;
-    let mut looked = String::new();
-    for folder in here.ancestors().skip(1).take(2) {
-        let candidate = folder.join("telegraft");
-        if candidate.is_file() {
-            return Ok(candidate);
-        }
-        let _ = write!(looked, " {}", candidate.display());
-    }
-    bail!(
-        "the telegraft binary is missing (looked for{looked}). Build it with `cargo build --workspace`, or name \
-         another one in {BINARY_VARIABLE}"
-    )
-}
+/// The folder of compiled modules in a host's data folder.
+pub const CACHE: &str = "modules";
 
 /// The contents of a host's configuration file.
 #[derive(Clone, Debug)]
@@ -113,14 +85,6 @@ impl HostSettings {
         let _ = write!(toml, "\n{}", self.tables);
         Ok(toml)
     }
-}
-
-/// The path of a library of `tests/disk`, in the folder of the running executable or the one above it.
-fn library(name: &str) -> Result<PathBuf> {
-    let here = std::env::current_exe()?;
-    let mut candidates = here.ancestors().skip(1).take(2).map(|folder| folder.join(format!("examples/lib{name}.so")));
-    let missing = || format!("lib{name}.so is missing: run `make build`, or add `--example {name}` to `cargo build`");
-    candidates.find(|library| library.is_file()).with_context(missing)
 }
 
 /// A host as a child process. Dropping it kills it.

@@ -10,11 +10,11 @@
 #![deny(unsafe_code)]
 
 pub mod alarms;
+mod built;
 pub mod chat;
 pub mod client;
 pub mod cluster;
 pub mod command;
-pub mod compiled;
 pub mod dev;
 pub mod host;
 pub mod http;

@@ -2,21 +2,24 @@
 //! SIGKILL.
 
 use std::{
+    cell::RefCell,
     env, io,
     process::{Child, Command},
     sync::{
-        Mutex, OnceLock, PoisonError,
+        OnceLock,
         mpsc::{Sender, channel},
     },
     thread,
 };
 
-/// The variables that [`set_variable`] has set.
-static VARIABLES: Mutex<Vec<(&'static str, String)>> = Mutex::new(Vec::new());
+thread_local! {
+    /// The variables that [`set_variable`] has set.
+    static VARIABLES: RefCell<Vec<(&'static str, String)>> = const { RefCell::new(Vec::new()) };
+}
 
-/// Sets an environment variable of all hosts and commands that this process starts from now on.
+/// Sets an environment variable of all hosts and commands that this thread, and so this test, starts from now on.
 pub fn set_variable(name: &'static str, value: impl Into<String>) {
-    VARIABLES.lock().unwrap_or_else(PoisonError::into_inner).push((name, value.into()));
+    VARIABLES.with_borrow_mut(|variables| variables.push((name, value.into())));
 }
 
 /// Gives a command the environment for a test: without the variables of this process that could change the settings under
@@ -26,7 +29,7 @@ pub fn prepare(command: &mut Command) {
     for (name, _) in env::vars_os().filter(|(name, _)| changes(&name.to_string_lossy())) {
         command.env_remove(name);
     }
-    command.envs(VARIABLES.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned());
+    command.envs(VARIABLES.with_borrow(Vec::clone));
 }
 
 type SpawnRequest = (Command, Sender<io::Result<Child>>);

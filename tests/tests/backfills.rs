@@ -76,7 +76,7 @@ async fn a_backfill_handles_each_row_once_although_its_leader_is_killed_and_clie
     );
     let create = "CREATE TABLE orders (id INTEGER PRIMARY KEY, quantity INTEGER NOT NULL)".to_owned();
     run(cluster.clients(), "", [create, fill].map(|sql| step(Action::Sql(sql))).into()).await?;
-    cluster.install(telegraft_modules::ORDERS).await?;
+    cluster.install(telegraft_fixtures::ORDERS).await?;
 
     let (hosts, has_ended) = (cluster.clients().to_vec(), AtomicBool::new(false));
     let mut session = Session::new("client");

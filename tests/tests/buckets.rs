@@ -14,7 +14,6 @@ use telegraft_tests::{
     polling::{PATIENCE, until},
     process::set_variable,
 };
-use tokio::sync::{Mutex, MutexGuard};
 
 /// The secret key that the hosts have.
 const SECRET: &str = "a-key-that-nobody-may-see";
@@ -24,25 +23,20 @@ const PLACE: &str = "s3://backups/eu/telegraft";
 /// Size of a part of an upload. A larger file has several.
 const PART_BYTES: u64 = 8 << 20;
 
-/// Held by the test that runs: the address of its server is in the environment of all hosts.
-static ONLY: Mutex<()> = Mutex::const_new(());
-
 /// A server of object storage.
 struct Store {
-    _only: MutexGuard<'static, ()>,
     server: Server,
 }
 
 impl Store {
     /// Starts the server, and gives its address and credentials to all hosts and commands from now on.
     async fn start() -> Result<Self> {
-        let only = ONLY.lock().await;
         let server = Server::start("backups", SECRET).await?;
         set_variable("AWS_ENDPOINT_URL", format!("http://{}", server.address()));
         set_variable("AWS_ALLOW_HTTP", "true");
         set_variable("AWS_ACCESS_KEY_ID", "telegraft");
         set_variable("AWS_SECRET_ACCESS_KEY", SECRET);
-        Ok(Self { _only: only, server })
+        Ok(Self { server })
     }
 
     /// The files below a folder of the server whose names are those of backups, the oldest first.

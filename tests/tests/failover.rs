@@ -108,12 +108,12 @@ async fn leaders_killed_under_load_lose_no_acknowledged_write() -> Result<()> {
     let mut cluster = Cluster::start_with_chat().await?;
     check_no_write_is_lost(&mut cluster, async |cluster| {
         for _ in 0..2 {
-            tokio::time::sleep(Duration::from_secs(1)).await;
+            cluster.wait_for_entries(100).await?;
             let old = cluster.wait_for_leader().await?;
             cluster.kill(old.id)?;
             let new = cluster.wait_for_leader().await?;
             ensure!(new.term > old.term);
-            tokio::time::sleep(Duration::from_secs(1)).await;
+            cluster.wait_for_entries(100).await?;
             cluster.start_host(old.id).await?;
         }
         Ok(())
@@ -127,14 +127,14 @@ async fn all_hosts_killed_under_load_lose_no_acknowledged_write() -> Result<()> 
     let mut cluster = Cluster::start_with_chat().await?;
     check_no_write_is_lost(&mut cluster, async |cluster| {
         for _ in 0..2 {
-            tokio::time::sleep(Duration::from_secs(1)).await;
+            cluster.wait_for_entries(100).await?;
             for id in cluster.ids() {
                 cluster.kill(id)?;
             }
             cluster.start_all().await?;
             cluster.wait_for_leader().await?;
         }
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        cluster.wait_for_entries(100).await?;
         Ok(())
     })
     .await?;
@@ -146,11 +146,12 @@ async fn a_leader_paused_under_load_loses_no_acknowledged_write() -> Result<()> 
     let mut cluster = Cluster::start_with_chat().await?;
     check_no_write_is_lost(&mut cluster, async |cluster| {
         for _ in 0..2 {
-            tokio::time::sleep(Duration::from_millis(500)).await;
+            cluster.wait_for_entries(100).await?;
             let old = cluster.wait_for_leader().await?;
             cluster.host_mut(old.id)?.pause()?;
             let new = cluster.wait_for_leader().await?;
             ensure!(new.term > old.term);
+            // Writers that have called the paused host wait for it, so few entries come.
             tokio::time::sleep(Duration::from_millis(500)).await;
             cluster.host_mut(old.id)?.resume()?;
         }

@@ -221,12 +221,12 @@ async fn a_swap_under_load_happens_at_one_index_and_keeps_the_data() -> Result<(
         (PUT.to_owned(), request.encode_to_vec())
     }));
     let swaps = async {
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        cluster.wait_for_entries(200).await?;
         let to_kv = cluster.activate(2, &kv_digest).await?.index;
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        cluster.wait_for_entries(200).await?;
         let to_chat = cluster.activate(3, &chat_digest).await?.index;
-        tokio::time::sleep(Duration::from_millis(500)).await;
-        Ok::<_, Status>((to_kv, to_chat))
+        cluster.wait_for_entries(200).await?;
+        anyhow::Ok((to_kv, to_chat))
     };
     let swaps = swaps.await;
     over.store(true, Ordering::Relaxed);

@@ -253,7 +253,7 @@ async fn a_stopped_leader_transfers_first_and_no_client_of_another_host_sees_an_
         let writers = Writers::begin(&others, &alice, &format!("round {round}"));
         let own = std::slice::from_ref(cluster.client(old.id)?);
         let own_writers = Writers::begin(own, &alice, &format!("round {round}, its own"));
-        tokio::time::sleep(Duration::from_millis(500)).await;
+        cluster.wait_for_entries(100).await?;
         let begun = Instant::now();
         let ended = cluster.host_mut(old.id)?.terminate(PATIENCE)?;
         ensure!(ended.success(), "{ended}");

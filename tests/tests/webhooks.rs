@@ -260,7 +260,7 @@ async fn an_endpoint_gets_all_events_in_order_while_it_fails_and_the_leader_is_k
     cluster.passed()
 }
 
-/// Creates a CA that the hosts of this process trust, and TLS with a certificate for 127.0.0.1.
+/// Creates a CA that the hosts of this test trust, and TLS with a certificate for 127.0.0.1.
 async fn trusted_tls(folder: &Path) -> Result<TlsAcceptor> {
     let create = ["certs", "create", "--json", "--for-host=endpoint=127.0.0.1", "--folder", &folder.to_string_lossy()];
     telegraft(&create).await?.json()?;

@@ -3,8 +3,6 @@
 //! authors do, so it needs python3 with venv, node and npm, and their packages from the network; a
 //! missing tool fails the test with the tool's name.
 
-mod rig;
-
 use std::{collections::BTreeMap, path::Path, process::Command};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
@@ -296,7 +294,7 @@ fn check_mirror(project: &Scaffolded, tests: &[&str], main: &str, first_len: usi
     ensure!(written == 0, "{written} rows");
     check_replies(&mut rig, include_str!("mirror/requests.json"))?;
     check_replies(&mut rig, include_str!("mirror/extended.json"))?;
-    ensure!(visits(&mut rig)? == visits(&mut Rig::new(telegraft_modules::MIRROR)?)?, "{:#?}", visits(&mut rig)?);
+    ensure!(visits(&mut rig)? == visits(&mut Rig::new(telegraft_fixtures::MIRROR)?)?, "{:#?}", visits(&mut rig)?);
     check_bell(&mut rig)?;
     run_tests(&project.folder, tests, 6)?;
     // The services of imported files do not belong to the module.
@@ -328,7 +326,7 @@ fn run_tests(folder: &Path, command: &[&str], count: u32) -> Result<()> {
 
 #[test]
 fn a_module_in_rust_returns_every_form_of_message() -> Result<()> {
-    check_replies(&mut Rig::new(telegraft_modules::MIRROR)?, include_str!("mirror/requests.json"))
+    check_replies(&mut Rig::new(telegraft_fixtures::MIRROR)?, include_str!("mirror/requests.json"))
 }
 
 #[test]

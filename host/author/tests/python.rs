@@ -1,13 +1,11 @@
 //! A module in Python makes each usual mistake, and the message must name the cause. It also uses clocks, random sources and
 //! packages, and makes calls. One component serves for all of it, because each costs most of a minute of CPU time.
 
-mod rig;
-
 use std::{collections::BTreeSet, fs, path::Path, process::Command, time::Duration};
 
+use crate::rig::{EPOCH_US, Rig, edit, json_to_bytes};
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use prost::Message as _;
-use rig::{EPOCH_US, Rig, edit};
 use telegraft_author::{Language, build, new};
 use telegraft_machine::CallFilter;
 use telegraft_ports::{Code, Machine as _};
@@ -256,8 +254,7 @@ fn check_calls(rig: &mut Rig) -> Result<()> {
         Outcome::Response(HttpResponse { status, headers, body: r#"{"id": "c1"}"#.into() })
     };
     has_all(&end_call(rig, response(201))?.0, &["Purchase(customer='ada', cents=4500) c1 text/json"])?;
-    let message =
-        |name: &str, json| rig::json_to_bytes(rig.pool.get_message_by_name(name).context("no message")?, json);
+    let message = |name: &str, json| json_to_bytes(rig.pool.get_message_by_name(name).context("no message")?, json);
     let award = message("loyalty.v1.Award", r#"{"customer": "ada", "points": 45}"#)?;
     let balance = message("loyalty.v1.Balance", r#"{"points": 50}"#)?;
     let call = newest_call(rig)?;
@@ -282,7 +279,7 @@ fn check_calls(rig: &mut Rig) -> Result<()> {
 
 fn check_costs(rig: &mut Rig) -> Result<()> {
     let case = rig.pool.get_message_by_name("lab.v1.Case").context("no Case")?;
-    let payload = rig::json_to_bytes(case, &request("nothing"))?;
+    let payload = json_to_bytes(case, &request("nothing"))?;
     let mut kept = BTreeSet::from([0]);
     for _ in 0..6 {
         let call = || rig.ask_by_path("lab.v1.Lab/Write".to_owned(), false, payload.clone());

@@ -2,8 +2,6 @@
 //! message of each mistake names its cause and its line. One project, `rust-module/`, has all of it. Its crates come from the
 //! network.
 
-mod rig;
-
 use std::{
     collections::BTreeSet,
     fs::{self, File},

@@ -1,8 +1,6 @@
 //! Modules in TypeScript: a new project passes its own checks, each mistake gets a message that names the cause, and the language's
 //! globals and some packages work. Needs node and npm, and their packages from the network.
 
-mod rig;
-
 use std::{fs, process::Command};
 
 use anyhow::{Context as _, Result, anyhow, ensure};

@@ -20,7 +20,7 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::{Bytes, BytesMut};
-use telegraft_machine::free_bytes;
+use telegraft_ports::free_bytes;
 use tokio::{
     runtime::Handle,
     sync::Mutex,

@@ -9,7 +9,6 @@
 
 use std::time::SystemTime;
 
-use telegraft_machine::Segment;
 use telegraft_raft::Index;
 
 use super::{Listed, Location};
@@ -119,10 +118,10 @@ pub struct Archived {
 }
 
 impl Archived {
-    /// What the name of a segment must say.
-    pub fn of(segment: &Segment) -> Self {
-        let (first, last) = segment.indexes().into_inner();
-        Self { first, last, time_us: segment.time_us() }
+    /// What the name of a segment with these entries and this newest time must say.
+    pub fn of(indexes: std::ops::RangeInclusive<Index>, time_us: u64) -> Self {
+        let (first, last) = indexes.into_inner();
+        Self { first, last, time_us }
     }
 
     /// The name of its file.

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use telegraft_ports::{Code, Digest, Outcome, Rejection};
+use telegraft_ports::{Code, Digest, Outcome, Rejection, limits::MODULE_BYTES_MAX};
 use telegraft_proto::internal::{
     AccessRecord, AdmitHost, BalanceReplicas, BalancedReplicas, CreateMachine, DirectoryCommand, DropMachine, Fences,
     FoundCluster, HostRecord, HostState, MachineRecord, RemoveModule, RenameMachine, SetHostState, StoreModule,
@@ -38,8 +38,6 @@ const DIRECTORY_REPLICAS: u32 = 5;
 pub const REPLICAS_DEFAULT: u32 = 3;
 /// Maximum number of machines in a cluster. Each host knows all of them.
 pub const MACHINES_MAX: usize = 10_000;
-/// Maximum size of a module, in bytes: the most that a machine takes.
-const MODULE_BYTES_MAX: u64 = 256 << 20;
 /// Maximum id that a host may request.
 const HOST_ID_MAX: NodeId = 65_535;
 /// Maximum length of a machine's name, in bytes.

@@ -2,9 +2,7 @@
 //! everything is read from the database. The rules for one log must also hold if every batch has writes of other
 //! groups.
 
-mod support;
-
-use support::*;
+use crate::support::*;
 use telegraft_log::Options;
 use telegraft_ports::{LogFault, LogReader, LogWrite, LogWriter, chain};
 use telegraft_raft::{Entry, EntryKind, Index, Storage, StorageError};
@@ -20,19 +18,19 @@ macro_rules! every_log {
         mod in_memory {
             $(#[test] fn $case() {
                 let (logs, writer) = telegraft_log::memory();
-                crate::$kind(logs, writer, |log, writer| crate::$case(log, writer));
+                crate::conformance::$kind(logs, writer, |log, writer| crate::conformance::$case(log, writer));
             })*
         }
         mod in_rocksdb {
             $(#[test] fn $case() {
-                let (_folder, logs, writer) = crate::in_rocksdb(crate::small());
-                crate::$kind(logs, writer, |log, writer| crate::$case(log, writer));
+                let (_folder, logs, writer) = crate::conformance::in_rocksdb(crate::conformance::small());
+                crate::conformance::$kind(logs, writer, |log, writer| crate::conformance::$case(log, writer));
             })*
         }
         mod in_rocksdb_uncached {
             $(#[test] fn $case() {
-                let (_folder, logs, writer) = crate::in_rocksdb(crate::Options { tail_cache_bytes: 0, ..crate::small() });
-                crate::$kind(logs, writer, |log, writer| crate::$case(log, writer));
+                let (_folder, logs, writer) = crate::conformance::in_rocksdb(crate::conformance::Options { tail_cache_bytes: 0, ..crate::conformance::small() });
+                crate::conformance::$kind(logs, writer, |log, writer| crate::conformance::$case(log, writer));
             })*
         }
     };

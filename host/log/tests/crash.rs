@@ -8,8 +8,6 @@
 //! Each batch writes three groups: the one that the parent follows, a twin of it, which must never differ, and one that
 //! is removed from time to time and begins again.
 
-mod support;
-
 use std::{
     io::{BufRead, BufReader},
     path::Path,
@@ -17,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use support::*;
+use crate::support::*;
 use telegraft_ports::{LogFault, LogWrite, LogWriter, chain};
 use telegraft_raft::{HardState, Index, Storage};
 
@@ -96,7 +94,7 @@ fn start_child(folder: &Path, under: &[&str]) -> Child {
         }
     };
     command
-        .args(["child", "--exact", "--nocapture", "--test-threads=1"])
+        .args(["crash::child", "--exact", "--nocapture", "--test-threads=1"])
         .env(FOLDER_VARIABLE, folder)
         .stdout(Stdio::piped())
         .stderr(Stdio::null())

@@ -1,12 +1,10 @@
 //! Applies random histories of writes, truncations, compactions, snapshots, removals and restarts to several groups'
 //! logs, and compares each log with a simple model: a map of entries and a few numbers.
 
-mod support;
-
 use std::collections::BTreeMap;
 
+use crate::support::*;
 use proptest::prelude::*;
-use support::*;
 use telegraft_log::Options;
 use telegraft_ports::{LogReader, LogWrite, LogWriter};
 use telegraft_raft::{Entry, HardState, Index, Term};

@@ -1,15 +1,13 @@
 //! Tests what the database does for its groups beyond the port: it finds them, opens one while others are written,
 //! closes an idle one, shares one cache among them, and frees the space of deleted entries.
 
-mod support;
-
 use std::{
     sync::Barrier,
     thread,
     time::{Duration, Instant},
 };
 
-use support::*;
+use crate::support::*;
 use telegraft_log::{Options, RocksReader, RocksWriter, Store};
 use telegraft_ports::{LogWrite, LogWriter};
 use telegraft_raft::{Index, Storage};

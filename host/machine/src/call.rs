@@ -98,7 +98,7 @@ impl Core {
         self.execute("SAVEPOINT _telegraft_ask")?;
         let mut restart_reach = None;
         let answer = loop {
-            let guest = Guest::instantiate(&module.prepared, limits.instance(), Arc::clone(&module.label), None)?;
+            let guest = Guest::instantiate(&module.prepared, (*limits).into(), Arc::clone(&module.label), None)?;
             let asked = self.ask(batch.meta(), guest, limits, ask, restart_reach)?;
             restart_reach = asked.restart_reach;
             if restart_reach.is_none() {
@@ -138,7 +138,7 @@ impl Core {
         let mut database = self.lend_database()?;
         let begun = self.costs().begin();
         let context = context(meta);
-        database.enter_guest(&limits.sql(), &context.stamp(), restart_reach);
+        database.enter_guest(&(*limits).into(), &context.stamp(), restart_reach);
         let (database, answer) = guest.ask(database, context, ask);
         let database = self.end_loan(database)?;
         let answer = answer.and_then(|reply| database.check_references().map(|()| reply));

@@ -160,7 +160,6 @@ pub use self::{
         calls::{CALLS_MAX, CallTotals, list::CallFilter, pending::IDEMPOTENCY_KEY, routes::Route},
         detail::{Detail as HistoryDetail, Part as HistoryPart},
         history::{Happened, HistoryRecord, KEPT as HISTORY_KEPT},
-        limits::{Limits, MODULE_BYTES_MAX},
         live::{
             AlarmSummary, Live, WATCHED_TABLES_MAX, Window,
             alarms::AlarmKey,
@@ -172,7 +171,8 @@ pub use self::{
         settings::{Inherited, Settings, Source as SettingSource},
     },
 };
+pub use telegraft_ports::Limits;
 pub use telegraft_sqlite::{
     CHANGES_PREFIX, CHECKPOINT_BYTES, Output, Rows, SQL_BYTES_MAX, THREAD_STACK_BYTES, TracedStatement, Value,
-    enable_memory_budgets, files::free_bytes, keep_less_memory, quote, return_free_memory, stop_counting_memory,
+    enable_memory_budgets, keep_less_memory, quote, return_free_memory, stop_counting_memory,
 };

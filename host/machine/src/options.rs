@@ -85,7 +85,7 @@ impl Default for MachineOptions {
     fn default() -> Self {
         MachineOptions {
             engine: engine_name().to_owned(),
-            free_bytes: telegraft_sqlite::files::free_bytes,
+            free_bytes: telegraft_ports::free_bytes,
             forgets_modules: true,
             idle_readers_max: IDLE_READERS_MAX,
             checkpoint_bytes: None,

@@ -38,7 +38,7 @@ impl Statement<'_> {
         let more = meta.data_bytes.saturating_mul(STEPS_PER_DATA_BYTE);
         let more = more.saturating_add((self.values.len() as u64).saturating_mul(STEPS_PER_PARAMETER));
         let sql_steps = limits.sql_steps.saturating_add(more).min(Limits::MAX.sql_steps);
-        let (limits, mut restart_reach) = (SqlLimits { sql_steps, ..limits.sql() }, None);
+        let (limits, mut restart_reach) = (SqlLimits { sql_steps, ..SqlLimits::from(*limits) }, None);
         loop {
             database.enter_guest(&limits, &context(meta).stamp(), restart_reach);
             let changed = self.run_rows(database);

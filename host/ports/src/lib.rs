@@ -13,7 +13,8 @@
 //! - [`cancel`]: a read may be [canceled](Cancellation); an entry never.
 //! - [`digest`]: the SHA-256 that names a module.
 //! - [`input`]: reads the files that people give to Telegraft.
-//! - [`settings`]: the rules for the settings of machines.
+//! - [`disk`]: the free space of a disk.
+//! - [`limits`], [`settings`]: the limits of machines, and the rules for their settings.
 //! - [`opaque`]: a shared value that keeps builds short.
 //! - [`conf_state`]: the members of a group, to and from protobuf.
 //! - [`log`]: the durable log, [writing](LogWriter) and [reading](LogReader).
@@ -31,8 +32,10 @@ pub mod chain;
 pub mod code;
 pub mod conf_state;
 pub mod digest;
+pub mod disk;
 pub mod fault;
 pub mod input;
+pub mod limits;
 pub mod log;
 pub mod machine;
 pub mod node;
@@ -45,7 +48,9 @@ pub use cause::Cause;
 pub use chain::{Advised, Root, chain};
 pub use code::Code;
 pub use digest::{BadDigest, Digest};
+pub use disk::free_bytes;
 pub use fault::{FaultKind, LogFault, MachineFault};
+pub use limits::Limits;
 pub use log::{ConfAt, LogReader, LogWrite, LogWriter};
 pub use machine::{Machine, ModuleStore, Queries, ReadsNeed, WaitsFor};
 pub use node::Ports;

@@ -3,8 +3,8 @@
 //!
 //! If a number, a code or the bytes for the digest differ from the file, results have changed: raise the engine's
 //! settings number (`host/machine/src/options.rs`) in the same commit; `host/machine/tests/machine/golden.rs` requires
-//! it. A name is for programs: clients may depend on it. A text may change freely. `UPDATE_GOLDENFILES=1 cargo test
-//! --workspace --test causes` writes the file again.
+//! it. A name is for programs: clients may depend on it. A text may change freely. `UPDATE_GOLDENFILES=1 make test
+//! IN=causes` writes the file again.
 
 use std::{collections::BTreeSet, fmt::Write as _};
 

@@ -1,6 +1,6 @@
 //! Runs interaction scripts from any folder against the core and reports the differences.
 //!
-//! `cargo run -p telegraft-raft --example raft_scripts -- FOLDER…`
+//! `make raft-scripts SCRIPTS="FOLDER…"`
 //!
 //! The kind of a script is given by its folder (`scripts`, `confchange`, `quorum`); folders are searched to any depth.
 //! Every difference is printed, and finally a line `N passed, M failed, D directives run`.

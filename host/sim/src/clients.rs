@@ -6,6 +6,10 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use fastrand::Rng;
 use prost::Message as _;
+use telegraft_linearizability::{
+    Call, History,
+    kv::{KvOp, KvRet},
+};
 use telegraft_ports::{Code, Outcome};
 use telegraft_proto::{
     internal::{Activate, Call as GuestCall, Caller, Command, ModuleChunk, command::Body},
@@ -14,10 +18,6 @@ use telegraft_proto::{
 use telegraft_raft::{Index, NodeId};
 
 use crate::{
-    linearizability::{
-        Call, History,
-        kv::{KvOp, KvRet},
-    },
     scripts,
     settings::{Micros, Settings},
     trace::hash,

@@ -35,7 +35,7 @@
 //! | `clients.rs`, `requests.rs` | what clients request and record; how requests and replies travel |
 //! | `subscribers.rs`, `live.rs`, `alarms.rs`, `scripts.rs` | subscribers and their turns; leaders that fire alarms; the writes that cause both |
 //! | `driver.rs`, `external.rs` | the world for external drivers: their modules, faults on request; their clients |
-//! | `judge/`, `linearizability/` | the checkers |
+//! | `judge/` | the checkers, with `telegraft-linearizability` |
 //! | `defects.rs` | known bugs that can be reintroduced, to verify that the checkers find them |
 
 #![forbid(unsafe_code)]
@@ -56,7 +56,6 @@ mod fetches;
 #[cfg(feature = "campaigns")]
 mod guests;
 pub mod judge;
-pub mod linearizability;
 mod live;
 pub mod machine;
 pub mod network;

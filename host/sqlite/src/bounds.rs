@@ -1,7 +1,6 @@
 //! Constant bounds that several parts of this crate use. All of them decide results.
 
-/// Maximum bytes of one statement's text.
-pub const SQL_BYTES_MAX: i32 = 256 << 10;
+pub use telegraft_ports::limits::SQL_BYTES_MAX;
 
 /// Maximum compilation cost, in steps, of statements that are cached in compiled form: 256 of the longest statements
 /// would take gigabytes.

@@ -1,4 +1,4 @@
-//! Database files and the files that SQLite keeps next to them: removal, syncing, and free disk space.
+//! Database files and the files that SQLite keeps next to them: removal and syncing.
 
 use std::{
     fs::{self, File},
@@ -40,22 +40,4 @@ pub fn sync_dir(dir: &Path) -> Result<(), MachineFault> {
 pub fn file_fault(doing: &str, path: &Path, error: io::Error) -> MachineFault {
     let advice = "Check the disk's free space, its health and this user's permissions";
     MachineFault::new(format!("cannot {doing} {}", path.display())).caused_by(Advised::new(error, advice))
-}
-
-/// The disk space, in bytes, that this user can still use on the disk of `path`, as the system reports it.
-pub fn free_bytes(path: &Path) -> io::Result<u64> {
-    let volume = nix::sys::statvfs::statvfs(path)?;
-    Ok(volume.blocks_available().saturating_mul(volume.fragment_size()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn free_space_is_reported_and_a_missing_path_is_an_error() {
-        let folder = tempfile::tempdir().unwrap();
-        assert!(free_bytes(folder.path()).unwrap() > 0);
-        assert_eq!(free_bytes(&folder.path().join("nowhere")).unwrap_err().kind(), io::ErrorKind::NotFound);
-    }
 }

@@ -1,5 +1,7 @@
 //! The limits of one guest call that concern SQL.
 
+use telegraft_ports::Limits;
+
 /// The limits of one call's SQL. They decide results, so they are part of the machine's replicated limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SqlLimits {
@@ -15,4 +17,10 @@ pub struct SqlLimits {
     /// Logical bytes of all rows of the guest's tables. Used only in messages: the number of bytes that an entry may
     /// add is passed to [`Effects::begin`](crate::Effects::begin).
     pub database_bytes: u64,
+}
+
+impl From<Limits> for SqlLimits {
+    fn from(Limits { sql_steps, rows, result_bytes, value_bytes, database_bytes, .. }: Limits) -> Self {
+        Self { sql_steps, rows, result_bytes, value_bytes, database_bytes }
+    }
 }

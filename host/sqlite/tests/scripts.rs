@@ -6,7 +6,7 @@
 //! A script has blocks: commands, `---`, and their output up to a blank line. To write the expected outputs again, run
 //!
 //! ```text
-//! UPDATE_GOLDENFILES=1 cargo test -p telegraft-sqlite --test scripts
+//! UPDATE_GOLDENFILES=1 make test IN=scripts
 //! ```
 //!
 //! and read the difference before you commit it. The outputs are results, the same on every replica. Do not change one

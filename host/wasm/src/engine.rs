@@ -8,13 +8,13 @@
 
 use std::num::NonZero;
 
-use telegraft_ports::Advised;
+use telegraft_ports::{Advised, limits::MEMORY_BYTES_MAX};
 use wasmtime::{
     Config, Enabled, Engine, InstanceAllocationStrategy, Module, OptLevel, PoolingAllocationConfig, Strategy,
     WasmFeatures,
 };
 
-use crate::{limits::MEMORY_BYTES_MAX, stack::FRAMES_MAX};
+use crate::stack::FRAMES_MAX;
 
 /// The version of Wasmtime in Cargo.lock; a test compares the two. A part of the engine's name.
 pub const WASMTIME: &str = "48.0.12";

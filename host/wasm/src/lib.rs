@@ -64,14 +64,14 @@ mod traps;
 mod watch;
 
 pub use bindings::Contract;
-pub use compiler::{Compiler, CompilerOptions, CompilerProcess, check_complexity, compile_for_parent};
+pub use compiler::{Compiler, CompilerOptions, CompilerProcess, check_complexity, compile_for_parent, folder_of_tests};
 pub use engine::{CompilerError, PROCESSOR, PROPOSALS, SETTINGS, WASMTIME};
 pub use inspect::{
     BadModule, Description, Inspection, Method, Service, StreamFields, check_preamble, decode_descriptors,
     decode_service, label,
 };
 pub use instance::{Ask, Context, Cost, Guest, describe};
-pub use limits::{InstanceLimits, MEMORY_BYTES_MAX};
+pub use limits::InstanceLimits;
 pub use lines::log_overflow;
 pub use prepared::Prepared;
 pub use slots::SlotGuard;

@@ -1,5 +1,7 @@
 //! The limits of one instance and its calls, except those of SQL.
 
+use telegraft_ports::Limits;
+
 /// The limits of one call. They decide results, so they are part of the machine's replicated limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InstanceLimits {
@@ -13,12 +15,18 @@ pub struct InstanceLimits {
 
 impl InstanceLimits {
     /// The limits for the inspection of modules, and the defaults of a machine.
-    pub const DEFAULT: InstanceLimits =
-        InstanceLimits { fuel: 1_000_000_000, memory_bytes: 64 << 20, reply_bytes: 4 << 20 };
+    pub const DEFAULT: InstanceLimits = Self::of(Limits::DEFAULT);
+
+    const fn of(Limits { fuel, memory_bytes, reply_bytes, .. }: Limits) -> Self {
+        Self { fuel, memory_bytes, reply_bytes }
+    }
 }
 
-/// Maximum of a machine's `memory_bytes`, which is also the size of a slot in the instance pool.
-pub const MEMORY_BYTES_MAX: u64 = 1 << 30;
+impl From<Limits> for InstanceLimits {
+    fn from(limits: Limits) -> Self {
+        Self::of(limits)
+    }
+}
 
 /// Maximum bytes that one guest call may pass to the host, in all its calls of imports together, and in each of them
 /// before the bytes are copied (Wasmtime's own count is per host call). Exceeding the maximum ends the call: a list of

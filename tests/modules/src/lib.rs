@@ -20,14 +20,6 @@ pub const BANK: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/bank.wasm"));
 /// `telegraft:machine/reversible-state-machine`.
 pub const GREETINGS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/greetings.wasm"));
 
-/// The module that returns its requests and its callers (`Odd_Names.V1.Users` and others), a component for the world
-/// `telegraft:machine/state-machine`. Only tests use it, so it is not in [`ALL`].
-pub const MIRROR: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/mirror.wasm"));
-
-/// The module for tests of backfills (`orders.v1.Orders`), a component for the world `telegraft:machine/state-machine`. Only
-/// tests use it, so it is not in [`ALL`].
-pub const ORDERS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/orders.wasm"));
-
 /// The module for tests of events and alarms (`beacon.v1.Beacon`), a component for the world
 /// `telegraft:machine/state-machine`.
 pub const BEACON: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/beacon.wasm"));

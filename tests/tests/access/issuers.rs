@@ -14,7 +14,7 @@ use telegraft_tests::{
 };
 use tonic::Code;
 
-use crate::closed::{ADMIN, Closed, with_token};
+use super::closed::{ADMIN, Closed, with_token};
 
 const CONFIGURATION: &str = "/users/.well-known/openid-configuration";
 

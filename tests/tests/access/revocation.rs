@@ -3,7 +3,7 @@
 use anyhow::{Result, ensure};
 use telegraft_tests::polling::{PATIENCE, until};
 
-use crate::closed::{ADMIN, Closed, refused};
+use super::closed::{ADMIN, Closed, refused};
 
 const LOCAL_READ: &str = r#"call kv.v1.Kv/Get {"key":"a"}"#;
 
@@ -12,7 +12,7 @@ async fn a_host_without_a_majority_serves_only_the_admins_of_its_settings() -> R
     let mut closed = Closed::start(2, "revocation_time = \"1s\"", &[]).await?;
     closed.json(1, ADMIN, "module activate FOLDER/kv.wasm").await?;
     let token = closed.token("shop --role write").await?;
-    until("a write", PATIENCE, async || closed.json(1, &token, crate::PUT).await).await?;
+    until("a write", PATIENCE, async || closed.json(1, &token, super::PUT).await).await?;
     until("a read", PATIENCE, async || closed.json(1, &token, LOCAL_READ).await).await?;
 
     closed.cluster.kill(2)?;

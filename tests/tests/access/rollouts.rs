@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 
-use crate::closed::{ADMIN, Closed, refused};
+use super::closed::{ADMIN, Closed, refused};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tenant_rolls_out_only_its_own_modules_to_its_own_machines() -> Result<()> {

@@ -6,7 +6,7 @@ use telegraft_tests::{
     polling::{PATIENCE, until},
 };
 
-use crate::closed::{ADMIN, Closed, refused};
+use super::closed::{ADMIN, Closed, refused};
 
 async fn rotate(closed: &Closed, arguments: &str) -> Result<String> {
     let ran = closed.run(1, ADMIN, &format!("token rotate {arguments}")).await?;

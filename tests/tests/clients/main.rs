@@ -53,7 +53,7 @@ struct Project(tempfile::TempDir);
 impl Project {
     fn new() -> Result<Self> {
         let project = Self(tempfile::tempdir()?);
-        fs::write(project.path("mirror.wasm"), telegraft_modules::MIRROR)?;
+        fs::write(project.path("mirror.wasm"), telegraft_fixtures::MIRROR)?;
         fs::write(project.path("beacon.wasm"), telegraft_modules::BEACON)?;
         Ok(project)
     }
@@ -201,6 +201,9 @@ async fn the_typescript_library_applies_each_write_once() -> Result<()> {
     project.run(project.path("node_modules/.bin/tsc"), &["--project", "program"]).await?;
     project.run("node", &["program/stock_pb.js"]).await?;
     assert_eq!(project.run("node", &["program/example.js"]).await?, EXAMPLE_OUTPUT);
+
+    fs::write(project.path("program/closing.js"), include_str!("closing.js"))?;
+    project.run("node", &["--expose-gc", "program/closing.js", &addresses(&cluster)[0]]).await?;
 
     let driver = Driver::process(&mut project.command("node", &["program/driver.js"]))?;
     checks::all(&driver, &mut cluster).await?;

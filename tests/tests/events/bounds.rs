@@ -12,7 +12,7 @@ use telegraft_tests::{
 };
 use tonic::{Code, Streaming, transport::Endpoint};
 
-use crate::beacon::*;
+use super::beacon::*;
 
 pub const SLOW: &str = "telegraft_refused_total{bound=\"slow_subscriber\"}";
 

@@ -17,11 +17,13 @@ use telegraft_tests::{
 };
 use tonic::{Code, Status, Streaming};
 
-use crate::{
+use super::{
     beacon::*,
     bounds::{SLOW, burst, narrow, resumes_after_slow},
-    closed::{ADMIN, Closed, with_token},
-    wire::{Call, VERSIONS, checked, framed, frames},
+};
+use crate::{
+    access::closed::{ADMIN, Closed, with_token},
+    web::wire::{Call, VERSIONS, checked, framed, frames},
 };
 
 /// The one host that has the machine `far`, from the output of `machine list`.

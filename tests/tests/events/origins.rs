@@ -9,7 +9,7 @@ use telegraft_tests::{
 };
 use tonic::Code;
 
-use crate::beacon::*;
+use super::beacon::*;
 
 /// Checks that all kinds of subscribers are refused after `stale`, although the log has passed it. Returns a position that is
 /// accepted.

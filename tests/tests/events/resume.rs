@@ -16,7 +16,7 @@ use telegraft_tests::{
 use tokio::{process::Command, sync::watch::Sender, time::timeout};
 use tonic::{Code, Status};
 
-use crate::beacon::*;
+use super::beacon::*;
 
 /// Number of writes during which a host is killed. Each has two events.
 const WRITES: usize = 60;

@@ -18,7 +18,7 @@ use tonic::Code;
 use wit_component::{ComponentEncoder, StringEncoding, embed_component_metadata};
 use wit_parser::Resolve;
 
-use crate::honest::Honest;
+use super::honest::Honest;
 
 /// How long a host may take to check a component, on a busy computer.
 const CHECK_WITHIN: Duration = Duration::from_secs(30);
@@ -358,7 +358,7 @@ fn bombs() -> Vec<Sample> {
 async fn bad_components_are_refused_while_clients_are_served() -> Result<()> {
     let mut cluster = Cluster::start_with(Plan::default()).await?;
     let mut honest = Honest::default();
-    cluster.install(crate::component("static_counter")?).await?;
+    cluster.install(super::component("static_counter")?).await?;
     let served = honest.begin(cluster.clients());
     let mut accepted = Vec::new();
     for (number, made) in

@@ -9,7 +9,7 @@ use telegraft_tests::{
     polling::PATIENCE,
 };
 
-use crate::components::component_of;
+use super::components::component_of;
 
 /// The greatest depth at which a call succeeds.
 async fn deepest(host: &HostClient, writes: bool, selects: bool) -> Result<u32> {

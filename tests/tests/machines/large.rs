@@ -13,7 +13,7 @@ use telegraft_tests::{
     probe::{PROBE, Probe, RUN},
 };
 
-use crate::{number, write};
+use super::{number, write};
 
 const ROWS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 20000) \
                     INSERT INTO t(v) SELECT 'ERASED' || hex(randomblob(40)) FROM n";

@@ -14,7 +14,7 @@ use telegraft_tests::{
 use tokio::task::JoinHandle;
 use tonic::{Code, Status};
 
-use crate::number;
+use super::number;
 
 /// A SQL query that runs until it reaches the step limit.
 const ENDLESS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
@@ -100,7 +100,12 @@ async fn reads_whose_callers_are_gone_free_their_threads() -> Result<()> {
                 }
             }
         }
-        let asked = short(&host, Duration::from_millis(200)).await;
+        let asked = until("an answer before the client's own timer fires", PATIENCE, async || {
+            let asked = short(&host, Duration::from_millis(200)).await;
+            ensure!(!asked.as_ref().is_err_and(|status| status.code() == Code::Cancelled), "{asked:?}");
+            Ok(asked)
+        })
+        .await?;
         let Err(status) = asked else { bail!("a thread was free: {asked:?}") };
         ensure!(status.code() == Code::DeadlineExceeded, "{status:?}");
         ensure!(status.message().contains("machine.query_threads"), "{status:?}");

@@ -10,11 +10,11 @@ use anyhow::{Context as _, Result, ensure};
 use telegraft_disk::{Call, Failpoint, Failure, FileKind, Loss};
 use telegraft_tests::{
     cluster::Cluster,
-    compiled::CACHE,
+    host::CACHE,
     polling::{PATIENCE, until},
 };
 
-use crate::old::{Old, insist};
+use super::old::{Old, insist};
 
 /// All files below a folder, with their content.
 fn files(folder: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {

@@ -16,7 +16,7 @@ use super::*;
 const ATTACK: &str = "hostile.v1.Hostile/Attack";
 
 fn hostile(name: &str) -> Result<&'static [u8]> {
-    Ok(telegraft_attacks::HOSTILE.iter().find(|(known, _)| *known == name).context("no such module")?.1)
+    Ok(telegraft_fixtures::HOSTILE.iter().find(|(known, _)| *known == name).context("no such module")?.1)
 }
 
 /// Has a hostile module run its attack as a command. Returns the entry's index.

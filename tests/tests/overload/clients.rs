@@ -29,7 +29,7 @@ use tokio::{
 use tokio_stream::StreamExt as _;
 use tonic::{Code, Request, Status, codec::CompressionEncoding, transport::Endpoint};
 
-use crate::{cluster_with, is_overload, metric, until_metric, until_refused};
+use super::{cluster_with, is_overload, metric, until_metric, until_refused};
 
 const GET: &str = "/kv.v1.Kv/Get";
 const MEMORY_MAX: u64 = 12 << 20;

@@ -22,7 +22,7 @@ use telegraft_tests::{
 use tokio::task::JoinSet;
 use tonic::{Code, Request, Status};
 
-use crate::{
+use super::{
     clients::{Deaf, framed},
     cluster_with, is_overload, metric, until_refused,
 };

@@ -18,7 +18,7 @@ use telegraft_tests::{
 use tokio::{net::TcpStream, time::timeout};
 use tonic::{Code, Request, Status, transport::Channel};
 
-use crate::{cluster_with, until_refused};
+use super::{cluster_with, until_refused};
 
 /// Kinds of Raft messages, and groups, by their numbers.
 const PROPOSE: u32 = 1;

@@ -20,7 +20,7 @@ use telegraft_tests::{
 };
 use tokio::{io::AsyncWriteExt as _, net::TcpStream};
 
-use crate::{cluster_with, metric, until_metric};
+use super::{cluster_with, metric, until_metric};
 
 /// A write that runs until it reaches the step limit, for most of a minute.
 const ENDLESS: &str =

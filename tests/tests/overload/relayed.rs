@@ -15,7 +15,7 @@ use telegraft_tests::{
 };
 use tokio::time::timeout;
 
-use crate::{
+use super::{
     clients::{Deaf, framed},
     until_metric,
 };

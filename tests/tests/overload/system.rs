@@ -14,7 +14,7 @@ use telegraft_tests::{
 use tokio::{task::JoinSet, time::timeout};
 use tonic::{Code, Status};
 
-use crate::{is_overload, metric, until_refused};
+use super::{is_overload, metric, until_refused};
 
 const INSERT: &str = "INSERT INTO t(v) VALUES ('')";
 /// A read that sorts 20 MB, in a growing block of memory and then in a temporary file.

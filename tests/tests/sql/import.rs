@@ -182,7 +182,7 @@ async fn a_backfill_continues_in_the_cluster(host: &HostClient, folder: &Path) -
         "CREATE TABLE orders (id INTEGER PRIMARY KEY, quantity INTEGER NOT NULL); INSERT INTO orders VALUES (1, 2);
                  CREATE TABLE rings (count INTEGER NOT NULL)";
     drop(create(folder, "orders.db", first)?);
-    fs::write(folder.join("orders.wasm"), telegraft_modules::ORDERS)?;
+    fs::write(folder.join("orders.wasm"), telegraft_fixtures::ORDERS)?;
     let line = "telegraft import orders.db --machine orders --module orders.wasm --schema-version 1";
     let imported = shell(host, folder, line).await?;
     ensure!(imported.code == 0 && !imported.stdout.contains("telegraft_backfill"), "{imported:?}");

@@ -51,6 +51,7 @@ pub fn rust_files() -> Result<Vec<(String, String)>> {
 pub struct Package {
     pub folder: PathBuf,
     pub name: String,
+    pub manifest: toml::Table,
     pub dependencies: BTreeSet<String>,
 }
 
@@ -67,7 +68,12 @@ pub fn packages() -> Result<Vec<Package>> {
             let wrap = |name: &String| if section == "dependencies" { name.clone() } else { format!("({name})") };
             dependencies.extend(table.keys().map(wrap));
         }
-        packages.push(Package { folder: path.with_file_name(""), name: name.to_owned(), dependencies });
+        packages.push(Package {
+            folder: path.with_file_name(""),
+            name: name.to_owned(),
+            dependencies,
+            manifest: table,
+        });
     }
     ensure!(packages.len() >= 10, "only {} packages found", packages.len());
     Ok(packages)

@@ -17,7 +17,7 @@ use telegraft_tests::{
     process,
 };
 
-use crate::site::{certs, failed, text};
+use super::site::{certs, failed, text};
 
 #[tokio::test]
 async fn certificates_are_added_later_and_never_overwritten() -> Result<()> {

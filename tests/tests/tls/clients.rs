@@ -18,7 +18,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use crate::site::{Site, certs, channel, failed, text};
+use super::site::{Site, certs, channel, failed, text};
 
 const LIST: [&str; 2] = ["machine", "list"];
 

@@ -24,7 +24,7 @@ use tokio_rustls::{
 };
 use tonic::{Code, Request, Status, transport::Channel};
 
-use crate::site::{Site, certs, channel, failed, provider, text};
+use super::site::{Site, certs, channel, failed, provider, text};
 
 const TIMING: &str = "raft.read=read-index";
 

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 
-use crate::site::{Site, certs, failed, text};
+use super::site::{Site, certs, failed, text};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_certificate_has_the_roles_that_were_granted_to_its_name() -> Result<()> {

@@ -27,13 +27,13 @@ pub fn folder() -> PathBuf {
 }
 
 /// The unpacked files of a release, and its reports.
-struct Release {
+pub struct Release {
     files: TempDir,
-    reported: Value,
+    pub reported: Value,
 }
 
 impl Release {
-    fn all() -> Result<Vec<Self>> {
+    pub fn all() -> Result<Vec<Self>> {
         let mut all = Vec::new();
         for release in fs::read_dir(folder())? {
             let release = release?.path();
@@ -47,14 +47,23 @@ impl Release {
         Ok(all)
     }
 
-    fn path(&self, name: &str) -> String {
+    pub fn path(&self, name: &str) -> String {
         self.files.path().join(name).display().to_string()
     }
 
-    /// Starts hosts on the data folders of the cluster `one` or `three`, and waits until they serve all machines.
-    async fn start(&self, name: &str) -> Result<Cluster> {
+    /// The settings for a cluster of the release, or for one that its backups are restored in.
+    pub fn plan(&self, name: &str) -> Result<Plan> {
         let hosts = self.reported[name]["hosts"].as_u64().context("no hosts")?;
-        let mut cluster = Cluster::prepare(Plan { hosts, ..Plan::default() }).await?;
+        let (mut plan, key) = (Plan { hosts, ..Plan::default() }, self.path(&format!("{name}/secrets.key")));
+        if Path::new(&key).exists() {
+            plan.tables += &format!("[secrets]\nkey_file = {key:?}\n");
+        }
+        Ok(plan)
+    }
+
+    /// Starts hosts on the data folders of one of the clusters, and waits until they serve all machines.
+    pub async fn start(&self, name: &str) -> Result<Cluster> {
+        let mut cluster = Cluster::prepare(self.plan(name)?).await?;
         for id in cluster.ids() {
             let host = cluster.host_mut(id)?;
             fs::rename(self.path(&format!("{name}/host-{id}/data")), host.data_dir())?;
@@ -74,7 +83,7 @@ impl Release {
     }
 
     /// Restores a point in the archive of a cluster's `main`.
-    async fn restore(&self, name: &str, host: &HostClient, index: &Value, into: &str) -> Result<Ran> {
+    pub async fn restore(&self, name: &str, host: &HostClient, index: &Value, into: &str) -> Result<Ran> {
         let archive = self.path(&format!("{name}/backups/main"));
         at(host, &["restore", &archive, "--at", &index.to_string(), "--into", into]).await
     }
@@ -129,7 +138,7 @@ fn has(new: &Value, old: &Value, may_grow: bool) -> bool {
 }
 
 /// The JSON of a command, which is repeated while it fails. A list if it prints a document on each of several lines.
-async fn ask(host: &HostClient, machine: &str, arguments: &[&str]) -> Result<Value> {
+pub async fn ask(host: &HostClient, machine: &str, arguments: &[&str]) -> Result<Value> {
     let machine = ["--machine", machine].into_iter().filter(|_| !machine.is_empty());
     let arguments: Vec<&str> = ["--json"].into_iter().chain(machine).chain(arguments.iter().copied()).collect();
     until(&arguments.join(" "), PATIENCE, async || {
@@ -142,7 +151,7 @@ async fn ask(host: &HostClient, machine: &str, arguments: &[&str]) -> Result<Val
 }
 
 /// Repeats the commands of reports, and compares their output.
-async fn compare(host: &HostClient, machine: &str, reports: &Value) -> Result<()> {
+pub async fn compare(host: &HostClient, machine: &str, reports: &Value) -> Result<()> {
     for report in items(reports)? {
         let arguments: Vec<&str> = items(&report["arguments"])?.iter().filter_map(Value::as_str).collect();
         let (new, old) = (ask(host, machine, &arguments).await?, &report["output"]);

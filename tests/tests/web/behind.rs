@@ -13,7 +13,7 @@ use telegraft_tests::{
 };
 use tokio::task::JoinSet;
 
-use crate::{
+use super::{
     PUT, STREAM, stream_of,
     wire::{Call, framed},
 };

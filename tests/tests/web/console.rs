@@ -12,11 +12,10 @@ use telegraft_modules::KV;
 use telegraft_tests::polling::{PATIENCE, until};
 
 use super::{
-    PUT, STATUS,
-    closed::{ADMIN, Closed},
-    put,
+    PUT, STATUS, put,
     wire::{Call, one_host},
 };
+use crate::access::closed::{ADMIN, Closed};
 
 const ENTRIES: &str = "/telegraft.v1.Monitor/Entries";
 const REPLICAS: &str = "/telegraft.v1.Monitor/Replicas";

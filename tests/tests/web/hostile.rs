@@ -3,7 +3,8 @@
 use anyhow::{Result, ensure};
 use http::Method;
 use serde_json::json;
-use telegraft_modules::{KV, MIRROR};
+use telegraft_fixtures::MIRROR;
+use telegraft_modules::KV;
 use telegraft_tests::polling::{PATIENCE, until};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -11,11 +12,10 @@ use tokio::{
 };
 
 use super::{
-    GET, PUT, STATUS, STREAM,
-    closed::{ADMIN, Closed},
-    put,
+    GET, PUT, STATUS, STREAM, put,
     wire::{Call, VERSIONS, checked, compressed, framed, one_host},
 };
+use crate::access::closed::{ADMIN, Closed};
 
 const APP: &str = "https://app.example.com";
 const INVALID: &str = "invalid_argument";

@@ -16,7 +16,7 @@ use telegraft_tests::{
     polling::{PATIENCE, until},
 };
 
-use crate::{
+use super::{
     GET, PUT, STREAM, put, stream_of,
     wire::{Call, checked, compressed, framed, one_host},
 };

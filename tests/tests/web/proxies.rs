@@ -34,7 +34,7 @@ use tokio::{
 };
 use tonic::Code;
 
-use crate::{
+use super::{
     STREAM, stream_of,
     wire::{Call, framed, one_host},
 };

@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use telegraft_backup::Location;
-use telegraft_machine::{Limits, MODULE_BYTES_MAX};
+use telegraft_ports::limits::{Limits, MODULE_BYTES_MAX};
 
 use super::{DiskSettings, ReadKind, Settings, format_duration, format_size};
 

@@ -21,8 +21,7 @@ mod web;
 use std::{fmt, net::SocketAddr, path::PathBuf, time::Duration};
 
 use serde::{Deserialize, Serialize};
-use telegraft_machine::Limits;
-use telegraft_wasm::CompilerProcess;
+use telegraft_ports::Limits;
 
 pub use access::AccessSettings;
 pub use events::EventSettings;
@@ -332,15 +331,6 @@ impl MachineSettings {
             database_bytes: self.database_bytes,
             module_bytes: 0,
         }
-    }
-
-    /// Describes how this host compiles modules: each in a process of its own that runs this program.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the system does not report the path of this program.
-    pub fn compiler_process(&self) -> std::io::Result<CompilerProcess> {
-        CompilerProcess::of_this_program(self.compile_memory_max, self.compile_time_max)
     }
 }
 

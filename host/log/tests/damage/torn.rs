@@ -12,7 +12,8 @@ use telegraft_ports::{LogWrite, LogWriter};
 use telegraft_raft::{Index, Storage};
 use tempfile::TempDir;
 
-use super::{corrupt, files, support::*};
+use super::{corrupt, files};
+use crate::support::*;
 
 const SYNCED_FILE: &str = "telegraft.synced";
 const PAGE_BYTES: usize = 4_096;

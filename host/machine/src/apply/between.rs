@@ -118,9 +118,9 @@ impl Core {
     fn ask_short(&mut self, batch: &Batch, active: &ActiveModule, read: &Ask<'_>) -> Result<Outcome, Ended> {
         let (mut limits, context) = (active.limits, context(batch.meta()));
         (limits.fuel, limits.sql_steps) = (limits.fuel.min(FUEL_MAX), limits.sql_steps.min(SQL_STEPS_MAX));
-        let mut guest = self.compiler().fresh(&active.prepared, limits.instance(), active.label.clone())?;
+        let mut guest = self.compiler().fresh(&active.prepared, limits.into(), active.label.clone())?;
         let mut database = self.lend_database()?;
-        database.enter_short_read(&limits.sql(), &context.stamp());
+        database.enter_short_read(&limits.into(), &context.stamp());
         let (database, answer) = guest.ask(database, context, read);
         self.end_loan(database)?.leave_guest();
         let has_returned = !guest.is_dead();

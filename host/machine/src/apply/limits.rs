@@ -50,7 +50,8 @@ impl Core {
     ) -> Result<(), Ended> {
         let conn = self.conn()?;
         limits::write(conn, &limits)?;
-        let changed = before.named().into_iter().zip(limits.named()).filter(|(before, after)| before != after);
+        let changed =
+            limits::named(&before).into_iter().zip(limits::named(&limits)).filter(|(before, after)| before != after);
         let changed: Vec<_> = changed
             .map(|((name, before), (_, after))| vec![words(format!("{name} from ")), before, words(" to "), after])
             .collect();

@@ -97,7 +97,7 @@ impl Core {
             self.compiler().prepare(&digest, || self.module_bytes(&digest))?.map_err(|bad| unusable(&digest, bad))?;
         // From here on the module's own description counts. The name and version that came with its chunks were given
         // by the uploading host.
-        let (description, service) = describe(&prepared, limits.instance())?.map_err(|bad| unusable(&digest, bad))?;
+        let (description, service) = describe(&prepared, limits.into())?.map_err(|bad| unusable(&digest, bad))?;
         record.name = description.name;
         record.version = description.version;
         record.schema = description.schema;

@@ -411,7 +411,7 @@ impl Inner {
                 Ok(guest) => guest,
                 Err(ended) => return Ok((database, Err(ended.rejected()?))),
             };
-            database.enter_query(&active.limits.sql(), &context.stamp(), cancellation);
+            database.enter_query(&active.limits.into(), &context.stamp(), cancellation);
             let (back, answer) = guest.ask(database, context, read);
             database = back.ok_or_else(database_lost)?;
             database.leave_guest();

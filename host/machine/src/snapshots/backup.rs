@@ -123,7 +123,7 @@ fn describe(
         let sql = format!("SELECT count(*) FROM {table}");
         schema::sql(table, || conn.query_row(&sql, [], |row| row.get(0))).map(i64::unsigned_abs)
     };
-    let limits = limits::read(conn)?.into_iter().flat_map(|limits| limits.named());
+    let limits = limits::read(conn)?.into_iter().flat_map(|limits| limits::named(&limits));
     let limits = limits.filter_map(|(name, value)| match value {
         Part::Count(value) | Part::Bytes(value) => Some((name.to_owned(), value)),
         Part::Words(_) | Part::Digest(_) => None,

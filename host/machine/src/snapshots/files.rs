@@ -23,7 +23,7 @@ use prost::Message;
 use sha2::{Digest as _, Sha256};
 #[cfg(doc)]
 use telegraft_ports::Machine;
-use telegraft_ports::{FaultKind, MachineFault, chain};
+use telegraft_ports::{FaultKind, MachineFault, chain, free_bytes};
 use telegraft_proto::internal::{SnapshotFile, SnapshotInfo};
 use telegraft_raft::{
     Index,
@@ -31,7 +31,7 @@ use telegraft_raft::{
 };
 use telegraft_sqlite::{
     Background, CopyOptions, Database, copy, fault,
-    files::{file_fault, free_bytes, remove_database, sync_dir, with_suffix},
+    files::{file_fault, remove_database, sync_dir, with_suffix},
     on_large_stack,
 };
 

@@ -46,7 +46,7 @@ impl ActiveModule {
 
     /// A fresh instance. Give it back to the compiler after the call.
     pub(crate) fn fresh(&self, compiler: &Compiler) -> Result<Guest, Ended> {
-        compiler.fresh(&self.prepared, self.limits.instance(), Arc::clone(&self.label))
+        compiler.fresh(&self.prepared, self.limits.into(), Arc::clone(&self.label))
     }
 
     /// The same module with other limits.

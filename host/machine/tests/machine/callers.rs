@@ -2,8 +2,9 @@
 
 use bytes::Bytes;
 use prost::Message;
+use telegraft_fixtures::MIRROR;
 use telegraft_machine::trial::{Candidate, Rehearsal, Trial};
-use telegraft_modules::{CHAT, CHAT_0_1, MIRROR};
+use telegraft_modules::{CHAT, CHAT_0_1};
 use telegraft_ports::{Cause, Code, Digest, Machine, Outcome, Queries};
 use telegraft_proto::{
     chat,

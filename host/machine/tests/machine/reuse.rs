@@ -3,7 +3,7 @@
 //! transaction is aborted, and the request to end reuse is proposed.
 
 use prost::Message;
-use telegraft_attacks::HOSTILE;
+use telegraft_fixtures::HOSTILE;
 use telegraft_ports::{Code, Digest, Machine, Outcome, Queries};
 use telegraft_proto::internal::{Command, EndReuse, Limits, command::Body};
 use telegraft_raft::Index;

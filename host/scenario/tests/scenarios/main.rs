@@ -9,7 +9,8 @@ mod mistakes;
 use bytes::Bytes;
 use fixture::{LATER, REMEMBERS, STUCK};
 use serde_json::json;
-use telegraft_modules::{CHAT, KV, MIRROR, POLL, TELLER};
+use telegraft_fixtures::MIRROR;
+use telegraft_modules::{CHAT, KV, POLL, TELLER};
 use telegraft_ports::chain;
 use telegraft_scenario::{Call, Cluster, Event, Failed, Failure, Host, Mistake, Module, NotPassed, Report, Scenario};
 

@@ -5,7 +5,7 @@
 use std::{fs, path::Path, sync::Arc, time::Duration};
 
 use telegraft_config::settings::{format_duration, format_roughly};
-use telegraft_machine::free_bytes;
+use telegraft_ports::free_bytes;
 use telegraft_proto::internal::HostCondition;
 use telegraft_raft::{ConfState, NodeId};
 

@@ -4,8 +4,7 @@
 use std::{io, io::Write as _, path::Path, time::Duration};
 
 use nix::errno::Errno;
-use telegraft_machine::free_bytes;
-use telegraft_ports::chain;
+use telegraft_ports::{chain, free_bytes};
 
 /// Free space below which the disk counts as full, in bytes. The log's next files need more.
 const FREE_BYTES_MIN: u64 = 16 << 20;

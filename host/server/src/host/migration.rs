@@ -33,7 +33,7 @@ use telegraft_log::{OpenError, format_2};
 use telegraft_ports::{Advised, FaultKind, LogWrite, LogWriter as _, Machine as _, MachineFault};
 use telegraft_proto::internal::{DirectoryState, HostRecord, HostState, MachineRecord};
 use telegraft_raft::{ConfState, HardState, Index, NodeId, Snapshot, SnapshotMeta, Storage as _};
-use telegraft_wasm::{Compiler, CompilerOptions};
+use telegraft_wasm::{Compiler, CompilerOptions, CompilerProcess};
 use tokio::sync::watch;
 
 use super::identity::{self, Id, Identity, Membership};
@@ -162,7 +162,8 @@ fn check_machine(settings: &Settings, folder: &Path, must_exist: bool) -> anyhow
     let applied = telegraft_machine::check_database(folder).map_err(refuse)?;
     if applied > 0 {
         let process =
-            settings.machine.compiler_process().context("cannot find this program, which compiles modules")?;
+            CompilerProcess::of_this_program(settings.machine.compile_memory_max, settings.machine.compile_time_max)
+                .context("cannot find this program, which compiles modules")?;
         let options = CompilerOptions::new(settings.data_dir.join("modules"));
         let compiler = Compiler::new(CompilerOptions { process: Some(process), ..options })?;
         let (files, directory) = (module_files(&settings.data_dir), watch::channel(Default::default()).1);

@@ -8,8 +8,8 @@ use std::{
     time::Duration,
 };
 
-use telegraft_machine::{Export, free_bytes};
-use telegraft_ports::Cancellation;
+use telegraft_machine::Export;
+use telegraft_ports::{Cancellation, free_bytes};
 use telegraft_proto::v1::{
     Consistency, ExportMachine, ExportPart, ExportedFile, export_machine::Format as Asked, export_part::Part,
 };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use telegraft_config::settings::Settings;
-use telegraft_wasm::{Compiler, CompilerOptions};
+use telegraft_wasm::{Compiler, CompilerOptions, CompilerProcess};
 
 use crate::process::{
     beat,
@@ -17,7 +17,9 @@ const INTERVAL: Duration = Duration::from_secs(10);
 
 /// Creates the compiler. Must be called within the runtime.
 pub fn start(settings: &Settings, faults: &Faults) -> anyhow::Result<Compiler> {
-    let process = settings.machine.compiler_process().context("cannot find this program, which compiles modules")?;
+    let process =
+        CompilerProcess::of_this_program(settings.machine.compile_memory_max, settings.machine.compile_time_max)
+            .context("cannot find this program, which compiles modules")?;
     let compiler = Compiler::new(CompilerOptions {
         cache_dir: settings.data_dir.join("modules"),
         module_bytes_max: settings.machine.module_bytes_max,

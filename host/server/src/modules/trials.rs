@@ -21,10 +21,10 @@ use anyhow::Context as _;
 use parking_lot::Mutex;
 use telegraft_directory::State;
 use telegraft_machine::{
-    MachineReader, free_bytes,
+    MachineReader,
     trial::{self, Candidate, DryRun, Explained, Rehearsal, RehearsalEvent, Trial, TrialError, TrialFolder},
 };
-use telegraft_ports::{Cancellation, MachineFault, Rejection};
+use telegraft_ports::{Cancellation, MachineFault, Rejection, free_bytes};
 use telegraft_proto::v1::TriedRows;
 use telegraft_raft::{Index, Storage};
 use telegraft_wasm::Compiler;

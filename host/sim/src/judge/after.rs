@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
+use telegraft_linearizability::{Verdict, kv};
 use telegraft_raft::Index;
 
 use crate::{
     clients::{Consistency, PlainRead, Seen, get_call, seen_in},
     judge::{Judge, Violation, violation},
-    linearizability::{Verdict, kv},
     machine::{MachineDisk, plain::PlainDisk},
 };
 

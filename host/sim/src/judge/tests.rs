@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use prost::Message as _;
+use telegraft_linearizability::kv::{KvOp, KvRet};
 use telegraft_node::AppliedEntry;
 use telegraft_ports::{Code, Rejection};
 use telegraft_proto::internal::{Call, Command, command::Body};
@@ -12,7 +13,6 @@ use super::{Judge, Violation, after};
 use crate::{
     clients::{Acknowledged, Consistency, PlainRead, Seen},
     disk::LogDisk,
-    linearizability::kv::{KvOp, KvRet},
     machine::plain::PlainDisk,
     process::{Process, data_hash},
     settings::{MachineKind, Settings},

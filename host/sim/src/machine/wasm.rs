@@ -135,7 +135,8 @@ pub fn shared_compiler() -> Result<Compiler, MachineFault> {
     // The cache folder is removed when this function returns. The compiler keeps compiled modules in memory, and
     // nothing would remove the folder when the process ends.
     let cache = folder().map_err(disk_fault)?;
-    let compiler = Compiler::new(CompilerOptions::new(cache.path())).map_err(no_compiler)?;
+    let options = CompilerOptions::new(telegraft_wasm::folder_of_tests().unwrap_or_else(|| cache.path().to_owned()));
+    let compiler = Compiler::new(options).map_err(no_compiler)?;
     Ok(shared.insert(compiler).clone())
 }
 

@@ -15,7 +15,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use telegraft_ports::chain;
 use wasmtime::OutOfMemory;
 
-use super::{cache, compile::compile};
+use super::{cache, compile::compile, shared};
 use crate::{engine, inspect::BadModule};
 
 /// Maximum number of threads that compile. Each compiles another function, so more threads need more memory.
@@ -142,8 +142,11 @@ fn answer(input: &mut impl Read) -> Result<Vec<u8>, (End, String)> {
     let mut module = Vec::new();
     input.read_to_end(&mut module).map_err(unable)?;
     let mut exhausted = false;
-    let compiled = compile(&module, task.restorable, |bytes| {
-        engine.precompile_component(bytes).inspect_err(|error| exhausted = error.is::<OutOfMemory>())
+    let conditions = format!("{:x}-{}-{}-{}", task.engine, task.memory_bytes, task.seconds, task.restorable);
+    let compiled = shared::once(shared::folder_of_tests().as_deref(), &module, &conditions, || {
+        compile(&module, task.restorable, |bytes| {
+            engine.precompile_component(bytes).inspect_err(|error| exhausted = error.is::<OutOfMemory>())
+        })
     });
     let artifact = compiled.map_err(|bad| match bad {
         _ if exhausted => (End::OutOfMemory, String::new()),

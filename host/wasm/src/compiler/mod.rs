@@ -9,6 +9,7 @@ mod complexity;
 mod extend;
 mod names;
 mod process;
+mod shared;
 
 use std::{
     fmt,
@@ -24,7 +25,9 @@ use wasmtime::{
     component::{Component, Linker},
 };
 
-pub use self::{child::compile_for_parent, compile::check_complexity, process::CompilerProcess};
+pub use self::{
+    child::compile_for_parent, compile::check_complexity, process::CompilerProcess, shared::folder_of_tests,
+};
 
 use self::{
     cache::Cache,

@@ -1,19 +1,22 @@
-//! Compiles guest crates to components, for the build scripts of `telegraft-modules` and `telegraft-attacks`: a nested cargo
+//! Compiles guest crates to components, for the build scripts of `telegraft-modules` and `telegraft-fixtures`: a nested cargo
 //! builds core Wasm modules, and `wit-component` makes them components. Only the toolchain's Wasm target needs to be
 //! installed.
 
 #![forbid(unsafe_code)]
 
 use std::{
-    env, fs,
+    env,
+    ffi::OsStr,
+    fs,
     path::{Path, PathBuf},
     process::{Command, ExitCode, Stdio},
 };
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use wit_component::ComponentEncoder;
 
 const TARGET: &str = "wasm32-unknown-unknown";
+const PROFILE: &str = "guest";
 
 /// Size of a guest's shadow stack, in bytes. It is small, so that the stack, the data and a typical call's heap fit
 /// into one page of memory, which determines the cost of a fresh instance. The frames of a guest's deepest call path
@@ -21,9 +24,9 @@ const TARGET: &str = "wasm32-unknown-unknown";
 /// overflow is a trap.
 const STACK_BYTES: u32 = 16 * 1024;
 
-/// Runs a build script; a failure becomes an error of the outer cargo.
-pub fn run(build: impl FnOnce() -> Result<()>) -> ExitCode {
-    match build() {
+/// Runs a build script whose package has the workspace's `root` at this path. A failure becomes an error of the outer cargo.
+pub fn run(root: &str, build: impl FnOnce(&Guests) -> Result<()>) -> ExitCode {
+    match Guests::new(Path::new(root)).and_then(|guests| build(&guests)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             for line in format!("{error:#}").lines() {
@@ -42,37 +45,43 @@ pub struct Guests {
 }
 
 impl Guests {
-    /// Prepares a nested build whose results depend on `sources`, relative to the workspace's `root`.
-    ///
-    /// # Errors
-    ///
-    /// If a source does not exist, or the Wasm target is not installed.
-    pub fn new(root: &Path, sources: &[&str]) -> Result<Self> {
+    fn new(root: &Path) -> Result<Self> {
         let root = root.canonicalize()?;
         let out = PathBuf::from(env::var("OUT_DIR")?);
-        println!("cargo::rerun-if-changed=build.rs");
-        for source in sources {
-            let source = root.join(source);
-            ensure!(source.exists(), "{} is missing, but listed in SOURCES of a build script", source.display());
-            println!("cargo::rerun-if-changed={}", source.display());
+        for file in ["Cargo.lock", "Cargo.toml", "rust-toolchain.toml"] {
+            println!("cargo::rerun-if-changed={}", root.join(file).display());
         }
         require_target()?;
         let target_folder = guests_target_folder(&out);
         Ok(Self { root, out, target_folder })
     }
 
+    /// Compiles the package `guest-NAME` for each name, and writes its component to `OUT_DIR`, as `NAME.wasm`.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Guests::compile`] and [`Guests::make_component`].
+    pub fn build(&self, names: &[&str]) -> Result<()> {
+        let built = self.compile(&names.iter().map(|name| format!("--package=guest-{name}")).collect::<Vec<_>>())?;
+        for name in names {
+            self.make_component(&built.join(format!("guest_{name}.wasm")), &format!("{name}.wasm"))?;
+        }
+        Ok(())
+    }
+
     /// Compiles the packages or examples that `what` names, as arguments of `cargo build`. Returns the folder with the
-    /// results.
+    /// results. All guests have one profile, so that they share their compiled macros and build dependencies.
     ///
     /// # Errors
     ///
     /// With cargo's messages.
-    pub fn compile(&self, profile: &str, what: &[&str]) -> Result<PathBuf> {
-        compile(&self.root, &self.target_folder, profile, what)?;
-        Ok(self.target_folder.join(TARGET).join(profile))
+    pub fn compile(&self, what: &[impl AsRef<OsStr>]) -> Result<PathBuf> {
+        compile(&self.root, &self.target_folder, what)?;
+        Ok(self.target_folder.join(TARGET).join(PROFILE))
     }
 
-    /// Writes the component of a core module to `OUT_DIR`. `name` may contain folders. Returns the path.
+    /// Writes the component of a core module to `OUT_DIR`, and has the build script run again when a source of the module
+    /// changes. `name` may contain folders. Returns the path.
     ///
     /// # Errors
     ///
@@ -81,6 +90,12 @@ impl Guests {
         let component = self.out.join(name);
         fs::create_dir_all(component.with_file_name(""))?;
         make_component(module, &component)?;
+        for source in sources_of(module)?.into_iter().filter(|source| !source.starts_with(&self.target_folder)) {
+            let manifest = source.ancestors().map(|folder| folder.join("Cargo.toml")).find(|file| file.is_file());
+            for file in manifest.iter().chain([&source]) {
+                println!("cargo::rerun-if-changed={}", file.display());
+            }
+        }
         Ok(component)
     }
 
@@ -95,6 +110,19 @@ impl Guests {
     pub fn out(&self) -> &Path {
         &self.out
     }
+}
+
+/// The files from which cargo has built a program or a module, except manifests and the crates of registries. Cargo lists them
+/// beside it, in the syntax of `make`.
+///
+/// # Errors
+///
+/// If there is no such list.
+pub fn sources_of(built: &Path) -> Result<Vec<PathBuf>> {
+    let list = built.with_extension("d");
+    let text = fs::read_to_string(&list).with_context(|| format!("cannot read {}", list.display()))?;
+    let words = text.replace("\\ ", "\0");
+    Ok(words.split_ascii_whitespace().skip(1).map(|word| word.replace('\0', " ").into()).collect())
 }
 
 fn make_component(module: &Path, component: &Path) -> Result<()> {
@@ -128,17 +156,17 @@ fn guests_target_folder(out: &Path) -> PathBuf {
     out.ancestors().nth(4).unwrap_or(out).join("guests")
 }
 
-fn compile(root: &Path, target_folder: &Path, profile: &str, what: &[&str]) -> Result<()> {
+fn compile(root: &Path, target_folder: &Path, what: &[impl AsRef<OsStr>]) -> Result<()> {
     let cargo = env::var("CARGO")?;
     let mut command = Command::new(&cargo);
-    command.current_dir(root).args(["build", "--profile", profile, "--target", TARGET, "--target-dir"]);
+    command.current_dir(root).args(["build", "--profile", PROFILE, "--target", TARGET, "--target-dir"]);
     command.arg(target_folder).args(what);
     for (name, _) in env::vars_os() {
         if name.to_str().is_some_and(belongs_to_outer_build) {
             command.env_remove(name);
         }
     }
-    // Overrides .cargo/config.toml. Cargo mixes a wrapper's path into the names of symbols.
+    // Overrides a user's configuration. Cargo mixes a wrapper's path into the names of symbols.
     command.env("RUSTC_WORKSPACE_WRAPPER", "");
     // Paths in panic messages would give the same sources a different digest on each computer.
     let home = env::var("CARGO_HOME").ok().or_else(|| Some(format!("{}/.cargo", env::var("HOME").ok()?)));

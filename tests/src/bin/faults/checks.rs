@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context, Result, anyhow, ensure};
 use bytes::Bytes;
 use prost::Message as _;
+use telegraft_linearizability::kv::check;
 use telegraft_proto::{
     kv::{ScanReply, ScanRequest},
     v1::{Consistency, ReadCall},
 };
-use telegraft_sim::linearizability::kv::check;
 use telegraft_tests::{
     client::{HostClient, decoded},
     cluster::Cluster,

@@ -12,13 +12,13 @@ use anyhow::{Result, ensure};
 use bytes::Bytes;
 use fastrand::Rng;
 use prost::Message;
+use telegraft_linearizability::{
+    History,
+    kv::{KvOp, KvRet},
+};
 use telegraft_proto::{
     kv::{CompareAndSetRequest, DeleteReply, DeleteRequest, GetReply, GetRequest, PutReply, PutRequest},
     v1::{Consistency, ReadCall, WriteCall},
-};
-use telegraft_sim::linearizability::{
-    History,
-    kv::{KvOp, KvRet},
 };
 use telegraft_tests::{
     client::{ATTEMPT, HostClient, Session, decoded, reason},

@@ -10,13 +10,13 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use fastrand::Rng;
 use prost::Message as _;
+use telegraft_linearizability::{
+    History, Verdict, check,
+    names::{Content, NAMES, Name, Names, Op},
+};
 use telegraft_proto::{
     kv::{GetReply, GetRequest, PutReply, PutRequest},
     v1::{Consistency, ReadCall, WriteCall},
-};
-use telegraft_sim::linearizability::{
-    History, Verdict, check,
-    names::{Content, NAMES, Name, Names, Op},
 };
 use telegraft_tests::{
     client::{HostClient, decoded},

@@ -1,6 +1,6 @@
 //! The hosts and the machine that an episode is about. Drawn blindly, a fault would seldom hit where the operation is weakest.
 
-use telegraft_sim::linearizability::names::{NAMES, Name};
+use telegraft_linearizability::names::{NAMES, Name};
 
 use super::stage::Stage;
 

@@ -11,13 +11,13 @@ use std::{
 use anyhow::{Context as _, Result, bail, ensure};
 use prost::Message as _;
 use telegraft_client::{Applied, Client, Code, Consistency, Error, Options};
+use telegraft_linearizability::{
+    Call, History, Verdict, check,
+    names::{Content, NAMES, Name, Names, Op},
+};
 use telegraft_proto::{
     kv::{GetReply, GetRequest, PutReply, PutRequest, ScanReply, ScanRequest},
     v1::{WriteCall, telegraft_client::TelegraftClient},
-};
-use telegraft_sim::linearizability::{
-    Call, History, Verdict, check,
-    names::{Content, NAMES, Name, Names, Op},
 };
 use tonic::{Request, metadata::MetadataValue, transport::Channel};
 

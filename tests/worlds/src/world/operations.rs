@@ -9,11 +9,11 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use serde_json::Value;
-use telegraft_proto::kv::{PutReply, PutRequest};
-use telegraft_sim::linearizability::{
+use telegraft_linearizability::{
     Call,
     names::{Content, NAMES, Name, Op},
 };
+use telegraft_proto::kv::{PutReply, PutRequest};
 use telegraft_tests::tellers;
 
 use super::{

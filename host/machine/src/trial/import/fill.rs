@@ -104,7 +104,7 @@ impl Filler<'_> {
         mut restart_reach: Option<i32>,
         run: impl Fn(&mut Database) -> Result<T, SqlEnd>,
     ) -> Result<Result<T, StoreError>, MachineFault> {
-        let limits = SqlLimits { sql_steps: STEPS, ..self.limits.sql() };
+        let limits = SqlLimits { sql_steps: STEPS, ..SqlLimits::from(self.limits) };
         let error = loop {
             self.to.enter_guest(&limits, &self.stamp, restart_reach);
             let ended = run(self.to);

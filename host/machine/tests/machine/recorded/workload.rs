@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use prost::Message;
-use telegraft_attacks::HOSTILE;
+use telegraft_fixtures::HOSTILE;
 // The recording has the chat that was built for version 0.1 of the contract, and the other two for the newest one.
 use telegraft_modules::{CHAT_0_1 as CHAT, KV, POLL};
 use telegraft_ports::Digest;

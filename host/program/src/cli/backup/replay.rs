@@ -191,7 +191,10 @@ impl Replay {
         let origin = self.past.origin.clone();
         let content = archive_in(&self.past.location, &origin).read(&archived.name()).await?;
         let segment = content.read(move |file| Segment::read(file, &origin)).await??;
-        ensure!(Archived::of(&segment) == archived, "it has other entries than its name says");
+        ensure!(
+            Archived::of(segment.indexes(), segment.time_us()) == archived,
+            "it has other entries than its name says"
+        );
         Ok(segment)
     }
 }

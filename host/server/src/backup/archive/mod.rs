@@ -211,7 +211,7 @@ async fn write(
             Segment::of_log(&*machine.log, wanted, |digest| exists(digest).then(|| files.bytes(digest)).transpose())?;
         (&*to).write_all(&segment.encode(&origin))?;
         ensure!(Segment::read(to.written()?, &origin).is_ok(), "a segment that was just written cannot be read");
-        Ok(Archived::of(&segment))
+        Ok(Archived::of(segment.indexes(), segment.time_us()))
     };
     let write = async {
         let archived = spawn_blocking(fill).await??;

@@ -1,0 +1,9 @@
+//! Tests of what authors do, in each language: new projects, their builds and their modules.
+
+mod json;
+mod languages;
+mod projects;
+mod python;
+mod rig;
+mod rust;
+mod typescript;

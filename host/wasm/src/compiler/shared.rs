@@ -1,0 +1,60 @@
+//! Lets the processes of a test run share compiled modules. Otherwise each of a thousand hosts would compile the same few.
+//!
+//! `make test` names an empty folder in `SHARED_TEST_MODULES`. Without that variable, this file does nothing. A failure here only
+//! costs time.
+
+use std::{
+    env,
+    fs::{self, File},
+    io::{self, Write as _},
+    path::{Path, PathBuf},
+};
+
+use telegraft_ports::Digest;
+
+/// The folder in which tests share compiled modules; `None` outside of a test run.
+pub fn folder_of_tests() -> Option<PathBuf> {
+    env::var_os("SHARED_TEST_MODULES").filter(|folder| !folder.is_empty()).map(PathBuf::from)
+}
+
+/// The result of `compile`, or that which another process has got for this module and these `conditions`.
+pub(super) fn once<E>(
+    folder: Option<&Path>,
+    module: &[u8],
+    conditions: &str,
+    compile: impl FnOnce() -> Result<Vec<u8>, E>,
+) -> Result<Vec<u8>, E> {
+    let Some(folder) = folder else { return compile() };
+    let path = folder.join(format!("{}-{conditions}", Digest::of(module)));
+    // The hosts of a cluster ask at the same time.
+    let _lock = File::create(path.with_extension("lock")).and_then(|file| file.lock().map(|()| file));
+    if let Ok(artifact) = fs::read(&path) {
+        return Ok(artifact);
+    }
+    let artifact = compile()?;
+    let keep = || -> io::Result<()> {
+        let mut draft = tempfile::NamedTempFile::new_in(folder)?;
+        draft.write_all(&artifact)?;
+        Ok(draft.persist(&path).map(drop)?)
+    };
+    let _ = keep();
+    Ok(artifact)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_success_with_the_same_module_and_conditions_is_shared() {
+        let folder = tempfile::tempdir().unwrap();
+        let ask = |module: &[u8], conditions, own: Result<u8, ()>| {
+            once(Some(folder.path()), module, conditions, || own.map(|byte| vec![byte]))
+        };
+        assert_eq!(ask(b"a", "small", Err(())), Err(()));
+        assert_eq!(ask(b"a", "small", Ok(1)), Ok(vec![1]));
+        assert_eq!(ask(b"a", "small", Ok(2)), Ok(vec![1]));
+        assert_eq!(ask(b"a", "large", Ok(3)), Ok(vec![3]));
+        assert_eq!(ask(b"b", "small", Ok(4)), Ok(vec![4]));
+    }
+}
