@@ -220,8 +220,8 @@ sim: announce ## Run whole nodes through simulated faults: make sim SEEDS=200 [F
 	@$(SIM) run --seeds $(SEEDS) $(if $(FIRST),--first $(FIRST)) --machine $(MACHINE)
 
 # With FAST=1, a campaign's hosts are the optimized program.
-HOSTS = $(if $(FAST),optimized)
-WITH_HOSTS = $(if $(FAST),TELEGRAFT_BIN=$(abspath $(OPTIMIZED)))
+HOSTS = $(if $(filter 1,$(FAST)),optimized)
+WITH_HOSTS = $(if $(filter 1,$(FAST)),TELEGRAFT_BIN=$(abspath $(OPTIMIZED)))
 SIM_HOSTS = --bin telegraft --bin sim-hosts --example lockstep_preload --example disk_preload
 
 .PHONY: sim-hosts
@@ -341,10 +341,10 @@ fmt: setup ## Format the code (the only task here that changes it)
 # Cargo tells two clones' crates apart only by the times of their files, so it could take another clone's program for this one's.
 .PHONY: announce
 announce: setup
-	@if ! test -d $(BIN)/build; then \
+	@if ! test -d $(BIN)/build && ! test -d $(TARGET_DIR)/release; then \
 	  echo "This is the first build in $(TARGET_DIR). It takes many minutes and some gigabytes of disk; later builds reuse it."; \
 	elif test "$$(cat $(TARGET_DIR)/clone 2>/dev/null)" != "$(CURDIR)"; then \
-	  echo "Another clone has used $(TARGET_DIR), so Telegraft's own crates are compiled again."; \
+	  echo "$(TARGET_DIR) may have the build of another clone, so Telegraft's own crates are compiled again."; \
 	  find $(TARGET_DIR)/{debug,release,guests} -path '*/.fingerprint/*' \( -name 'telegraft*' -o -name 'guest-*' \) -prune \
 	    -exec rm -r {} + 2>/dev/null || true; \
 	fi; \
@@ -353,8 +353,10 @@ announce: setup
 # What the build needs. Each step installs what is missing, or says exactly what to install. For `make release-check`, a
 # failure of a task `setup-…` means that this computer cannot run a check.
 
+# The release 9eb2c300 writes these two files. They point cargo to a library in the cache, which may be gone.
 .PHONY: setup
 setup: setup-rust setup-wasm setup-cxx setup-libclang ## Install what the build needs, or say what to install
+	@if grep -qs '^# Written by `make`' .cargo/config.toml; then rm -f .cargo/config.toml .cargo/rustc-wrapper; fi
 
 .PHONY: setup-tests
 setup-tests: setup setup-nextest setup-nginx setup-curl
@@ -521,11 +523,12 @@ setup-chart-check: setup-image-check
 
 .PHONY: setup-node
 setup-node:
-	@if ! command -v npm >/dev/null; then \
+	@is_recent() { printf '%s\n' 20.19 "$${1#v}" | sort --version-sort --check=quiet; }; \
+	if ! command -v npm >/dev/null && is_recent "$$(apt-cache policy nodejs 2>/dev/null | sed -n 's/^ *Candidate: \([0-9]\)/\1/p')"; then \
 	  $(call install,Node.js,--no-install-recommends nodejs npm,or see https://nodejs.org.); \
-	fi
-	@printf '%s\n' v20.19 "$$(node --version)" | sort --version-sort --check=quiet || { \
-	  echo "Node.js $$(node --version) is too old. Install 20.19 or later: https://nodejs.org" >&2; exit 1; }
+	fi; \
+	command -v npm >/dev/null && is_recent "$$(node --version)" || { \
+	  echo "Node.js 20.19 or later with npm is missing. Install it: https://nodejs.org" >&2; exit 1; }
 
 .PHONY: setup-curl
 setup-curl:

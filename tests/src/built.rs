@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 /// Name of the environment variable with the path of the binary to test.
 pub const BINARY_VARIABLE: &str = "TELEGRAFT_BIN";
 
-const ADVICE: &str = "`make test IN=cluster ONLY=NAME` builds all that a test needs, and runs it";
+const ADVICE: &str = "`make test IN=PROGRAM ONLY=NAME` builds all that a test needs, and runs it";
 
 /// The path of the `telegraft` binary: the one in `TELEGRAFT_BIN`, or the one in the folder of the running executable.
 ///
@@ -22,11 +22,7 @@ pub fn binary() -> Result<PathBuf> {
         ensure!(named.is_file(), "{BINARY_VARIABLE} is set to {}, which is not a file", named.display());
         return Ok(named);
     }
-    let program = find("telegraft")?;
-    if is_test() {
-        ensure_current(&program)?;
-    }
-    Ok(program)
+    find("telegraft")
 }
 
 /// The path of a library of `tests/disk`.
@@ -34,21 +30,25 @@ pub(crate) fn library(name: &str) -> Result<PathBuf> {
     find(&format!("examples/lib{name}.so"))
 }
 
-/// Whether this is a test program, and not the demo or a campaign, which `make` has built together with `telegraft`.
-fn is_test() -> bool {
-    env::current_exe().is_ok_and(|own| own.parent().is_some_and(|folder| folder.ends_with("deps")))
-}
-
-/// Tests run from target/debug/deps, the demo from target/debug.
-fn find(name: &str) -> Result<PathBuf> {
+/// The path of a file that cargo has built. Tests run from target/debug/deps, the demo and the campaigns from target/debug.
+///
+/// # Errors
+///
+/// If it is missing. In a test run also if it is stale, unless `TELEGRAFT_BIN` is set, as `make test` does after its build.
+pub fn find(name: &str) -> Result<PathBuf> {
     let own = env::current_exe().context("getting the path of the running executable")?;
     let found = own.ancestors().skip(1).take(2).map(|folder| folder.join(name)).find(|file| file.is_file());
-    found.with_context(|| format!("{name} is not built. {ADVICE}"))
+    let found = found.with_context(|| format!("{name} is not built. {ADVICE}"))?;
+    // Cargo sets the first variable for a test, whose children inherit it. A campaign goes on while people edit.
+    if env::var_os("CARGO_MANIFEST_DIR").is_some() && env::var_os(BINARY_VARIABLE).is_none() {
+        ensure_current(&found)?;
+    }
+    Ok(found)
 }
 
 fn ensure_current(program: &Path) -> Result<()> {
     let built = fs::metadata(program)?.modified()?;
-    for source in telegraft_components::sources_of(program)? {
+    for source in telegraft_components::sources_of(program).context(ADVICE)? {
         let is_older = fs::metadata(&source).and_then(|file| file.modified()).is_ok_and(|changed| changed <= built);
         ensure!(is_older, "{} has changed since {} was built. {ADVICE}", source.display(), program.display());
     }

@@ -10,7 +10,7 @@
 #![deny(unsafe_code)]
 
 pub mod alarms;
-mod built;
+pub mod built;
 pub mod chat;
 pub mod client;
 pub mod cluster;

@@ -19,7 +19,7 @@ use telegraft_lockstep::{Progress, Run};
 use telegraft_tests::tellers::has_calls;
 
 use crate::{
-    plan::{Plan, built},
+    plan::Plan,
     world::{COMPILED, CREATED, ENDED, JOURNAL},
 };
 
@@ -167,8 +167,12 @@ impl Campaign<'_> {
             .arg(plan.program()?);
         command.env_clear().current_dir(folder).stdin(Stdio::null());
         command.stdout(File::create(folder.join(JOURNAL))?).stderr(File::create(folder.join("failure"))?);
-        let run =
-            Run::prepare(&mut command, &built("examples/liblockstep_preload.so")?, folder.join("lockstep"), seed)?;
+        let run = Run::prepare(
+            &mut command,
+            &telegraft_tests::built::find("examples/liblockstep_preload.so")?,
+            folder.join("lockstep"),
+            seed,
+        )?;
         let (mut child, mut seen) = (command.spawn()?, (0, Instant::now()));
         loop {
             thread::sleep(INTERVAL);

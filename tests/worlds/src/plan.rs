@@ -2,8 +2,9 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use clap::{Parser, ValueEnum};
+use telegraft_tests::built;
 
 /// Runs clusters of the real program in simulated time, with faults, and checks what their clients saw
 #[derive(Parser, Clone, Debug)]
@@ -121,7 +122,7 @@ pub enum Operation {
 impl Plan {
     /// The path of the program that the hosts and the operator run.
     pub fn program(&self) -> Result<PathBuf> {
-        let program = self.program.clone().map_or_else(|| built("telegraft"), Ok)?;
+        let program = self.program.clone().map_or_else(|| built::find("telegraft"), Ok)?;
         program.canonicalize().with_context(|| format!("there is no program {}", program.display()))
     }
 
@@ -156,11 +157,4 @@ impl Plan {
 /// The name of a fault or an operation on the command line.
 pub fn name(kind: &impl ValueEnum) -> String {
     kind.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
-}
-
-/// The path of a file that cargo has built beside this program.
-pub fn built(file: &str) -> Result<PathBuf> {
-    let path = std::env::current_exe()?.with_file_name(file);
-    ensure!(path.is_file(), "{} is missing: `make sim-hosts` builds it", path.display());
-    Ok(path)
 }

@@ -24,7 +24,7 @@ use super::{
     stage::Stage,
     wires::{Wires, announced, listening},
 };
-use crate::plan::{Plan, built};
+use crate::plan::Plan;
 
 /// The folder of compiled modules, in a data folder and in the campaign's.
 pub const COMPILED: &str = "modules";
@@ -201,7 +201,10 @@ impl Hosts {
         if let engine @ 1.. = self.with(host, |host| host.engine) {
             command.args(["--test-engine", &format!("version {engine}")]);
         }
-        let libraries = env::join_paths([env::var("LD_PRELOAD")?.into(), built("examples/libdisk_preload.so")?])?;
+        let libraries = env::join_paths([
+            env::var("LD_PRELOAD")?.into(),
+            telegraft_tests::built::find("examples/libdisk_preload.so")?,
+        ])?;
         command.envs(self.settings.iter().cloned()).env("LD_PRELOAD", libraries).env(DATA_VARIABLE, data(host));
         command.env("TELEGRAFT_TEST_CONDITIONS", conditions_file(host));
         let ahead_ms = if self.stage.one_in(4) { self.stage.draw(|rng| rng.i64(-2_000..2_000)) } else { 0 };
