@@ -309,7 +309,8 @@ audit: setup-advisories setup-audit ## Check Cargo.lock against RustSec's adviso
 .PHONY: lint
 lint: fmt-check announce ## Formatting, clippy, and the links in the code's documentation; every warning is an error
 	$(CARGO) clippy --workspace --all-targets -- -D warnings
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --lib --bins $(AS_FOR_TESTS) --no-deps --document-private-items --keep-going
+	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --lib --bin demo --bin faults --bin large --bin sim-hosts \
+	  $(AS_FOR_TESTS) --no-deps --document-private-items --keep-going
 
 LINTERS := $(TARGET_DIR)/linters
 
