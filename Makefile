@@ -37,7 +37,7 @@ demo: programs ## Three hosts, a chat, a killed leader, a swapped module; stays 
 demo-check: programs ## The same, stops by itself; fails unless everything worked
 	@$(BIN)/demo --check
 
-# Most tests wait for hosts, so two run for each core. .config/nextest.toml says which tests are slow.
+# Tests also wait for hosts and timers, so two run for each core. .config/nextest.toml says which tests are slow.
 JOBS ?= $(shell echo $$((2 * $$(nproc))))
 NEXTEST = $(CARGO) nextest run --workspace --test-threads $(JOBS)
 # The tests of a run share compiled modules. They run the program that was just built, even if you edit its sources meanwhile.
