@@ -23,14 +23,14 @@ use super::{
     discovery::Discovery,
     jwt::{Claimed, Keys, NO_KEY},
 };
-use crate::host::identity::replace_file;
+use crate::{host::identity::replace_file, process::backoff::Backoff};
 
 /// Minimum time between two fetches that callers cause. Anybody can send a JWT with an unknown key.
 const ASKED_PAUSE: Duration = Duration::from_secs(5);
 /// Maximum time for which a call waits for a fetch. It is less than the first attempt of a client library takes.
 const WAIT_MAX: Duration = Duration::from_millis(1_500);
 /// The pause after the first failure, and the longest one. Each is twice as long as the one before.
-const RETRY_PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The keys of one issuer.
 pub struct Fetched {
@@ -125,7 +125,7 @@ impl Fetched {
                 stored = text.clone();
                 if let Ok(Err(error)) = spawn_blocking(move || replace_file(&folder, &name, &&*text)).await {
                     tracing::warn!(file = file.1, %error, "cannot store an issuer's keys for the next start");
-                    sleep(RETRY_PAUSES.1).await;
+                    sleep(RETRY_PAUSES.max()).await;
                     stored = Arc::default();
                 }
             }
@@ -133,14 +133,13 @@ impl Fetched {
     }
 
     async fn follow(self: Arc<Self>, discovery: Discovery, interval: Duration) {
-        let (mut changes, mut retry_pause) = (self.state.subscribe(), RETRY_PAUSES.0);
+        let (mut changes, mut pauses) = (self.state.subscribe(), RETRY_PAUSES);
         loop {
             let pause = if self.fetch(&discovery).await {
-                retry_pause = RETRY_PAUSES.0;
+                pauses.reset();
                 interval
             } else {
-                let next = (retry_pause * 2).min(RETRY_PAUSES.1);
-                std::mem::replace(&mut retry_pause, next).min(interval)
+                pauses.pause().min(interval)
             };
             let asked = async {
                 let is_asked = |state: &State| state.asked.is_some_and(|(number, _)| number > state.begun);

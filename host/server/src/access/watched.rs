@@ -2,18 +2,14 @@
 
 use std::{
     path::{Path, PathBuf},
-    sync::{Arc, Weak},
-    time::Duration,
+    sync::Arc,
 };
 
 use anyhow::Context as _;
 use arc_swap::ArcSwap;
-use telegraft_ports::{chain, input};
+use telegraft_ports::input;
 
-use crate::process::beat;
-
-/// Interval at which the files are read again.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+use crate::process::watched::{Unusable, watch};
 
 /// The content of a file that is read again while the host runs.
 pub struct Watched<T> {
@@ -23,6 +19,7 @@ pub struct Watched<T> {
     parse: fn(&str) -> anyhow::Result<T>,
     /// The file's text, and what it says.
     current: ArcSwap<(String, T)>,
+    unusable: Unusable,
 }
 
 impl<T: Send + Sync + 'static> Watched<T> {
@@ -37,9 +34,9 @@ impl<T: Send + Sync + 'static> Watched<T> {
         }
         let read = input::text(path).map_err(anyhow::Error::from).and_then(|text| Ok((parse(&text)?, text)));
         let (content, text) = read.with_context(|| format!("cannot use {} ({key})", path.display()))?;
-        let watched =
-            Arc::new(Self { path: path.to_owned(), key, parse, current: ArcSwap::from_pointee((text, content)) });
-        tokio::spawn(Self::follow(Arc::downgrade(&watched)));
+        let (current, unusable) = (ArcSwap::from_pointee((text, content)), Unusable::default());
+        let watched = Arc::new(Self { path: path.to_owned(), key, parse, current, unusable });
+        tokio::spawn(watch(watched.clone(), Self::follow));
         Ok(Some(watched))
     }
 
@@ -48,23 +45,14 @@ impl<T: Send + Sync + 'static> Watched<T> {
         look(&self.current.load().1)
     }
 
-    async fn follow(watched: Weak<Self>) {
-        let mut reported = None;
-        loop {
-            beat::wait(RELOAD_INTERVAL).await;
-            let Some(watched) = watched.upgrade() else { return };
-            let failed = watched.reload().await.err().map(|error| chain(&*error));
-            if let Some(error) = &failed
-                && failed != reported
-            {
-                tracing::error!(setting = watched.key, error, "cannot use the file; its earlier content stays valid");
-            }
-            reported = failed;
+    fn follow(&self) {
+        if let Some(error) = self.unusable.note(self.reload()) {
+            tracing::error!(setting = self.key, error, "cannot use the file; its earlier content stays valid");
         }
     }
 
-    async fn reload(&self) -> anyhow::Result<()> {
-        let text = input::decode(&tokio::fs::read(&self.path).await?)?;
+    fn reload(&self) -> anyhow::Result<()> {
+        let text = input::decode(&std::fs::read(&self.path)?)?;
         if text != self.current.load().0 {
             let content = (self.parse)(&text)?;
             self.current.store(Arc::new((text, content)));

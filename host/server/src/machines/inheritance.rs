@@ -17,6 +17,7 @@ use super::setup;
 use crate::{
     host::state::HostState,
     modules::readiness::Readiness,
+    process::backoff::Backoff,
     refusal::{Cause, Refusal},
     replica::{inbox::NodeHandle, state::GroupState},
     routing::{reads::until_linearizable, writes::Writes},
@@ -25,7 +26,7 @@ use crate::{
 /// Maximum number of this host's machines that take settings at once. A prefix may have thousands, whose files are closed.
 const AT_ONCE_MAX: usize = 16;
 /// Shortest and longest pause after a failed attempt.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 
 /// The entry that a machine lacks, by a state of the directory.
 fn lacking(host: &HostState, directory: &State, group: u64, machine: &MachineReader) -> Option<InheritSettings> {
@@ -98,14 +99,13 @@ impl Heir {
         let (mut leadership, mut rules) = (self.group.watch_leadership(), self.host.directory.watch_settings());
         let mut current_in = None;
         loop {
-            let (term, mut pause) = (self.group.leadership().term, PAUSES.0);
+            let (term, mut pauses) = (self.group.leadership().term, PAUSES);
             // Most machines have no such settings, so their task stays small.
             while self.group.leads()
                 && let Err(refusal) = Box::pin(self.take_all(term, &mut current_in)).await
             {
                 tracing::debug!(group = self.group.id, refusal = %chain(&refusal), "the settings of prefixes have to wait");
-                tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(PAUSES.1);
+                tokio::time::sleep(pauses.pause()).await;
             }
             if self.group.leadership().term != term {
                 continue;

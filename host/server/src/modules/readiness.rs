@@ -13,7 +13,9 @@ use telegraft_proto::internal::ConditionRequest;
 use telegraft_raft::{Index, NodeId};
 use telegraft_wasm::Compiler;
 
-use crate::{host::state::HostState, replica::state::GroupState, transport::peers::client::Call};
+use crate::{
+    host::state::HostState, process::backoff::Backoff, replica::state::GroupState, transport::peers::client::Call,
+};
 
 /// Longest interval at which the other hosts are asked. It is shorter at first: they often have the module already.
 const INTERVAL: Duration = Duration::from_millis(50);
@@ -42,15 +44,14 @@ impl Readiness {
         let until = Instant::now() + timeout.map_or(PATIENCE, |timeout| timeout / 2).min(PATIENCE_MAX);
         // The upload is complete at this index. A host that has applied it has begun to compile the module.
         let applied = self.group.applied_index();
-        let mut pause = INTERVAL / 16;
+        let mut pauses = Backoff::new(INTERVAL / 16, INTERVAL);
         while Instant::now() < until {
             let others = self.host.peer_ids().into_iter().map(|id| self.is_ready(id, digest, applied));
             let others = futures::future::join_all(others).await;
             if !self.compiler.is_compiling(&digest) && others.into_iter().all(|ready| ready) {
                 return;
             }
-            tokio::time::sleep(pause).await;
-            pause = INTERVAL.min(pause * 2);
+            tokio::time::sleep(pauses.pause()).await;
         }
         tracing::info!(%digest, "activating a module that a host may still be compiling");
     }

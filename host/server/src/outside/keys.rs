@@ -10,7 +10,6 @@
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
 };
 
 use anyhow::{Context as _, ensure};
@@ -22,14 +21,12 @@ use ring::{
 };
 use telegraft_config::settings::Settings;
 use telegraft_directory::Rules;
-use telegraft_ports::{Digest, chain, input};
+use telegraft_ports::{Digest, input};
 use telegraft_proto::internal::{Rule, RuleKind};
 use tokio::task::spawn_blocking;
 
-use crate::process::beat;
+use crate::process::watched::{Unusable, watch};
 
-/// Interval at which the file is read again.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of hexadecimal digits of a key, and of its id.
 const KEY_DIGITS: usize = 64;
 const ID_DIGITS: usize = 8;
@@ -118,13 +115,14 @@ pub struct KeyFile {
     path: PathBuf,
     data_dir: PathBuf,
     keys: ArcSwap<Keys>,
+    unusable: Unusable,
 }
 
 impl KeyFile {
     /// The file that the settings name. It has no keys until it is [read](Self::reload).
     pub fn of(settings: &Settings) -> Arc<Self> {
         let (path, data_dir) = (settings.secrets.key_file.clone(), settings.data_dir.clone());
-        Arc::new(Self { path, data_dir, keys: ArcSwap::default() })
+        Arc::new(Self { path, data_dir, keys: ArcSwap::default(), unusable: Unusable::default() })
     }
 
     /// The keys that the file had when it was last valid.
@@ -142,23 +140,26 @@ impl KeyFile {
             return Ok(());
         }
         let file = self.clone();
-        let keys = spawn_blocking(move || read(&file.path, &file.data_dir)).await?;
-        self.keys
-            .store(Arc::new(keys.with_context(|| format!("cannot use {} (secrets.key_file)", self.path.display()))?));
-        Ok(())
+        spawn_blocking(move || file.read()).await?
     }
 
     /// Reads the file again and again. Ends at once if there is none.
     pub async fn follow(self: Arc<Self>) {
-        let mut reported = None;
-        while !self.path.as_os_str().is_empty() {
-            beat::wait(RELOAD_INTERVAL).await;
-            let failed = self.reload().await.err().map(|error| chain(&*error));
-            if let Some(error) = failed.as_ref().filter(|_| failed != reported) {
+        let reload = |file: &Self| {
+            if let Some(error) = file.unusable.note(file.read()) {
                 tracing::error!(error, "the earlier keys of secrets stay in use");
             }
-            reported = failed;
+        };
+        if !self.path.as_os_str().is_empty() {
+            watch(self, reload).await;
         }
+    }
+
+    fn read(&self) -> anyhow::Result<()> {
+        let keys = read(&self.path, &self.data_dir);
+        self.keys
+            .store(Arc::new(keys.with_context(|| format!("cannot use {} (secrets.key_file)", self.path.display()))?));
+        Ok(())
     }
 }
 
@@ -173,6 +174,8 @@ fn read(path: &Path, data_dir: &Path) -> anyhow::Result<Keys> {
 
 #[cfg(test)]
 mod tests {
+    use telegraft_ports::chain;
+
     use super::*;
 
     #[test]

@@ -6,9 +6,11 @@
 //! | `signals`, `systemd` | the order to stop; what the service manager is told |
 //! | `blame`, `crashes` | which machine has crashed this process, or earlier ones |
 //! | `priority`, `work_queue`, `beat` | the precedence of threads, the queue of a pool, and the times of periodic tasks |
+//! | `backoff`, `watched` | the pauses between attempts; files that are read again |
 //! | `simulated` | conditions that tests simulate |
 //! | `thread_safe` | the proof that large structs may be shared by threads |
 
+pub mod backoff;
 pub mod beat;
 pub mod blame;
 pub mod crashes;
@@ -18,4 +20,5 @@ pub mod signals;
 pub mod simulated;
 pub mod systemd;
 pub mod thread_safe;
+pub mod watched;
 pub mod work_queue;

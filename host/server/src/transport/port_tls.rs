@@ -1,6 +1,4 @@
 //! The TLS of one port: its current certificates, their reloading when the files change, and their warnings.
-//!
-//! Files are compared by content, once a second. That also notices a folder or a link that was replaced.
 
 use std::{
     sync::{
@@ -26,8 +24,7 @@ use telegraft_config::{
 use telegraft_ports::chain;
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// Interval at which the files are read.
-const INTERVAL: Duration = Duration::from_secs(1);
+use crate::process::watched::{Unusable, watch};
 
 /// Interval at which the log repeats that a certificate expires.
 const WARNING_INTERVAL: Duration = Duration::from_secs(86_400);
@@ -50,8 +47,9 @@ pub struct PortTls {
     expiry_alarm: Duration,
     current: ArcSwap<Credentials>,
     reloads: AtomicU64,
-    /// Why the files as they are now are not used.
-    broken: Mutex<Option<String>>,
+    /// What the files had when they were last read, or why they could not be read.
+    seen: Mutex<Option<Result<Files, String>>>,
+    broken: Unusable,
     /// What the log has last said about expiry, and when.
     warned: Mutex<Option<(Vec<Expiry>, Instant)>>,
 }
@@ -61,9 +59,6 @@ type Expiry = (SystemTime, bool);
 
 /// The TLS of the client port, the peer port and the HTTP port.
 pub type AllPorts = [Option<Arc<PortTls>>; 3];
-
-/// What a port's files had when they were last read, or why they could not be read.
-type Seen = Option<Result<Files, String>>;
 
 /// Loads the files of the ports that have TLS, and starts the task that reloads them. Must be called within the runtime.
 ///
@@ -89,7 +84,7 @@ pub fn start(settings: &TlsSettings) -> anyhow::Result<AllPorts> {
         tls.open().iter().for_each(|alarm| tracing::warn!("{alarm}"));
     }
     if all.iter().any(Option::is_some) {
-        tokio::spawn(watch(all.clone()));
+        tokio::spawn(watch(Arc::new(all.clone()), follow));
     }
     Ok(all)
 }
@@ -103,21 +98,10 @@ fn handshake_threads() -> anyhow::Result<Handle> {
     Ok(THREADS.get_or_init(start).as_ref().context("cannot start the threads for handshakes")?.handle().clone())
 }
 
-async fn watch(all: AllPorts) {
-    let mut seen: [Seen; 3] = Default::default();
-    loop {
-        tokio::time::sleep(INTERVAL).await;
-        let all = all.clone();
-        let round = move || {
-            for (tls, seen) in all.iter().zip(&mut seen) {
-                let Some(tls) = tls else { continue };
-                tls.follow_files(seen, &all);
-                tls.warn_of_expiry();
-            }
-            seen
-        };
-        // The runtime may be stopping.
-        seen = tokio::task::spawn_blocking(round).await.unwrap_or_default();
+fn follow(all: &AllPorts) {
+    for tls in all.iter().flatten() {
+        tls.follow_files(all);
+        tls.warn_of_expiry();
     }
 }
 
@@ -143,7 +127,8 @@ impl PortTls {
             threads: handshake_threads()?,
             expiry_alarm,
             reloads: AtomicU64::new(0),
-            broken: Mutex::default(),
+            seen: Mutex::default(),
+            broken: Unusable::default(),
             warned: Mutex::default(),
         }))
     }
@@ -182,18 +167,17 @@ impl PortTls {
 
     /// Whether the files have changed and cannot be used.
     pub fn is_broken(&self) -> bool {
-        self.broken.lock().is_some()
+        self.broken.why().is_some()
     }
 
     /// Reloads the files if they have changed, and have been the same in two rounds: they are not written all at once.
-    fn follow_files(&self, seen: &mut Seen, all: &AllPorts) {
+    fn follow_files(&self, all: &AllPorts) {
         let files = read(&self.settings).map_err(|error| chain(&*error));
-        if seen.replace(files.clone()).as_ref() != Some(&files) {
+        if self.seen.lock().replace(files.clone()).as_ref() != Some(&files) {
             return;
         }
-        let broken = files.and_then(|files| self.reload(files, all).map_err(|error| chain(&*error))).err();
-        let before = std::mem::replace(&mut *self.broken.lock(), broken.clone());
-        if let Some(why) = broken.filter(|why| before.as_ref() != Some(why)) {
+        let reloaded = files.map_err(anyhow::Error::msg).and_then(|files| self.reload(files, all));
+        if let Some(why) = self.broken.note(reloaded) {
             tracing::error!("{}", self.not_reloaded(&why));
         }
     }
@@ -245,7 +229,7 @@ impl PortTls {
 
     /// What an operator should know about this port.
     pub fn alarms(&self) -> Vec<String> {
-        let broken = self.broken.lock().as_deref().map(|why| self.not_reloaded(why));
+        let broken = self.broken.why().map(|why| self.not_reloaded(&why));
         self.expiring().into_iter().chain(self.open()).chain(broken).collect()
     }
 

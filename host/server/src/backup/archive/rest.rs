@@ -21,6 +21,7 @@ use super::Progress;
 use crate::{
     backup::{place::Place, recorder, source::Source},
     machines::{Machine, Machines},
+    process::backoff::Backoff,
     refusal::Refusal,
 };
 
@@ -32,9 +33,8 @@ const REMOVAL_TIME_MAX: Duration = Duration::from_secs(5);
 const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(1);
 /// Number of machines that are archived at a time when the host stops.
 const MACHINES_AT_ONCE: usize = 16;
-/// The first pause between two looks at the archive of a dropped machine. It doubles: a bucket charges for each.
-const LOOK_PAUSE_FIRST: Duration = Duration::from_millis(10);
-const LOOK_PAUSE_MAX: Duration = Duration::from_millis(500);
+/// The pauses between looks at the archive of a dropped machine. They grow, because a bucket charges for each look.
+const LOOK_PAUSES: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
 
 /// Why an archive can have no entries.
 const NO_BACKUP: &str = "it has no backup yet, which its log could follow";
@@ -152,7 +152,7 @@ async fn newest_write(machines: &Machines, record: &MachineRecord, deadline: Ins
 
 /// Waits until the state after the entry `wanted` can be restored. Otherwise says how far the archive goes.
 async fn until_archived(place: &Place, wanted: Option<Index>, deadline: Instant) -> anyhow::Result<()> {
-    let (mut pause, mut reached) = (LOOK_PAUSE_FIRST, None);
+    let (mut pauses, mut reached) = (LOOK_PAUSES, None);
     let look = async {
         loop {
             let Some((_, newest)) = place.backed_up().await? else { bail!(NO_BACKUP) };
@@ -160,9 +160,8 @@ async fn until_archived(place: &Place, wanted: Option<Index>, deadline: Instant)
             match wanted {
                 None => bail!("its archived log ends at index {end}, and no host has told how far its log goes"),
                 Some(wanted) if end >= wanted => return Ok(()),
-                Some(_) => tokio::time::sleep(pause).await,
+                Some(_) => tokio::time::sleep(pauses.pause()).await,
             }
-            pause = LOOK_PAUSE_MAX.min(pause * 2);
         }
     };
     let looked = timeout_at(deadline.into(), look).await;

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use super::next::Due;
 use crate::{
     host::state::HostState,
+    process::backoff::Backoff,
     refusal::{Cause, Refusal},
     replica::state::GroupState,
     routing::writes::Writes,
@@ -26,8 +27,7 @@ const ROUND_ENTRIES_MAX: u64 = 64;
 /// Time for applying a round above which the next one is smaller. It bounds a write's wait if a module's alarms are slow.
 const ROUND_TIME_MAX: Duration = Duration::from_millis(50);
 /// Shortest and longest pause after a round that has had no effect, for example because the disk is full.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const PAUSES: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
 /// Longest time for which a timer is set. An alarm may be due in a million years.
 const SLEEP_MAX: Duration = Duration::from_secs(24 * 3600);
 
@@ -88,7 +88,7 @@ impl Firing {
 
     /// Proposes rounds of entries until no alarm is due, or this host cannot propose.
     async fn fire_due(&self) {
-        let (mut entries, mut pause) = (1, PAUSE_MIN);
+        let (mut entries, mut pauses) = (1, PAUSES);
         loop {
             let Some(due) =
                 Due::of(&self.machine, self.hold).filter(|due| self.can_propose() && due.at_us <= self.now_us())
@@ -102,11 +102,10 @@ impl Firing {
             let time = Duration::from_micros(self.group.positions.apply_us.get().saturating_sub(before_us));
             entries = next_round(entries, attempts, time);
             if attempts > 0 {
-                pause = PAUSE_MIN;
+                pauses.reset();
             } else {
                 let mut leadership = self.group.watch_leadership();
-                let _ = tokio::time::timeout(pause, leadership.changed()).await;
-                pause = (pause * 2).min(PAUSE_MAX);
+                let _ = tokio::time::timeout(pauses.pause(), leadership.changed()).await;
             }
         }
     }

@@ -26,11 +26,12 @@ use super::{
 };
 use crate::{
     machines::{Machine, Machines},
+    process::backoff::Backoff,
     refusal::Refusal,
 };
 
 /// The pause after the first failed attempt, and the longest one. Each is twice as long as the one before.
-const RETRY_PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(60));
+const RETRY_PAUSES: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(60));
 /// The pause after a batch that has reached the newest entry. It limits the reads for a machine with many writes.
 const BATCH_PAUSE: Duration = Duration::from_millis(50);
 /// Minimum time between two looks at the window while an endpoint has not accepted a batch.
@@ -115,8 +116,8 @@ pub struct Delivery {
     begins_by: Option<Index>,
     /// Number of failed attempts at the present size of requests.
     attempts: u32,
-    /// The pause after the next failure.
-    pause: Duration,
+    /// The pauses after failures.
+    pauses: Backoff,
     size: Size,
 }
 
@@ -135,7 +136,7 @@ impl Delivery {
         let first = || WebhookProgress { id, group: record.group, ..WebhookProgress::default() };
         let progress = WebhookProgress { term, ..known.cloned().unwrap_or_else(first) };
         let size = Size::new(request_bytes(&webhook) as usize);
-        Self { all, turns, machine, webhook, progress, begins_by, attempts: 0, pause: RETRY_PAUSES.0, size }
+        Self { all, turns, machine, webhook, progress, begins_by, attempts: 0, pauses: RETRY_PAUSES, size }
     }
 
     /// Delivers events until it is dropped. Stops where the endpoint would miss one, or wants no more.
@@ -328,7 +329,7 @@ impl Delivery {
         }
         let WebhookProgress { id, term, group, .. } = self.progress;
         self.progress = WebhookProgress { id, term, index, number, group, ..WebhookProgress::default() };
-        (self.pause, self.attempts) = (RETRY_PAUSES.0, 0);
+        (self.pauses, self.attempts) = (RETRY_PAUSES, 0);
     }
 
     /// Records a failure. Returns the pause before the next attempt: at least the time that the endpoint has `asked` for.
@@ -338,9 +339,7 @@ impl Delivery {
             self.progress.failure = failure;
             self.report();
         }
-        let pause = self.pause.mul_f64(rand::random_range(0.75..1.0)).max(asked);
-        self.pause = (self.pause * 2).min(RETRY_PAUSES.1);
-        pause
+        self.pauses.pause().mul_f64(rand::random_range(0.75..1.0)).max(asked)
     }
 
     fn report(&self) {

@@ -30,6 +30,7 @@ use super::{
 };
 use crate::{
     host::{condition, state::HostState},
+    process::backoff::Backoff,
     refusal::{Cause, ORIGINAL_KEY, Refusal},
     replica::groups::Groups,
     snapshots::fetch::Fetches,
@@ -41,8 +42,7 @@ const FRAME_MESSAGES_MAX: usize = 256;
 /// Maximum number of frames that are buffered in a stream.
 const FRAMES_UNDER_WAY_MAX: usize = 8;
 /// Shortest and longest pause before a broken stream is opened again.
-const RECONNECT_PAUSE_MIN: Duration = Duration::from_millis(20);
-const RECONNECT_PAUSE_MAX: Duration = Duration::from_millis(500);
+const RECONNECT_PAUSES: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 /// Duration after which a stream counts as accepted, so that the next pause is the shortest one. Longer than
 /// [`CONNECT_TIMEOUT`](super::identity::CONNECT_TIMEOUT).
 const STREAM_LIFE_MIN: Duration = Duration::from_secs(1);
@@ -71,7 +71,7 @@ impl Sender {
 
     /// Sends messages until the host stops, or the peer leaves or moves.
     pub async fn run(self, Queued { mut urgent, mut appends }: Queued) {
-        let mut pause = RECONNECT_PAUSE_MIN;
+        let mut pauses = RECONNECT_PAUSES;
         while !urgent.is_closed() {
             let (begun, mut lost) = (Instant::now(), Lost::new());
             // The address was checked when the other channel was created.
@@ -85,8 +85,10 @@ impl Sender {
             }
             let lasted = begun.elapsed() >= STREAM_LIFE_MIN;
             silence::stream_ended(&self.host, &self.groups, &self.peer, lasted).await;
-            pause = if lasted { RECONNECT_PAUSE_MIN } else { (pause * 2).min(RECONNECT_PAUSE_MAX) };
-            tokio::time::sleep(pause.mul_f64(rand::random_range(0.75..1.25))).await;
+            if lasted {
+                pauses.reset();
+            }
+            tokio::time::sleep(pauses.pause().mul_f64(rand::random_range(0.75..1.25))).await;
             // Drop the messages that waited meanwhile: they are outdated, and the core sends what is needed now.
             while urgent.try_recv().is_ok() {}
             while let Ok((group, message)) = appends.try_recv() {

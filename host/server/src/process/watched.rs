@@ -1,0 +1,57 @@
+//! Files that are read again while the host runs: tokens, keys and certificates. Owns when they are read, and that a failure is
+//! logged once. Their owners compare them by content, which also notices a folder or a link that was replaced.
+
+use std::{sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+use telegraft_ports::chain;
+use tokio::task::spawn_blocking;
+
+use super::beat;
+
+/// Interval at which the files are read.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Has `reload` read the files of `owner` again and again, on a thread that may block.
+pub async fn watch<T: Send + Sync + 'static>(owner: Arc<T>, reload: fn(&T)) {
+    loop {
+        beat::wait(INTERVAL).await;
+        let owner = owner.clone();
+        // The runtime may be stopping.
+        let _ = spawn_blocking(move || reload(&owner)).await;
+    }
+}
+
+/// Why files cannot be used as they are now. Their earlier content stays in use.
+#[derive(Default)]
+pub struct Unusable(Mutex<Option<String>>);
+
+impl Unusable {
+    /// Records the outcome of a reload. Returns a failure that differs from the last outcome, for the log.
+    pub fn note(&self, reloaded: anyhow::Result<()>) -> Option<String> {
+        let now = reloaded.err().map(|error| chain(&*error));
+        let before = std::mem::replace(&mut *self.0.lock(), now.clone());
+        now.filter(|why| before.as_ref() != Some(why))
+    }
+
+    /// The failure of the last reload.
+    pub fn why(&self) -> Option<String> {
+        self.0.lock().clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use anyhow::anyhow;
+
+    use super::*;
+
+    #[test]
+    fn a_failure_is_new_only_after_another_outcome() {
+        let unusable = Unusable::default();
+        let outcomes = [Err(anyhow!("a")), Err(anyhow!("a")), Err(anyhow!("b")), Ok(()), Err(anyhow!("b"))];
+        let logged = outcomes.map(|outcome| unusable.note(outcome).unwrap_or_default());
+        assert_eq!(logged, ["a", "", "b", "", "b"]);
+        assert_eq!(unusable.why().as_deref(), Some("b"));
+    }
+}
