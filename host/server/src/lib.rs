@@ -42,6 +42,7 @@ mod admission;
 mod api;
 mod backup;
 mod events;
+mod features;
 mod host;
 mod leadership;
 mod lifecycle;

@@ -8,7 +8,6 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
-use telegraft_backup::Location;
 use telegraft_config::settings::{LogKind, Settings};
 use telegraft_log::KEEP_DATA;
 use telegraft_ports::{LogWriter, chain};
@@ -21,12 +20,12 @@ use tokio::{
 use crate::{
     access::{credentials::Authenticator, guard::Guard},
     api::{ForOthers, Services, waiting::Waiting, web::Web},
-    backup::{archive::rest::Archiver, restores, schedule},
-    events::webhooks,
+    backup::{archive::rest::Archiver, restores},
+    features,
     host::{
         condition, disk,
         folder_lock::FolderLock,
-        identity::{Identity, Membership, Recovery},
+        identity::{Identity, Recovery},
         migration,
         state::HostState,
     },
@@ -37,10 +36,10 @@ use crate::{
         hosts::Hosts,
         joining::{become_member, check_folder, keep, own_address, record},
         members,
+        moves::Moves,
         newcomer::Newcomer,
     },
     modules::{instances, unneeded},
-    outgoing::sending,
     outside::keys::KeyFile,
     process::{
         blame,
@@ -50,8 +49,7 @@ use crate::{
         signals::{Stop, exit_at_once},
         systemd,
     },
-    replica::{Shared, groups::Groups, log::LogThread, start, tasks::Pools},
-    rollouts::{driver::drive_rollouts, tasks::Worker},
+    replica::{Shared, groups::Groups, integrity::damage::Damage, log::LogThread, start, tasks::Pools},
     routing::forward::Forward,
     snapshots::{fetch::Fetches, take},
     telemetry::{guests, http, slow, traces},
@@ -122,7 +120,10 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
         Err(error) => tracing::warn!(%error, "the limit of open files cannot be raised"),
     }
     let mut stop = Stop::listen().context("cannot listen for signals")?;
-    let authenticator = read_credentials(&settings).await?;
+    // A host that cannot use its files of keys and tokens must end before it joins or founds a cluster.
+    let keys = KeyFile::of(&settings);
+    keys.reload().await?;
+    let authenticator = Authenticator::start(&settings)?;
     settings.exposures().iter().for_each(|exposure| tracing::warn!("{exposure}"));
     // Bind the sockets first: a host that cannot be reached should not touch its data.
     let [[client, peer, http], listeners] = bind_ports(&settings).await?;
@@ -156,7 +157,9 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     newcomer.is_member(&member, asked);
 
     let (faults, mut fault_inbox) = mpsc::unbounded_channel();
-    let host = member_state(settings, &identity, member, ports, &authenticator).await?;
+    let address = own_address(&settings, member.host_id)?;
+    let host = HostState::new(settings, identity.folder_id, member, address, ports);
+    keys.reload().await?;
     if let Some(original) = duplicates::find_original(&host, &identity).await? {
         tokio::select! {
             () = stop.wait() => {}
@@ -165,7 +168,7 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
         return Ok(());
     }
     waiting.leave_peer_port().await;
-    let host = Host::start(host, authenticator, &identity, faults)?;
+    let host = Host::start(host, (authenticator, keys), &identity, faults)?;
     if let Some(recovery) = identity.recovery {
         host.finish_recovery(recovery);
     }
@@ -186,25 +189,6 @@ async fn run(settings: Settings) -> anyhow::Result<()> {
     host.serve((client, http), fault_inbox, (stop, peer_server)).await
 }
 
-/// Reads the files with tokens and keys. A host that cannot use them must end before it joins or founds a cluster.
-async fn read_credentials(settings: &Settings) -> anyhow::Result<Arc<Authenticator>> {
-    KeyFile::of(settings).reload().await?;
-    Authenticator::start(settings)
-}
-
-/// The state of a host that has become a member, with its keys of secrets.
-async fn member_state(
-    settings: Settings,
-    identity: &Identity,
-    member: Membership,
-    ports: Arc<Ports>,
-    authenticator: &Authenticator,
-) -> anyhow::Result<Arc<HostState>> {
-    let address = own_address(&settings, member.host_id)?;
-    let host = HostState::new(settings, identity.folder_id, member, address, ports, authenticator.issuers.clone());
-    host.secret_keys.reload().await.map(|()| host)
-}
-
 /// A host whose threads and tasks run.
 struct Host {
     services: Services,
@@ -216,51 +200,52 @@ impl Host {
     /// Starts everything but the servers. Must be called within the runtime.
     fn start(
         host: Arc<HostState>,
-        authenticator: Arc<Authenticator>,
+        (authenticator, keys): (Arc<Authenticator>, Arc<KeyFile>),
         identity: &Identity,
         faults: Faults,
     ) -> anyhow::Result<Self> {
         let settings = &host.settings;
         telegraft_machine::keep_temporary_files_in(&settings.data_dir);
         let crashes = watch_crashes(&settings.data_dir)?;
-        host.issuers.store_keys();
+        authenticator.issuers.store_keys();
         let compiler = instances::start(settings, &faults)?;
         start_telemetry(&host, &faults)?;
-        let (logs, writer) = open_log(&host, identity.has_log)?;
+        let damage = Arc::<Damage>::default();
+        let (logs, writer) = open_log(settings, damage.clone(), identity.has_log)?;
         let (log, log_thread) = LogThread::start(writer, faults.clone())?;
         let groups = Groups::default();
         let pools = Pools::start(&host, &faults)?;
         spawn_task("idle machines", faults.clone(), pools.open.clone().close_idle());
         spawn_task("records", faults.clone(), members::watch_directory(host.clone(), groups.clone()));
-        spawn_task("keys of secrets", faults.clone(), host.secret_keys.clone().follow());
+
         spawn_task("condition", faults.clone(), condition::watch(host.clone()));
         spawn_task("duplicate", faults.clone(), duplicates::stop_when_refused(host.clone(), faults.clone()));
         let lost = identity.recovery.as_ref().map_or(&[][..], |recovery| &recovery.lost_hosts);
         let roster = Roster::start(host.clone(), groups.clone(), faults.clone(), lost);
         let forward = Forward::new(host.clone(), faults.clone());
-        let shared = Shared { host: host.clone(), groups, log, pools, forward, faults: faults.clone(), crashes };
-        let backups = Location::of_backups(&settings.backups.folder)?;
-        let machines = Machines::start(shared, logs, compiler.clone())?;
+        let moves = Arc::new(Moves::new(settings.machine.move_rate_max));
+        let shared =
+            Shared { host: host.clone(), groups, log, pools, forward, faults: faults.clone(), crashes, damage, moves };
+        let (all, features) = features::create(settings, authenticator.issuers.clone(), keys)?;
+        let machines = Machines::start(shared, logs, compiler.clone(), all)?;
         let directory = machines.directory();
-        let archiver = Archiver::new(machines.clone(), backups.clone());
+
         spawn_task("restores", faults.clone(), restores::remove_unused(host.clone(), directory.clone()));
         spawn_task("directory's data", faults.clone(), directory_data::catch_up(machines.clone()));
         let directory = directory.writes.clone();
         let hosts = Hosts::new(machines.clone());
-        spawn_task("machines", faults.clone(), follow::follow_directory(machines.clone(), archiver.clone()));
+        spawn_task("machines", faults.clone(), follow::follow_directory(machines.clone()));
         spawn_task("confirmations", faults.clone(), machines.clone().confirm_directory());
         spawn_task("intents", faults.clone(), sealing::undo_abandoned(host.clone(), directory.clone()));
         spawn_task("copies", faults.clone(), copies::report_voters(machines.clone()));
         spawn_task("leaders", faults.clone(), balance::spread(machines.clone()));
         spawn_task("snapshots", faults.clone(), take::keep_logs_short(machines.clone()));
         spawn_task("damaged table", faults.clone(), machines.clone().check_logs_after_damage());
-        spawn_task("backups", faults.clone(), schedule::write_at_intervals(machines.clone(), backups));
+
         spawn_task("directory's log", faults.clone(), directory_log::keep_short(machines.clone()));
-        let worker = Worker { machines: machines.clone(), compiler: compiler.clone() };
-        spawn_task("rollouts", faults.clone(), drive_rollouts(worker));
+
         spawn_task("unneeded modules", faults.clone(), unneeded::remove_from_directory(machines.clone()));
-        spawn_task("webhooks", faults.clone(), webhooks::deliver(machines.clone(), directory.clone()));
-        spawn_task("callers", faults.clone(), sending::follow_callers(machines.clone()));
+
         let accepting = machines.clone();
         let accept = move |group, info: &SnapshotInfo, files: &[PathBuf]| accepting.accept(group, info, files);
         let fetches = Fetches::new(host.clone(), machines.shared().groups.clone(), Arc::new(accept));
@@ -278,7 +263,7 @@ impl Host {
         let for_others = ForOthers::default();
         let guard = Guard::new(authenticator, &host);
         let services =
-            Services { host, guard, roster, machines, hosts, directory, archiver, compiler, for_others, fetches };
+            Services { host, guard, roster, machines, hosts, directory, features, compiler, for_others, fetches };
         Ok(Self { services, log_thread, faults })
     }
 
@@ -319,7 +304,7 @@ impl Host {
         (mut told, peer_server): (Stop, tokio::task::JoinHandle<anyhow::Result<()>>),
     ) -> anyhow::Result<()> {
         let (stop, stopped) = watch::channel(());
-        let Services { host, machines, .. } = &self.services;
+        let Services { host, machines, features, .. } = &self.services;
         let front = self.services.for_clients(&self.faults, stopped.clone());
         let routes = Web::new(front, &host.settings, Some(machines.clone()));
         let router = http::router(machines.clone());
@@ -360,7 +345,7 @@ impl Host {
         let led = fault.is_none() && hand_over(machines).await;
         // Calls under way may end. They need the connections to the peers, whose streams never end by themselves.
         drop(stop);
-        machines.all().iter().for_each(|machine| machine.events.close("this host is stopping"));
+        features.subscriptions.close();
         let ended = async {
             futures::future::join_all(servers).await;
             if led {
@@ -372,7 +357,7 @@ impl Host {
         };
         let _ = tokio::time::timeout(STOP_GRACE, ended).await;
         if fault.is_none() {
-            self.services.archiver.before_stop().await;
+            Archiver::new(&features.backups, machines).before_stop().await;
         }
         peer_server.abort();
         self.stop(fault.is_some() || !faults.is_empty()).await?;
@@ -415,7 +400,7 @@ fn start_telemetry(host: &Arc<HostState>, faults: &Faults) -> anyhow::Result<()>
     guests::name_by(host.directory.subscribe());
     spawn_task("round trips", faults.clone(), round_trips::measure(host.clone()));
     spawn_task("samples", faults.clone(), http::samples::take(host.clone()));
-    if let Some(export) = traces::start(host)? {
+    if let Some(export) = traces::start(&host.settings.telemetry, &host.member.cluster, host.id())? {
         spawn_task("traces", faults.clone(), export);
     }
     Ok(())
@@ -423,8 +408,7 @@ fn start_telemetry(host: &Arc<HostState>, faults: &Faults) -> anyhow::Result<()>
 
 /// Opens the log of all groups. If the host has had a log that is now missing, fails instead of creating a new one: the
 /// lost log had votes and acknowledged writes.
-fn open_log(host: &Arc<HostState>, has_log: bool) -> anyhow::Result<(Logs, Box<dyn LogWriter>)> {
-    let settings = &host.settings;
+fn open_log(settings: &Settings, damage: Arc<Damage>, has_log: bool) -> anyhow::Result<(Logs, Box<dyn LogWriter>)> {
     if settings.log == LogKind::Memory {
         let (store, writer) = telegraft_log::memory();
         return Ok((Logs::Memory(store), Box::new(writer)));
@@ -437,8 +421,8 @@ fn open_log(host: &Arc<HostState>, has_log: bool) -> anyhow::Result<(Logs, Box<d
         );
     }
     let (store, mut writer) = telegraft_log::open(&path, telegraft_log::Options::default())?;
-    let damaged = host.clone();
-    writer.on_damaged_table(move |found| damaged.damage.report_log_table(found));
+
+    writer.on_damaged_table(move |found| damage.report_log_table(found));
     if !has_log {
         change_identity(settings, |known| known.has_log = true)?;
     }

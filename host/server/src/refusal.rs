@@ -440,6 +440,11 @@ pub fn code_name(number: u32) -> String {
     name
 }
 
+/// The refusal that ends a subscription which the client can resume. `why` completes "the subscription ends because …".
+pub fn ended(cause: Cause, why: &str) -> Refusal {
+    Refusal::new(cause, format!("the subscription ends because {why}: resume it after its last position, at any host"))
+}
+
 #[cfg(test)]
 mod tests {
     use telegraft_ports::{Cause as Why, cause::Limit};

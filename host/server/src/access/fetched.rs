@@ -23,7 +23,7 @@ use super::{
     discovery::Discovery,
     jwt::{Claimed, Keys, NO_KEY},
 };
-use crate::{host::identity::replace_file, process::backoff::Backoff};
+use crate::{host::files::replace_file, process::backoff::Backoff};
 
 /// Minimum time between two fetches that callers cause. Anybody can send a JWT with an unknown key.
 const ASKED_PAUSE: Duration = Duration::from_secs(5);

@@ -15,12 +15,11 @@ use super::{
     who::{Scope, Who},
 };
 use crate::{
-    events::ended,
     host::{
         confirmations::{Confirmations, Confirmed},
         state::HostState,
     },
-    refusal::{Cause, Refusal},
+    refusal::{Cause, Refusal, ended},
 };
 
 /// Interval at which the credentials of a subscription are examined, for changes of the files with tokens and keys.

@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status, Streaming, metadata::MetadataValue};
 use super::{calls::native::consistency, request::page_size, service::Service};
 use crate::{
     access::{requester::Requester, who::Scope},
-    backup::send,
+    backup::{archive::rest::Archiver, send},
     machines::{
         beginning,
         limits::answer,
@@ -41,9 +41,13 @@ const PAGE: usize = 100;
 const PAGE_MAX: usize = 1_000;
 
 impl Service {
+    fn archiver(&self) -> Archiver<'_> {
+        Archiver::new(&self.features.backups, &self.machines)
+    }
+
     /// The work on the directory for one request.
     fn operation(&self, Requester { who, timeout, .. }: Requester<'_>) -> Operation {
-        Operation { machines: self.machines.clone(), archiver: self.archiver.clone(), who, timeout }
+        Operation { machines: self.machines.clone(), who, timeout }
     }
 }
 
@@ -96,7 +100,10 @@ impl MachinesApi for Service {
     async fn drop(&self, request: Request<v1::DropMachine>) -> Result<Response<DroppedMachine>, Status> {
         let (by, v1::DropMachine { name, force }) = self.open(request);
         by.permit(Permission::Machines, &name)?;
-        let (_, warning) = self.operation(by).unname(Unnaming::Drop(DropMachine { name, sealed: None }), force).await?;
+        let (_, warning) = self
+            .archiver()
+            .unname(self.operation(by), Unnaming::Drop(DropMachine { name, sealed: None }), force)
+            .await?;
         Ok(with_warning(DroppedMachine {}, warning))
     }
 
@@ -105,7 +112,7 @@ impl MachinesApi for Service {
         by.permit(Permission::Machines, &name)?;
         by.permit(Permission::Machines, &to)?;
         let rename = Unnaming::Rename(RenameMachine { name, to, replace, sealed: None });
-        let (renamed, warning) = self.operation(by).unname(rename, force).await?;
+        let (renamed, warning) = self.archiver().unname(self.operation(by), rename, force).await?;
         Ok(with_warning(info(&renamed), warning))
     }
 
@@ -216,7 +223,7 @@ impl MachinesApi for Service {
     async fn select(&self, request: Request<SelectRows>) -> Result<Response<SelectedRows>, Status> {
         let (by, asked) = self.open(request);
         let machine = self.named(&by, Permission::Sql, &asked.machine).await?;
-        Ok(Response::new(select::select(&self.machines, machine, asked, by.timeout).await?))
+        Ok(Response::new(select::select(machine, asked, by.timeout).await?))
     }
 }
 

@@ -43,13 +43,12 @@ mod request;
 mod rollouts;
 mod rules;
 mod service;
+mod services;
 pub mod standard;
 mod status;
 mod templates;
 pub mod waiting;
 pub mod web;
-
-use std::sync::Arc;
 
 use telegraft_proto::{
     internal::peer_server::PeerServer,
@@ -62,11 +61,9 @@ use telegraft_proto::{
         telegraft_server::TelegraftServer, templates_server::TemplatesServer, webhooks_server::WebhooksServer,
     },
 };
-use telegraft_wasm::Compiler;
 use tonic::service::Routes;
 use tonic_health::pb::health_server::HealthServer;
 
-pub use self::relay::incoming::ForOthers;
 use self::{
     calls::by_name::ClientService,
     cluster::access,
@@ -76,43 +73,12 @@ use self::{
     service::Service,
     standard::{health, reflection::Reflection},
 };
+pub use self::{relay::incoming::ForOthers, service::Features, services::Services};
 use crate::{
-    access::guard::Guard,
-    backup::archive::rest::Archiver,
-    host::state::HostState,
-    machines::Machines,
-    membership::hosts::Hosts,
     modules::descriptors,
     process::faults::{Faults, spawn_task},
-    routing::writes::Writes,
-    snapshots::fetch::Fetches,
-    transport::{listen::Stopped, peers::roster::Roster},
+    transport::listen::Stopped,
 };
-
-/// The parts of the host that the services use. They answer other hosts themselves (`peer`).
-#[derive(Clone)]
-pub struct Services {
-    /// This host.
-    pub host: Arc<HostState>,
-    /// Checks the calls of clients.
-    pub guard: Guard,
-    /// The other hosts.
-    pub roster: Roster,
-    /// The machines that run on this host.
-    pub machines: Arc<Machines>,
-    /// Adds, drains and removes hosts.
-    pub hosts: Hosts,
-    /// Submits writes to the directory.
-    pub directory: Writes,
-    /// Archives the rest of the machines' logs.
-    pub archiver: Archiver,
-    /// Checks and compiles modules.
-    pub compiler: Compiler,
-    /// Answers the calls that other hosts forward.
-    pub for_others: ForOthers,
-    /// Fetches snapshots from other hosts.
-    pub fetches: Fetches,
-}
 
 impl Services {
     /// The services for the client port. Also starts the task that updates the health service.
@@ -126,7 +92,7 @@ impl Services {
             directory: self.directory.clone(),
             hosts: self.hosts.clone(),
             compiler: self.compiler.clone(),
-            archiver: self.archiver.clone(),
+            features: self.features.clone(),
         };
         let calls = ClientService { machines: machines.clone(), stopped: stopped.clone() };
         let access = taking_compressed!(AccessServer::new(service.clone()));
@@ -162,7 +128,7 @@ impl Services {
         .add_service(webhooks.max_decoding_message_size(access::REQUEST_BYTES_MAX))
         .add_service(Reflection::<false>::new(machines.clone()))
         .add_service(Reflection::<true>::new(machines.clone()));
-        let front = Front::new(own, self.guard.clone(), machines.clone(), stopped);
+        let front = Front::new(own, self.guard.clone(), machines.clone(), self.features.subscriptions.clone(), stopped);
         self.for_others.open(front.clone());
         front
     }

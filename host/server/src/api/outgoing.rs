@@ -13,7 +13,7 @@ impl Calls for Service {
         let (by, asked) = self.open(request);
         let machine = self.named(&by, Permission::Inspect, &asked.machine).await?;
         let limit = page_size(asked.limit, requests::PAGE, requests::PAGE_MAX)?;
-        Ok(Response::new(requests::list(&machine, &by, asked, limit).await?))
+        Ok(Response::new(requests::list(&self.features.calls, &machine, &by, asked, limit).await?))
     }
 
     async fn retry(&self, request: Request<ChangeCalls>) -> Result<Response<ChangedCalls>, Status> {
@@ -31,6 +31,8 @@ impl Calls for Service {
     async fn release(&self, request: Request<ReleaseCalls>) -> Result<Response<ChangedCalls>, Status> {
         let (by, asked) = self.open(request);
         let machine = self.named(&by, Permission::Machines, &asked.machine).await?;
-        Ok(Response::new(requests::release(&self.machines, &machine, &by, &asked.machine).await?))
+        Ok(Response::new(
+            requests::release((&self.machines, &self.features.calls), &machine, &by, &asked.machine).await?,
+        ))
     }
 }

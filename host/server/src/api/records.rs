@@ -18,7 +18,7 @@ impl Records for Service {
 
     async fn save(&self, request: Request<SaveRecords>) -> Result<Response<Self::SaveStream>, Status> {
         let (by, SaveRecords { survivor }) = self.open(request);
-        let file = records::file(&self.machines, &by, survivor).await?;
+        let file = records::file(&self.machines, &self.features.backups.keys, &by, survivor).await?;
         let parts: Vec<_> = file.chunks(PART_BYTES).map(|part| BackupPart { data: file.slice_ref(part) }).collect();
         Ok(Response::new(futures::stream::iter(parts).map(Ok).boxed()))
     }
@@ -34,6 +34,8 @@ impl Records for Service {
             }
             file.extend_from_slice(&part.data);
         }
-        Ok(Response::new(records::restore(&self.machines, &by, file.freeze(), replace).await?))
+        Ok(Response::new(
+            records::restore(&self.machines, &self.features.backups.keys, &by, file.freeze(), replace).await?,
+        ))
     }
 }

@@ -77,7 +77,7 @@ impl Destinations for Service {
 impl Secrets for Service {
     async fn set(&self, request: Request<NewSecret>) -> Result<Response<Secret>, Status> {
         let (by, asked) = self.open(request);
-        Ok(Response::new(requests::set_secret(&self.machines, &by, asked).await?))
+        Ok(Response::new(requests::set_secret(&self.machines, &self.features.calls.keys, &by, asked).await?))
     }
 
     async fn remove(&self, request: Request<RemoveSecret>) -> Result<Response<RemovedSecret>, Status> {
@@ -94,6 +94,8 @@ impl Secrets for Service {
 
     async fn reencrypt(&self, request: Request<ReencryptSecrets>) -> Result<Response<SecretList>, Status> {
         let (by, _) = self.open(request);
-        Ok(Response::new(SecretList { secrets: requests::reencrypt(&self.machines, &by).await? }))
+        Ok(Response::new(SecretList {
+            secrets: requests::reencrypt(&self.machines, &self.features.calls.keys, &by).await?,
+        }))
     }
 }

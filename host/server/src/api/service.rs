@@ -9,10 +9,12 @@ use tonic::Request;
 use super::request::parts;
 use crate::{
     access::requester::Requester,
-    backup::archive::rest::Archiver,
+    backup::Backups,
+    events::Subscriptions,
     host::state::HostState,
     machines::{Machines, named::Named},
     membership::hosts::Hosts,
+    outgoing::Calls,
     refusal::Refusal,
     routing::writes::Writes,
 };
@@ -30,8 +32,8 @@ pub struct Service {
     pub hosts: Hosts,
     /// Checks and compiles modules.
     pub compiler: Compiler,
-    /// Knows whether the writes of a dropped machine are archived.
-    pub archiver: Archiver,
+    /// The features that have state.
+    pub features: Features,
 }
 
 impl Service {
@@ -46,4 +48,15 @@ impl Service {
         by.permit(permission, machine)?;
         self.machines.named(machine).await
     }
+}
+
+/// The features whose state the services need.
+#[derive(Clone)]
+pub struct Features {
+    /// Begin subscriptions.
+    pub subscriptions: Arc<Subscriptions>,
+    /// The calls that modules make.
+    pub calls: Arc<Calls>,
+    /// Backups and archives.
+    pub backups: Arc<Backups>,
 }

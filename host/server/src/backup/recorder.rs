@@ -26,8 +26,9 @@ use tokio::task::spawn_blocking;
 use super::{
     place::{UNFINISHED, is_abandoned},
     records::saved,
+    state::Backups,
 };
-use crate::{host::state::HostState, machines::Machines};
+use crate::{host::state::HostState, machines::Machines, outside::keys::KeyFile};
 
 /// Maximum interval at which to look whether the directory has changed.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -39,7 +40,7 @@ const FAILURES_MAX: u32 = 2;
 const VERSIONS_MAX: usize = 1_000;
 
 /// Writes the records whenever they have changed, as long as the host runs.
-pub(super) async fn write_to(location: &Location, machines: &Machines) {
+pub(super) async fn write_to(all: &Backups, location: &Location, machines: &Machines) {
     let host = &machines.shared().host;
     let backups = &host.settings.backups;
     let slowly = if backups.archives() { backups.log_interval.min(backups.interval) } else { backups.interval };
@@ -49,7 +50,7 @@ pub(super) async fn write_to(location: &Location, machines: &Machines) {
         // Hosts should not write the same records at the same moment.
         tokio::time::sleep(rand::random_range(INTERVAL / 2..INTERVAL)).await;
         let state = host.directory.current();
-        let seen = Some((state.index, host.secret_keys.current().first_id().map(str::to_owned)));
+        let seen = Some((state.index, all.keys.current().first_id().map(str::to_owned)));
         // The positions of webhooks change all the time, and the files may have been removed.
         let is_due = found
             .as_ref()
@@ -58,16 +59,16 @@ pub(super) async fn write_to(location: &Location, machines: &Machines) {
             continue;
         }
         let known = found.as_ref().filter(|_| !is_due).map(|(gist, ..)| gist);
-        match write(location, machines, state.clone(), known).await {
+        match write(&all.keys, location, machines, state.clone(), known).await {
             Ok(gist) => {
                 found = gist.map(|gist| (gist, Instant::now(), state.index)).or(found);
                 (compared, failures) = (seen, 0);
-                host.backups.set_records_failure(None);
+                all.status.set_records_failure(None);
             }
             Err(error) => {
                 (found, failures) = (None, failures + 1);
                 if failures >= FAILURES_MAX {
-                    host.backups.set_records_failure(Some(chain(&*error)));
+                    all.status.set_records_failure(Some(chain(&*error)));
                     tokio::time::sleep(slowly.min(RETRY_PAUSE_MAX)).await;
                 }
             }
@@ -76,8 +77,8 @@ pub(super) async fn write_to(location: &Location, machines: &Machines) {
 }
 
 /// Writes the records if the location lacks them, before the host stops.
-pub(super) async fn write_rest(location: &Location, machines: &Machines) -> anyhow::Result<()> {
-    write(location, machines, machines.shared().host.directory.current(), None).await.map(drop)
+pub(super) async fn write_rest(all: &Backups, location: &Location, machines: &Machines) -> anyhow::Result<()> {
+    write(&all.keys, location, machines, machines.shared().host.directory.current(), None).await.map(drop)
 }
 
 /// What must be written at once when it changes: all but the positions of webhooks.
@@ -93,6 +94,7 @@ fn gist(records: &ClusterRecords) -> ClusterRecords {
 /// Writes the records of a state, unless their gist is the `known` one, or the location has them. Returns their gist if it has
 /// looked there.
 async fn write(
+    keys: &KeyFile,
     location: &Location,
     machines: &Machines,
     state: Arc<State>,
@@ -102,9 +104,9 @@ async fn write(
         return Ok(None);
     }
     let (host, place) = (machines.shared().host.clone(), records_in(location));
-    let (own, of) = (host.clone(), state.clone());
+    let (own, of, keys) = (host.clone(), state.clone(), keys.current());
     let mut now = spawn_blocking(move || {
-        saved(&own, &of).map(|saved| ClusterRecords { tenures: tenures::continued(None, &of, 0).0, ..saved })
+        saved(&own, &keys, &of).map(|saved| ClusterRecords { tenures: tenures::continued(None, &of, 0).0, ..saved })
     })
     .await??;
     let present = gist(&now);

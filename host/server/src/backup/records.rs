@@ -20,10 +20,9 @@ use tokio::task::spawn_blocking;
 use crate::{
     access::requester::Requester,
     host::state::HostState,
-    machines::Machines,
+    machines::{Machines, levels::check_level},
     modules::changes::store_in_directory,
-    outgoing::state::check_level,
-    outside::keys::Keys,
+    outside::keys::{KeyFile, Keys},
     refusal::{Cause, Refusal},
 };
 
@@ -37,12 +36,12 @@ const OF_WEBHOOKS: &str = "the webhook";
 /// # Errors
 ///
 /// If the system has no random numbers.
-pub fn saved(host: &HostState, state: &State) -> Result<ClusterRecords, Refusal> {
-    let (mut saved, keys) = (records::of_state(state, |group| host.origin(group)), host.secret_keys.current());
+pub fn saved(host: &HostState, keys: &Keys, state: &State) -> Result<ClusterRecords, Refusal> {
+    let mut saved = records::of_state(state, |group| host.origin(group));
     // The origins of the machines come from this one.
     saved.cluster_id = host.member.cluster_id.to_string();
     for webhook in saved.webhooks.iter_mut().filter(|_| keys.first_id().is_some()) {
-        encrypt(&keys, webhook).ok_or_else(|| Refusal::defect("the secret of a webhook cannot be encrypted"))?;
+        encrypt(keys, webhook).ok_or_else(|| Refusal::defect("the secret of a webhook cannot be encrypted"))?;
     }
     Ok(saved)
 }
@@ -75,12 +74,12 @@ fn decrypted(keys: &Keys, saved: &SavedWebhook) -> Option<WebhookRecord> {
 }
 
 /// The file with the present records and their modules. For a `survivor`, no majority confirms that they are current.
-pub async fn file(machines: &Machines, by: &Requester<'_>, survivor: bool) -> Result<Bytes, Refusal> {
+pub async fn file(machines: &Machines, keys: &KeyFile, by: &Requester<'_>, survivor: bool) -> Result<Bytes, Refusal> {
     let state = if survivor { by.host.directory.current() } else { machines.current_directory(by.deadline()).await? };
     check_level(state.level, "a backup of the cluster's records")?;
-    let (host, files) = (machines.shared().host.clone(), machines.module_files().clone());
+    let (host, files, keys) = (machines.shared().host.clone(), machines.module_files().clone(), keys.current());
     let write = move || {
-        let mut saved = saved(&host, &state)?;
+        let mut saved = saved(&host, &keys, &state)?;
         for digest in records::modules(&saved) {
             let unreadable =
                 |e| Refusal::new(Cause::ReadFailed, "the module of a template cannot be read").caused_by(e);
@@ -94,6 +93,7 @@ pub async fn file(machines: &Machines, by: &Requester<'_>, survivor: bool) -> Re
 /// Restores the records in a file. With `replace`, also those that the cluster has in another form.
 pub async fn restore(
     machines: &Machines,
+    keys: &KeyFile,
     by: &Requester<'_>,
     file: Bytes,
     replace: bool,
@@ -110,7 +110,7 @@ pub async fn restore(
     for (digest, bytes) in digests.iter().zip(&saved.modules) {
         store_in_directory(by.host, by.directory, digest, bytes.clone(), by.timeout).await?;
     }
-    let (keys, mut restored) = (by.host.secret_keys.current(), RestoredRecords::default());
+    let (keys, mut restored) = (keys.current(), RestoredRecords::default());
     let is_own = saved.cluster_id == by.host.member.cluster_id.to_string();
     if is_own {
         restored.records = leave_out_revoked(&mut saved, &state);

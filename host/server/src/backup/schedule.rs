@@ -16,7 +16,7 @@ use telegraft_ports::chain;
 use telegraft_proto::internal::MachineRecord;
 use tokio::task::spawn_blocking;
 
-use super::{archive, place::Place, recorder, source::Source};
+use super::{archive, place::Place, recorder, source::Source, state::Backups};
 use crate::machines::Machines;
 
 /// Interval at which to look which backups are due, unless `backups.interval` is shorter.
@@ -27,16 +27,16 @@ const REQUESTS_INTERVAL: Duration = Duration::from_secs(1);
 /// request that has to be paid for.
 const BUCKET_INTERVAL: Duration = Duration::from_secs(600);
 
-/// Writes the backups that are due and the records, and archives the logs, as long as the host runs. `location` is that of
-/// `backups.folder`.
-pub async fn write_at_intervals(machines: Arc<Machines>, location: Option<Location>) {
-    if let Some(location) = &location {
-        let (archives, records) = (archive::write_to(location, &machines), recorder::write_to(location, &machines));
-        tokio::join!(write_to(location, &machines), archives, records);
+/// Writes the backups that are due and the records, and archives the logs, as long as the host runs.
+pub async fn write_at_intervals(all: Arc<Backups>, machines: Arc<Machines>) {
+    if let Some(location) = &all.location {
+        let (archives, records) =
+            (archive::write_to(&all, location, &machines), recorder::write_to(&all, location, &machines));
+        tokio::join!(write_to(&all, location, &machines), archives, records);
     }
 }
 
-async fn write_to(location: &Location, machines: &Machines) {
+async fn write_to(all: &Backups, location: &Location, machines: &Machines) {
     let host = machines.shared().host.clone();
     let interval = host.settings.backups.interval;
     let pause = if matches!(location, Location::Bucket(_)) { BUCKET_INTERVAL.min(interval) } else { Duration::ZERO };
@@ -44,8 +44,8 @@ async fn write_to(location: &Location, machines: &Machines) {
     loop {
         // Hosts that were started together would write the same backup, and each copy takes the place of an older one.
         tokio::time::sleep(rand::random_range(REQUESTS_INTERVAL / 2..REQUESTS_INTERVAL)).await;
-        let asking = machines.all().into_iter().filter(|machine| machine.group.archive.takes_request());
-        let mut groups: Vec<u64> = asking.map(|machine| machine.group.id).collect();
+        let asking = all.archives.all().into_iter().filter(|(_, archive)| archive.takes_request());
+        let mut groups: Vec<u64> = asking.map(|(machine, _)| machine.group.id).collect();
         looked.retain(|group, _| !groups.contains(group));
         let looks_at_all = ended.elapsed() >= INTERVAL.min(interval);
         if looks_at_all {
@@ -56,13 +56,13 @@ async fn write_to(location: &Location, machines: &Machines) {
             if looked.get(&group).copied().flatten().is_some_and(|at: Instant| at.elapsed() < pause) {
                 continue;
             }
-            let (current_at, outcome) = keep_current(machines, location, &record).await;
+            let (current_at, outcome) = keep_current(all, machines, location, &record).await;
             // After a failure, look again soon.
             looked.insert(group, outcome.is_ok().then(Instant::now));
-            host.backups.scheduled.set(group, &record.name, current_at, outcome.err().map(|error| chain(&*error)));
+            all.status.scheduled.set(group, &record.name, current_at, outcome.err().map(|error| chain(&*error)));
         }
-        host.backups.scheduled.keep_only(|group| host.directory.current().machines.contains_key(&group));
-        host.backups.scheduled.log_failures();
+        all.status.scheduled.keep_only(|group| host.directory.current().machines.contains_key(&group));
+        all.status.scheduled.log_failures();
         if looks_at_all {
             ended = Instant::now();
         }
@@ -71,6 +71,7 @@ async fn write_to(location: &Location, machines: &Machines) {
 
 /// Writes a backup of a machine if one is due. Returns when the newest one had the machine's newest state, too.
 async fn keep_current(
+    all: &Backups,
     machines: &Machines,
     location: &Location,
     record: &MachineRecord,
@@ -83,7 +84,7 @@ async fn keep_current(
         Err(error) => return (None, Err(error)),
     };
     let current_at = newest.as_ref().map(|newest| newest.taken);
-    let from = machines.of_group(record.group).map_or(0, |machine| machine.group.archive.backup_from());
+    let from = all.archives.of_group(record.group).map_or(0, |(_, archive)| archive.backup_from());
     let newest = newest.filter(|newest| newest.index >= from);
     let interval = host.settings.backups.interval;
     // The leader has the most work, so it waits until followers that share the location have looked.

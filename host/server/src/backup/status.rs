@@ -18,16 +18,16 @@ const LATE_AFTER: Duration = Duration::from_secs(1_800);
 /// What this host writes to `backups.folder` by itself.
 pub struct BackupStatus {
     /// The backups that it writes at intervals.
-    pub scheduled: Backups,
+    pub scheduled: Written,
     /// The logs that it archives.
-    pub archives: Backups,
+    pub archives: Written,
     /// Why the cluster's records could not be written.
     records: Mutex<Option<String>>,
 }
 
 impl Default for BackupStatus {
     fn default() -> Self {
-        Self { scheduled: Backups::new("backup"), archives: Backups::new("log archive"), records: Mutex::default() }
+        Self { scheduled: Written::new("backup"), archives: Written::new("log archive"), records: Mutex::default() }
     }
 }
 
@@ -60,7 +60,7 @@ impl BackupStatus {
 
 /// The newest backup of each machine, by group, and why there is no newer one.
 #[derive(Debug)]
-pub struct Backups {
+pub struct Written {
     machines: Mutex<BTreeMap<u64, Known>>,
     /// When the host started.
     began: SystemTime,
@@ -80,7 +80,7 @@ struct Known {
     failed: Option<String>,
 }
 
-impl Backups {
+impl Written {
     /// Nothing is known yet. `what` is written of each machine.
     pub fn new(what: &'static str) -> Self {
         Self {
@@ -173,14 +173,14 @@ mod tests {
 
     #[test]
     fn a_backup_is_late_half_an_hour_after_its_interval_although_nothing_has_failed() {
-        let (backups, minutes) = (Backups::new("backup"), |count: u64| Duration::from_secs(60 * count));
+        let (backups, minutes) = (Written::new("backup"), |count: u64| Duration::from_secs(60 * count));
         let late_at = |age| {
             backups.set(1, "main", Some(SystemTime::now() - minutes(age)), None);
             backups.late(minutes(60))
         };
         assert_eq!(late_at(80), None);
         assert!(late_at(100).is_some_and(|said| said.contains("40 minutes late")));
-        let hanging = Backups { began: SystemTime::now() - minutes(100), ..Backups::new("backup") };
+        let hanging = Written { began: SystemTime::now() - minutes(100), ..Written::new("backup") };
         assert!(hanging.late(minutes(60)).is_some());
     }
 }

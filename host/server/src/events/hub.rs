@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     admission::bounds::Bound,
-    refusal::{Cause, Refusal},
+    refusal::{Cause, Refusal, ended},
 };
 
 /// Bytes with which an entry counts for each queue that it is in.
@@ -82,11 +82,6 @@ pub enum Then {
     Nothing(Index),
     /// Entries that are only in the database.
     Gap,
-}
-
-/// The refusal that ends a subscription which the client can resume. `why` completes "the subscription ends because …".
-pub fn ended(cause: Cause, why: &str) -> Refusal {
-    Refusal::new(cause, format!("the subscription ends because {why}: resume it after its last position, at any host"))
 }
 
 impl Hub {
@@ -298,7 +293,7 @@ impl State {
         sets.dedup_by_key(|set| ptr::from_ref(*set));
         let (host, now, count) = (&stored.host, Instant::now(), sets.iter().map(|set| set.len()).sum());
         // The entry counts twice, for its encodings.
-        let queued = host.subscribers.queue(2 * bytes_of(entry) + PLACE_BYTES * count as u64);
+        let queued = stored.subscribers.queue(2 * bytes_of(entry) + PLACE_BYTES * count as u64);
         let shared = queued.map(|queued| SharedEntry::new(entry.clone(), count, Some(queued)));
         for id in sets.into_iter().flatten() {
             let Some(slot) = self.slots[*id].as_mut().filter(|slot| !slot.has_gap) else { continue };

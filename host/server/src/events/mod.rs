@@ -36,17 +36,67 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use telegraft_machine::{MachineReader, Position, Subscription};
+use telegraft_config::settings::Settings;
+use telegraft_machine::{Position, Subscription};
 use telegraft_raft::Index;
 
-pub use self::{event::Event, hub::ended, subscriber::Subscriber};
-use self::{hub::Hub, stored::Stored};
+use self::{bounds::Subscribers, hub::Hub, stored::Stored};
+pub use self::{event::Event, subscriber::Subscriber};
 use crate::{
-    host::state::HostState,
-    refusal::{Cause, INDEX_KEY, ORIGIN_KEY, Refusal},
-    replica::{inbox::NodeHandle, state::GroupState},
-    routing::reads::{Reads, until_linearizable},
+    machines::{Feature, Machine, Machines, per_machine::PerMachine},
+    process::faults::Faults,
+    refusal::{Cause, INDEX_KEY, ORIGIN_KEY, Refusal, ended},
+    replica::inbox::NodeHandle,
+    routing::reads::until_linearizable,
+    telemetry::page::Page,
 };
+
+/// Why the subscriptions of a replica end with it.
+const STOPPED: &str = "the machine has stopped on this host";
+
+/// The subscriptions of all machines on this host.
+pub struct Subscriptions {
+    /// What their subscribers hold.
+    pub subscribers: Arc<Subscribers>,
+    machines: PerMachine<Events>,
+}
+
+impl Subscriptions {
+    /// Creates the subscriptions of a host that has no machines yet.
+    pub fn new(settings: &Settings) -> Arc<Self> {
+        Arc::new(Self { subscribers: Subscribers::new(settings), machines: PerMachine::default() })
+    }
+
+    /// The events of a machine.
+    ///
+    /// # Errors
+    ///
+    /// Fails if its replica has stopped.
+    pub fn of(&self, machine: &Machine) -> Result<Arc<Events>, Refusal> {
+        self.machines.of(machine).ok_or_else(|| ended(Cause::Stopping, STOPPED))
+    }
+
+    /// Ends all subscriptions, and refuses further ones, because the host stops.
+    pub fn close(&self) {
+        self.machines.all().iter().for_each(|(_, events)| events.close("this host is stopping"));
+    }
+}
+
+impl Feature for Subscriptions {
+    fn replica_starts(&self, machine: &Arc<Machine>, _: &Faults) {
+        self.machines.insert(machine, Events::new(machine, self.subscribers.clone()));
+    }
+
+    fn replica_stops(&self, machine: &Machine) {
+        if let Some(events) = self.machines.remove(machine) {
+            events.close(STOPPED);
+        }
+    }
+
+    fn metrics(&self, _: &Machines, page: &mut Page) {
+        page.rows(self.subscribers.metrics());
+    }
+}
 
 /// The events of one machine.
 pub struct Events {
@@ -58,14 +108,15 @@ pub struct Events {
 
 impl Events {
     /// Creates the events of a machine. They cost nothing until there is a subscriber.
-    pub fn new(
-        host: Arc<HostState>,
-        group: Arc<GroupState>,
-        node: NodeHandle,
-        reader: MachineReader,
-        reads: Reads,
-    ) -> Self {
-        Self { stored: Arc::new(Stored { host, group, reader, reads }), node, hub: Mutex::new(Ok(Weak::new())) }
+    fn new(Machine { host, group, node, reader, reads, .. }: &Machine, subscribers: Arc<Subscribers>) -> Self {
+        let stored = Stored {
+            host: host.clone(),
+            group: group.clone(),
+            reader: reader.clone(),
+            reads: reads.clone(),
+            subscribers,
+        };
+        Self { stored: Arc::new(stored), node: node.clone(), hub: Mutex::new(Ok(Weak::new())) }
     }
 
     /// A position after everything that was committed before this call.
@@ -168,13 +219,13 @@ impl Events {
         if let Some(why) = group.status.halted() {
             return Err(Refusal::halted(&why));
         }
-        let seat = host.subscribers.seat(&host.ports.bounds)?;
+        let seat = self.stored.subscribers.seat(&host.ports.bounds)?;
         self.until_reached(subscription.position(), deadline).await?;
         Subscriber::begin(self.enter_hub()?, seat, subscription, activated, deadline).await
     }
 
     /// Ends all subscriptions, and refuses further ones. `why` completes "the subscription ends because …".
-    pub fn close(&self, why: &'static str) {
+    fn close(&self, why: &'static str) {
         let hub = std::mem::replace(&mut *self.hub.lock(), Err(why));
         if let Some(hub) = hub.ok().and_then(|hub| hub.upgrade()) {
             hub.close(ended(Cause::Stopping, why));

@@ -8,7 +8,10 @@ use telegraft_proto::v1::Consistency;
 use telegraft_raft::Index;
 use tokio::task::JoinSet;
 
-use super::event::{Event, SharedEntry, bytes_of};
+use super::{
+    bounds::Subscribers,
+    event::{Event, SharedEntry, bytes_of},
+};
 use crate::{
     host::state::HostState,
     refusal::{Cause, OLDEST_KEY, Refusal},
@@ -28,6 +31,8 @@ pub struct Stored {
     pub group: Arc<GroupState>,
     pub reader: MachineReader,
     pub reads: Reads,
+    /// What the subscribers of all machines hold.
+    pub subscribers: Arc<Subscribers>,
 }
 
 /// The next events of a subscription.
@@ -53,13 +58,13 @@ impl Stored {
         deadline: Instant,
     ) -> Result<Page, Refusal> {
         let after = subscription.position();
-        let host = self.host.clone();
+        let (host, subscribers) = (self.host.clone(), self.subscribers.clone());
         let read = move |reader: &MachineReader, _: &Cancellation| {
             Ok(Some(reader.events(after.complete_through(), PAGE_BYTES)?.map(|range| {
                 let (mut events, mut has_changed) = (Vec::new(), false);
                 for entry in range.entries {
                     // The entry counts twice, for its encoding.
-                    let queued = host.subscribers.hold(2 * bytes_of(&entry), &host.ports.bounds)?;
+                    let queued = subscribers.hold(2 * bytes_of(&entry), &host.ports.bounds)?;
                     has_changed |= SharedEntry::new(entry, 1, Some(queued)).deliver(&mut subscription, &mut events);
                 }
                 subscription.pass(range.through);
@@ -81,7 +86,7 @@ impl Stored {
         task.spawn(async move {
             // Without the turn, because the machine may be busy with a long write.
             stored.group.until_visible(needed, deadline).await;
-            let turn = stored.host.subscribers.turn_to_read(deadline).await?;
+            let turn = stored.subscribers.turn_to_read(deadline).await?;
             let reader = stored.reader.clone();
             let query = Box::new(move |canceled: &Cancellation| {
                 let _turn = turn;

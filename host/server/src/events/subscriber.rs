@@ -14,10 +14,10 @@ use telegraft_raft::Index;
 use super::{
     bounds::Seat,
     event::Event,
-    hub::{Hub, Taken, Then, ended},
+    hub::{Hub, Taken, Then},
     stored::Page,
 };
-use crate::refusal::{Cause, POSITION_KEY, Refusal};
+use crate::refusal::{Cause, POSITION_KEY, Refusal, ended};
 
 /// Time without events or progress after which the position is reported again. Proxies end a stream that is silent for long,
 /// most of them after 60 s.
@@ -46,6 +46,11 @@ impl Drop for Subscriber {
 }
 
 impl Subscriber {
+    /// Counts events that have been sent to the client.
+    pub fn count_sent(&self, events: usize) {
+        self.hub.stored.subscribers.count_sent(events);
+    }
+
     /// Begins with a slot of the hub. Reads the first events, which shows whether the position is within the window.
     pub(super) async fn begin(
         (hub, id): (Arc<Hub>, usize),

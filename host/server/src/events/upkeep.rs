@@ -3,12 +3,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use super::{
-    hub::{Hub, ended},
-    stored::Stored,
-};
+use super::{hub::Hub, stored::Stored};
 use crate::{
-    refusal::{Cause, Refusal},
+    refusal::{Cause, Refusal, ended},
     transport::peers::liveness::Verdict,
 };
 
@@ -31,7 +28,7 @@ pub async fn run(hub: Arc<Hub>) {
 }
 
 async fn tick(hub: &Hub) -> Result<(), Refusal> {
-    let Stored { host, group, reader, reads } = &*hub.stored;
+    let Stored { host, group, reader, reads, .. } = &*hub.stored;
     let name = host.machine_name(group.id);
     let (mut through, mut generation, mut stuck, mut turn) = (0, reader.generation(), 0, 0);
     loop {

@@ -11,7 +11,7 @@ use telegraft_proto::{
 };
 use telegraft_wasm::StreamFields;
 
-use super::Subscriber;
+use super::{Subscriber, Subscriptions};
 use crate::{
     admission::memory::Weight,
     machines::{Machines, calls::other_module, named::Named},
@@ -24,7 +24,7 @@ const TOPIC_BYTES_MAX: usize = 256;
 
 /// Checks a request, and begins its subscription.
 pub async fn begin(
-    machines: &Machines,
+    (machines, all): (&Machines, &Subscriptions),
     asked: WatchEvents,
     caller: Option<Caller>,
     timeout: Option<Duration>,
@@ -32,19 +32,19 @@ pub async fn begin(
 ) -> Result<Subscriber, Refusal> {
     let host = &machines.shared().host;
     check_selection(&asked)?;
-    host.subscribers.check_topics(asked.topics.len(), asked.prefixes.len(), &host.ports.bounds)?;
+    all.subscribers.check_topics(asked.topics.len(), asked.prefixes.len(), &host.ports.bounds)?;
     let WatchEvents { machine, topics, after, prefixes, method, request } = asked;
     let calls = machines.named_for_calls(&machine).await?;
-    let deadline = calls.writes.deadline(timeout);
-    let after = calls.events.position(&after, deadline).await?;
+    let (events, deadline) = (all.of(&calls)?, calls.writes.deadline(timeout));
+    let after = events.position(&after, deadline).await?;
     let subscriber = if method.is_empty() {
         let after = match after {
             Some(after) => after,
-            None => calls.events.newest(deadline).await?,
+            None => events.newest(deadline).await?,
         };
-        calls.events.subscribe(Subscription::of_topics(topics, prefixes, after), None, deadline).await?
+        events.subscribe(Subscription::of_topics(topics, prefixes, after), None, deadline).await?
     } else {
-        OfMethod { method, request, after, caller }.subscribe(&calls, timeout, weight).await?.0
+        OfMethod { method, request, after, caller }.subscribe(all, &calls, timeout, weight).await?.0
     };
     calls.check_name().map(|()| subscriber)
 }
@@ -80,6 +80,7 @@ impl OfMethod {
     /// for the position.
     pub async fn subscribe(
         self,
+        all: &Subscriptions,
         calls: &Named,
         timeout: Option<Duration>,
         weight: Weight,
@@ -87,15 +88,16 @@ impl OfMethod {
         let (Self { method, request, after, caller }, deadline) = (self, calls.writes.deadline(timeout));
         calls.check_not_halted()?;
         let (fields, _) = calls.find(timeout, || stream_fields(calls, &method)).await?;
+        let events = all.of(calls)?;
         let after = match after {
             Some(after) => Some(after),
             None => {
                 let after = text_field(request.clone(), fields.after)?;
-                calls.events.position(&after, deadline).await?
+                events.position(&after, deadline).await?
             }
         };
         if let Some(after) = after {
-            calls.events.until_reached(after, deadline).await?;
+            events.until_reached(after, deadline).await?;
         }
         let (fields, activated) = stream_fields(calls, &method)?;
         let (consistency, min_index) = match after {
@@ -112,12 +114,12 @@ impl OfMethod {
                 .caused_by(error)
         })?;
         let host = &calls.host;
-        host.subscribers.check_topics(selection.topics.len(), selection.prefixes.len(), &host.ports.bounds)?;
+        all.subscribers.check_topics(selection.topics.len(), selection.prefixes.len(), &host.ports.bounds)?;
         let mut subscription = Subscription::of_method(&method, selection, reply.index);
         if let Some(after) = after {
-            subscription = calls.events.rewind(subscription, after, deadline).await?;
+            subscription = events.rewind(subscription, after, deadline).await?;
         }
-        Ok((calls.events.subscribe(subscription, Some(activated), deadline).await?, fields.position))
+        Ok((events.subscribe(subscription, Some(activated), deadline).await?, fields.position))
     }
 }
 

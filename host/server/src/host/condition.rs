@@ -12,7 +12,6 @@ use telegraft_raft::{ConfState, NodeId};
 use super::{clock::Origin, space::Level, state::HostState};
 use crate::{
     process::{beat, simulated::Simulated},
-    replica::state::GroupState,
     transport::peers::{liveness::Verdict, peer::PeerState},
 };
 
@@ -124,13 +123,13 @@ pub fn clock_off(host: &HostState, now_us: u64) -> Option<String> {
 
 /// Why a group takes no clients' writes, and what to do; `None` if it takes them. They are refused when too few of the
 /// voters have enough disk space, so that no majority of them is ever stopped by a full disk.
-pub fn lacks_space(host: &HostState, group: &GroupState) -> Option<String> {
+pub fn lacks_space(host: &HostState, members: impl FnOnce() -> ConfState) -> Option<String> {
     if !host.space.any_is_full() {
         return None;
     }
     let me = host.id();
     let is_full = |id| if id == me { host.space.is_full() } else { host.peer(id).is_some_and(|peer| peer.is_full()) };
-    let mut full = full_voters(&group.members(), is_full, |id| host.steady_verdict(id) == Verdict::Down);
+    let mut full = full_voters(&members(), is_full, |id| host.steady_verdict(id) == Verdict::Down);
     if full.is_empty() && host.space.level() == Level::Reserve {
         // The others may continue without this host, but not with it as their leader.
         full.push(me);
@@ -190,11 +189,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let disk = DiskSettings { free_alarm: 2 << 30, free_min: 1 << 30 };
         let settings = Settings { data_dir: folder.path().to_owned(), disk, ..Settings::default() };
-        let (host, group) = (HostState::alone(settings), GroupState::new(1, 0));
-        group.set_members(ConfState { voters: vec![1], ..ConfState::default() });
+        let host = HostState::alone(settings);
         for (mib, refused) in [(5000_u64, false), (1500, false), (1000, true), (1100, true), (1200, false)] {
             examine(&host, Some(mib << 20));
-            let why = lacks_space(&host, &group);
+            let why = lacks_space(&host, || ConfState { voters: vec![1], ..ConfState::default() });
             assert_eq!((why.is_some(), *host.leading.unfit().borrow()), (refused, refused), "{mib} MiB: {why:?}");
             assert!(why.is_none_or(|why| why.contains("on host 1.")));
         }

@@ -5,20 +5,15 @@
 //! a member. Without it the host belongs to no cluster, and gets a new id when it joins (see `joining`). If the file
 //! says that the host had a log and the log is missing, the host refuses to start.
 
-use std::{
-    collections::BTreeMap,
-    fmt,
-    fs::{self, File},
-    io::{self, Write as _},
-    path::Path,
-    str::FromStr,
-};
+use std::{collections::BTreeMap, fmt, fs, io, path::Path, str::FromStr};
 
 use anyhow::{Context as _, bail};
 use serde::{Deserialize, Serialize};
 use telegraft_config::settings::HostAddress;
 use telegraft_ports::Digest;
 use telegraft_raft::{Index, NodeId};
+
+use crate::host::files::replace_file;
 
 /// The file's name in the data folder.
 pub const FILE: &str = "identity";
@@ -186,18 +181,6 @@ impl Identity {
             _ => Ok(()),
         }
     }
-}
-
-/// Replaces a file by the JSON of `content`, atomically and durably. Creates the folder if necessary.
-pub fn replace_file(folder: &Path, name: &str, content: &impl Serialize) -> io::Result<()> {
-    fs::create_dir_all(folder)?;
-    let new = folder.join(format!("{name}.new"));
-    let mut file = File::create(&new)?;
-    file.write_all(&serde_json::to_vec_pretty(content)?)?;
-    file.write_all(b"\n")?;
-    file.sync_all()?;
-    fs::rename(new, folder.join(name))?;
-    File::open(folder)?.sync_all()
 }
 
 fn parse(bytes: &[u8]) -> anyhow::Result<Identity> {

@@ -38,6 +38,7 @@ use tokio::sync::watch;
 
 use super::identity::{self, Id, Identity, Membership};
 use crate::{
+    host::files::replace_file,
     membership::joining::own_address,
     modules::stored::DirectoryModules,
     replica::start::{DIRECTORY_FOLDER, LOG_FOLDER, MACHINES_FOLDER, module_files},
@@ -78,7 +79,7 @@ pub fn migrate(settings: &Settings) -> anyhow::Result<()> {
     telegraft_machine::keep_temporary_files_in(data_dir);
     let cannot = || format!("cannot migrate the data folder {} of the release 21d23c1", data_dir.display());
     if let Some(voters) = check(settings).with_context(cannot)? {
-        identity::replace_file(data_dir, PENDING, &identity_of(settings, &voters)?).with_context(cannot)?;
+        replace_file(data_dir, PENDING, &identity_of(settings, &voters)?).with_context(cannot)?;
     }
     let Some(member) = Identity::read_file(&data_dir.join(PENDING))?.and_then(|pending| pending.member) else {
         // The log is not the release's.

@@ -14,6 +14,7 @@ pub mod condition;
 pub mod confirmations;
 mod directory;
 pub mod disk;
+pub mod files;
 pub mod folder_lock;
 pub mod identity;
 pub mod migration;

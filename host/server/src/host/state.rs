@@ -1,5 +1,4 @@
-//! What all features of a host share: its identity and its settings, which never change, and the features' own types for the
-//! state that others need. `replica::state` has the state of each group.
+//! This host as a member of its cluster: who it is, what it knows of the other hosts, and its condition.
 
 use std::{sync::Arc, time::Instant};
 
@@ -18,15 +17,9 @@ use super::{
     space::Space,
 };
 use crate::{
-    access::issuers::Issuers,
-    backup::status::BackupStatus,
-    events::bounds::Subscribers,
     leadership::leading::Leading,
-    membership::moves::Moves,
-    outside::{client::Client, keys::KeyFile},
     process::thread_safe::thread_safe,
     refusal::{Cause, Refusal},
-    replica::integrity::damage::Damage,
     transport::{
         connections::Ports,
         peers::{
@@ -60,31 +53,17 @@ pub struct HostState {
     pub outsiders: Outsiders,
     /// The host's ports and their connections.
     pub ports: Arc<Ports>,
-    /// The issuers of JWTs, and their keys.
-    pub issuers: Arc<Issuers>,
-    /// What the subscribers of events hold.
-    pub subscribers: Arc<Subscribers>,
-    /// Sends the HTTP requests of modules and webhooks.
-    pub http: Client,
-    /// The keys of secrets.
-    pub secret_keys: Arc<KeyFile>,
     /// The free disk space.
     pub space: Space,
     /// This host's clock.
     pub clock: HostClock,
-    /// The backups that this host writes at intervals, and the logs that it archives.
-    pub backups: BackupStatus,
-    /// The damage that was found in this host's data.
-    pub damage: Damage,
-    /// The groups that this host leads, and in which a new voter is catching up.
-    pub moves: Moves,
     /// How much this host leads, and whether it should.
     pub leading: Leading,
 }
 
 thread_safe!(
     HostState: settings, folder_id, member, address, started, directory, confirmations, peers, outsiders, ports,
-    issuers, subscribers, http, secret_keys, space, clock, backups, damage, moves, leading
+    space, clock, leading
 );
 
 impl HostState {
@@ -95,14 +74,10 @@ impl HostState {
         member: Membership,
         address: HostAddress,
         ports: Arc<Ports>,
-        issuers: Arc<Issuers>,
     ) -> Arc<Self> {
         Arc::new(Self {
             confirmations: Arc::new(Confirmations::new(settings.access.revocation_time)),
-            subscribers: Subscribers::new(&settings),
-            moves: Moves::new(settings.machine.move_rate_max),
-            http: Client::default(),
-            secret_keys: KeyFile::of(&settings),
+
             settings,
             folder_id,
             member,
@@ -112,17 +87,15 @@ impl HostState {
             peers: Peers::default(),
             outsiders: Outsiders::default(),
             ports,
-            issuers,
             space: Space::default(),
             clock: HostClock::default(),
-            backups: BackupStatus::default(),
-            damage: Damage::default(),
+
             leading: Leading::default(),
         })
     }
 
     /// Creates a host without others, for tests.
-    #[cfg(test)]
+    #[doc(hidden)]
     pub fn alone(settings: Settings) -> Arc<Self> {
         let member = Membership {
             cluster_id: Id::random(),
@@ -137,7 +110,7 @@ impl HostState {
         };
         let address = HostAddress { id: 1, client: "127.0.0.1:7400".into(), peer: "127.0.0.1:7401".into() };
         let ports = Arc::new(Ports::new(&settings));
-        Self::new(settings, Id::random(), member, address, ports, Arc::default())
+        Self::new(settings, Id::random(), member, address, ports)
     }
 
     /// The current name of a group's machine. Empty for the directory and for a dropped machine.

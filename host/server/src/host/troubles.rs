@@ -1,16 +1,16 @@
 //! The current problems of this host, and what to do about them, for `telegraft status`. The reason for a halted
 //! machine is reported separately ([`ReplicaStatus`]).
 
-use std::time::Duration;
+use telegraft_directory::DIRECTORY_GROUP;
+use telegraft_machine::MachineReader;
 
-use telegraft_directory::{DIRECTORY_GROUP, lag_us, progress_in};
-use telegraft_machine::{ALARM_ATTEMPTS_MAX, MachineReader};
-use telegraft_proto::internal::WebhookProgress;
-
-use super::{clock, condition, space::Level, state::HostState};
+use super::{condition, space::Level, state::HostState};
 use crate::{
+    machines::problems::Problems,
     replica::{
-        integrity::{damaged_log, doubts},
+        Shared,
+        integrity::{damage::Damage, damaged_log, doubts},
+        machine_time,
         state::GroupState,
         status::ReplicaStatus,
     },
@@ -18,27 +18,30 @@ use crate::{
 };
 
 /// Lists what an operator should know about this host although it is not a problem yet.
-pub fn alarms(host: &HostState) -> Vec<String> {
+pub fn alarms(Shared { host, damage, .. }: &Shared, problems: &Problems) -> Vec<String> {
     let is_low = host.space.level() == Level::Low;
     let space = host.space.describe(&host.settings.disk).filter(|_| is_low);
-    let damage = host.damage.describe(|group| match group {
+    let damage = damage.describe(|group| match group {
         DIRECTORY_GROUP => "the cluster's directory".to_owned(),
         _ => host.machine_name(group),
     });
     space
         .into_iter()
-        .chain(host.backups.alarms(&host.settings))
+        .chain(problems.of_host.iter().cloned())
         .chain(damage)
         .chain(host.outsiders.duplicates())
-        .chain(host.secret_keys.current().lacking(&host.directory.current().rules))
         .chain(host.ports.all().into_iter().filter_map(|port| port.tls()).flat_map(|tls| tls.alarms()))
-        .chain(host.issuers.alarms())
         .chain(host.settings.exposures())
         .collect()
 }
 
-/// Lists the problems of this host and of one group. Empty if there are none.
-pub fn troubles(host: &HostState, group: &GroupState, machine: &MachineReader) -> Vec<String> {
+/// Lists the problems of this host and of one group, with those that features have `reported`. Empty if there are none.
+pub fn troubles(
+    (host, damage): (&HostState, &Damage),
+    group: &GroupState,
+    machine: &MachineReader,
+    reported: Vec<String>,
+) -> Vec<String> {
     let doubt = group.doubts.current().as_ref().map(doubts::describe);
     let full =
         host.ports.all().into_iter().filter(|port| port.open() >= port.max).map(|port| {
@@ -57,66 +60,65 @@ pub fn troubles(host: &HostState, group: &GroupState, machine: &MachineReader) -
         .chain(moves)
         .chain(unsettled)
         .chain(group.status.lacks_module())
-        .chain(clock::trouble(machine));
+        .chain(machine_time::trouble(machine));
     let refused = host.peers.refused().or_else(|| certificate_names::trouble(host));
     refused
         .into_iter()
         .chain(of_group)
-        .chain(stopped(host, group, machine))
-        .chain(damaged_log::trouble(host))
+        .chain(reported)
+        .chain(damaged_log::trouble(damage))
         .chain(full)
         .chain(space)
         .chain(clock)
         .collect()
 }
 
-/// Describes a machine's alarms and webhooks that do not continue by themselves.
-pub fn stopped(host: &HostState, group: &GroupState, machine: &MachineReader) -> Vec<String> {
-    parked(host, group, machine).into_iter().chain(stopped_webhooks(host, group)).collect()
-}
+#[cfg(test)]
+mod tests {
+    use std::{
+        fs::{self, File},
+        time::{Duration, SystemTime, UNIX_EPOCH},
+    };
 
-/// Describes a machine's parked alarms. All replicas have them, so only the leader does.
-fn parked(host: &HostState, group: &GroupState, machine: &MachineReader) -> Option<String> {
-    let parked = machine.alarm_summary().parked;
-    (parked > 0 && group.leads()).then(|| {
-        format!(
-            "{parked} of the module's alarms failed {ALARM_ATTEMPTS_MAX} times, and will not fire by themselves: \
-             `telegraft machine alarms --parked --machine {}` says why. Fix the cause, then retry or cancel them",
-            host.machine_name(group.id)
-        )
-    })
-}
+    use prost::Message as _;
+    use telegraft_config::settings::Settings;
+    use telegraft_ports::Machine as _;
+    use telegraft_proto::internal::Command;
+    use telegraft_raft::{Entry, EntryKind};
+    use telegraft_wasm::{Compiler, CompilerOptions};
 
-/// Describes a machine's webhooks that send nothing more.
-fn stopped_webhooks(host: &HostState, group: &GroupState) -> Vec<String> {
-    webhooks(host, group, |name, progress| {
-        progress.stopped.then(|| {
-            format!("the webhook {name} has stopped, and its endpoint misses events: `telegraft webhook list` says what to do")
-        })
-    })
-}
+    use super::*;
+    use crate::replica::machine_time::{trouble, watch};
 
-/// Describes a machine's webhooks that are being retried. Nothing is lost yet, so they are not a problem.
-pub fn failing_webhooks(host: &HostState, group: &GroupState) -> Vec<String> {
-    webhooks(host, group, |name, progress| {
-        (!progress.stopped && !progress.failure.is_empty()).then(|| {
-            let lag =
-                humantime::format_duration(Duration::from_secs(lag_us(progress, host.clock.now_us()) / 1_000_000));
-            format!("the webhook {name} fails, and its events have waited for {lag}: `telegraft webhook list` says why")
-        })
-    })
-}
-
-/// Describes some of a machine's webhooks. All hosts know them, so only the leader does.
-fn webhooks(
-    host: &HostState,
-    group: &GroupState,
-    describe: impl Fn(&str, &WebhookProgress) -> Option<String>,
-) -> Vec<String> {
-    let directory = host.directory.current();
-    let Some(machine) = directory.machines.get(&group.id).filter(|_| group.leads()) else { return Vec::new() };
-    directory
-        .webhooks_of(machine)
-        .filter_map(|webhook| describe(&webhook.name, progress_in(webhook, machine)?))
-        .collect()
+    #[tokio::test]
+    async fn a_machine_whose_time_is_ahead_is_reported_in_status_and_log_also_after_a_restart() {
+        let folder = tempfile::tempdir().unwrap();
+        let compiler = Compiler::new(CompilerOptions::new(folder.path().join("modules"))).unwrap();
+        let (mut machine, reader) = telegraft_machine::open(compiler.clone(), folder.path()).unwrap();
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+        let mut apply = |index, time: Duration| {
+            let command = Command { time_us: u64::try_from(time.as_micros()).unwrap(), ..Command::default() };
+            let data = command.encode_to_vec().into();
+            machine.apply(&[Entry { term: 1, index, kind: EntryKind::Normal, data }]).unwrap();
+        };
+        apply(1, now);
+        assert_eq!(trouble(&reader), None);
+        apply(2, now + Duration::from_secs(86_400));
+        apply(3, now);
+        assert!(trouble(&reader).unwrap().starts_with("the machine's time is 23h 59m"), "{:?}", trouble(&reader));
+        drop((machine, reader));
+        let (_machine, reader) = telegraft_machine::open(compiler, folder.path()).unwrap();
+        let expected = "the machine's time is 23h 59m";
+        let (host, group) = (HostState::alone(Settings::default()), GroupState::new(1, 3));
+        let reported = troubles((&host, &Damage::default()), &group, &reader, Vec::new());
+        assert!(reported.iter().any(|trouble| trouble.starts_with(expected)), "{reported:?}");
+        let log = folder.path().join("log");
+        let lines = tracing_subscriber::fmt().with_writer(File::create(&log).unwrap()).finish();
+        let logging = tracing::subscriber::set_default(lines);
+        // It compares the clocks before it first waits.
+        let _ = tokio::time::timeout(Duration::ZERO, watch(reader, group.watch_applied())).await;
+        drop(logging);
+        let logged = fs::read_to_string(&log).unwrap();
+        assert!(logged.contains(expected), "{logged:?}");
+    }
 }

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     host::state::HostState,
-    replica::{start::DIRECTORY_FOLDER, state::GroupState},
+    replica::{Shared, start::DIRECTORY_FOLDER, state::GroupState},
     transport::peers::client::Call,
 };
 
@@ -44,7 +44,7 @@ const STATE_BYTES_MAX: usize = 1 << 30;
 impl Machines {
     /// Opens the directory that belongs to this log. A damaged file is set aside if it can be rebuilt.
     pub(super) fn open_directory(
-        host: &Arc<HostState>,
+        Shared { host, damage, .. }: &Shared,
         withheld: &Arc<Withheld>,
         log: &dyn Storage,
     ) -> anyhow::Result<Directory> {
@@ -86,7 +86,7 @@ impl Machines {
                 }
                 let source = if is_compacted { "another host's state" } else { "its log" };
                 tracing::error!("{found}. The cluster's directory is rebuilt from {source}");
-                host.damage.repaired(DIRECTORY_GROUP);
+                damage.repaired(DIRECTORY_GROUP);
                 mark(&folder).with_context(|| format!("cannot write a file in {}", folder.display()))?;
                 Directory::set_aside(&folder)?;
                 open()?

@@ -12,7 +12,6 @@ use tokio::task::spawn_blocking;
 
 use super::Machines;
 use crate::{
-    backup::archive::rest::Archiver,
     membership::group_members::members_elsewhere,
     refusal::{Cause, Refusal},
     replica::Replica,
@@ -185,13 +184,13 @@ impl Machines {
     /// # Errors
     ///
     /// Fails if the replica's promises cannot be written, or its data cannot be removed.
-    pub(super) async fn leave(self: Arc<Self>, group: u64, archiver: &Archiver) -> anyhow::Result<bool> {
+    pub(super) async fn leave(self: Arc<Self>, group: u64) -> anyhow::Result<bool> {
         // The log of a replica that has forked may have writes that the others lack.
         let has_forked = self.replica(group).is_some_and(|replica| replica.group.status.has_forked());
         if has_forked || self.is_needed(group).await {
             return Ok(false);
         }
-        archiver.before_removal(self.shared.host.directory.current().machines.get(&group).cloned()).await;
+        self.before_removal(self.shared.host.directory.current().machines.get(&group).cloned()).await;
         let machines = self.clone();
         spawn_blocking(move || machines.stop_one(group)).await?;
         // The machine may have returned just before the replica stopped. Then it is started again.

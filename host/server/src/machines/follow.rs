@@ -14,7 +14,6 @@ use telegraft_proto::internal::MachineRecord;
 use tokio::{task::spawn_blocking, time::Instant};
 
 use super::Machines;
-use crate::backup::archive::rest::Archiver;
 
 /// Maximum number of machines that start or stop at once. Each start waits for the disk several times.
 const JOBS_MAX: usize = 8;
@@ -35,10 +34,9 @@ enum Job {
 }
 
 /// Starts and stops the machines of this host as the directory changes, forever.
-pub async fn follow_directory(machines: Arc<Machines>, archiver: Archiver) {
+pub async fn follow_directory(machines: Arc<Machines>) {
     let follower = Follower {
         machines,
-        archiver,
         known: Arc::default(),
         waiting: BTreeMap::new(),
         failed: BTreeSet::new(),
@@ -54,7 +52,7 @@ pub async fn follow_directory(machines: Arc<Machines>, archiver: Archiver) {
 
 struct Follower {
     machines: Arc<Machines>,
-    archiver: Archiver,
+
     /// The directory's state when `waiting` was last updated.
     known: Arc<State>,
     /// Groups with something to do. A group has one job at a time.
@@ -75,7 +73,7 @@ struct Follower {
 
 impl Follower {
     async fn run(mut self) {
-        let host = self.machines.shared.host.clone();
+        let (host, damage) = (self.machines.shared.host.clone(), self.machines.shared.damage.clone());
         let mut directory = host.directory.subscribe();
         self.note(host.directory.current());
         // Hosts that come back together must not revive a machine that was replaced without them.
@@ -95,7 +93,7 @@ impl Follower {
             }
             tokio::select! {
                 changed = directory.changed() => if changed.is_err() { return },
-                damaged = host.damage.found() => damaged.into_iter().for_each(|group| self.consider(group)),
+                damaged = damage.found() => damaged.into_iter().for_each(|group| self.consider(group)),
                 Some((group, done)) = self.running.next() => self.end(group, done),
                 () = tokio::time::sleep_until(self.retry_at), if !self.failed.is_empty() => {
                     std::mem::take(&mut self.failed).into_iter().for_each(|group| self.consider(group));
@@ -126,7 +124,7 @@ impl Follower {
         self.elsewhere.remove(&group);
         let (host, runs) = (&self.machines.shared.host, self.machines.replica(group).is_some());
         let job = match self.known.machines.get(&group).filter(|_| group != DIRECTORY_GROUP) {
-            Some(_) if host.damage.concerns(group) => Some(Job::Rebuild),
+            Some(_) if self.machines.shared.damage.concerns(group) => Some(Job::Rebuild),
             Some(record) if has_replica(record, host.id()) && self.machines.is_to_resume(record) => Some(Job::Resume),
             record => {
                 if record.is_some_and(|record| !has_replica(record, host.id())) {
@@ -162,10 +160,10 @@ impl Follower {
                 continue;
             }
             let Some(job) = self.waiting.remove(&group) else { continue };
-            let (machines, archiver) = (self.machines.clone(), self.archiver.clone());
+            let machines = self.machines.clone();
             let record = self.known.machines.get(&group).cloned().or_else(|| self.dropped.remove(&group));
             self.busy.insert(group);
-            self.running.push(Box::pin(async move { (group, run(machines, archiver, job, group, record).await) }));
+            self.running.push(Box::pin(async move { (group, run(machines, job, group, record).await) }));
         }
     }
 
@@ -185,19 +183,13 @@ impl Follower {
 }
 
 /// Does a job. Returns whether it is done.
-async fn run(
-    machines: Arc<Machines>,
-    archiver: Archiver,
-    job: Job,
-    group: u64,
-    record: Option<Arc<MachineRecord>>,
-) -> bool {
+async fn run(machines: Arc<Machines>, job: Job, group: u64, record: Option<Arc<MachineRecord>>) -> bool {
     match (job, record) {
         (Job::Duty(Duty::Start), Some(record)) => machines.start_after(record, |_, _| Ok(())).await,
         (Job::Rebuild, Some(record)) => machines.rebuild(record).await,
         (Job::Resume, Some(record)) => machines.start_again(record).await,
         (Job::Duty(Duty::Start) | Job::Rebuild | Job::Resume, None) => true,
-        (Job::Duty(Duty::Leave), _) => machines.leave(group, &archiver).await.unwrap_or_else(|error| {
+        (Job::Duty(Duty::Leave), _) => machines.leave(group).await.unwrap_or_else(|error| {
             tracing::warn!(
                 group,
                 error = chain(&*error),
@@ -206,7 +198,7 @@ async fn run(
             false
         }),
         (Job::Duty(Duty::Drop), record) => {
-            archiver.before_removal(record).await;
+            machines.before_removal(record).await;
             spawn_blocking(move || machines.drop_one(group)).await.is_ok()
         }
     }

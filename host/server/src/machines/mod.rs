@@ -27,6 +27,7 @@
 mod applied_log;
 pub mod beginning;
 pub mod calls;
+pub mod checks;
 mod confirm;
 pub mod copies;
 pub mod directory_data;
@@ -41,12 +42,16 @@ pub mod follow;
 pub mod for_peers;
 mod frozen;
 pub mod inheritance;
+pub mod levels;
 pub mod limits;
+mod machine;
 pub mod methods;
 pub mod named;
 pub mod operation;
 mod orders;
 pub mod overview;
+pub mod per_machine;
+pub mod problems;
 pub mod rebuild;
 mod replacing;
 pub mod requests;
@@ -71,44 +76,44 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
+use futures::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
 use telegraft_directory::{DIRECTORY_GROUP, MAIN_GROUP, MAIN_NAME, ModuleFiles, State, Stored, has_replica};
 use telegraft_log::{MemoryStore, Store};
-use telegraft_machine::{ActiveModule, MachineReader, SnapshotFolder};
+use telegraft_machine::{ActiveModule, SnapshotFolder};
 use telegraft_ports::{LogReader, MachineFault, chain};
 use telegraft_proto::internal::{MachineRecord, SnapshotInfo};
-use telegraft_raft::Storage;
+use telegraft_raft::Index;
 use telegraft_wasm::Compiler;
 use tokio::{sync::OwnedMutexGuard, task::spawn_blocking};
 
-use self::{inheritance::Heir, template_services::TemplateServices, withheld::Withheld};
+pub use self::machine::Machine;
+use self::{
+    inheritance::Heir, machine::Hold, problems::Problems, template_services::TemplateServices, withheld::Withheld,
+};
 use crate::{
     backup::restores,
-    events::{
-        Events,
-        alarms::{firing::Firing, next::NextAlarm},
-    },
-    host::{clock, state::HostState},
     membership::given_up::{self, GivenUp},
     modules::{
         readiness::Readiness,
         stored::DirectoryModules,
         trials::{TrialRoom, Trials},
     },
-    outgoing::state::{Callers, Outgoing},
-    process::{blame::Blame, crashes::Work, faults::spawn_task, thread_safe::thread_safe},
+    process::{
+        blame::Blame,
+        crashes::Work,
+        faults::{Faults, spawn_task},
+        thread_safe::thread_safe,
+    },
     refusal::{Cause, Refusal},
     replica::{
         Replica, Shared,
-        inbox::NodeHandle,
         integrity::checkpoints,
+        machine_time,
         start::{self, MACHINES_FOLDER},
-        state::GroupState,
     },
-    routing::{
-        reads::{ReadThreads, Reads},
-        writes::Writes,
-    },
+    routing::reads::{ReadThreads, Reads},
+    telemetry::page::{Page, Row},
 };
 
 /// Maximum time for which a call waits until its machine runs, and the interval at which it looks.
@@ -126,56 +131,38 @@ pub enum Logs {
     Memory(MemoryStore),
 }
 
-/// A machine with everything that its calls need.
-pub struct Machine {
-    /// This host.
-    pub host: Arc<HostState>,
-    /// The state of the machine's group.
-    pub group: Arc<GroupState>,
-    /// See [`HostState::origin`].
-    pub origin: String,
-    /// Reads what the machine has applied on this host.
-    pub reader: MachineReader,
-    /// The machine's log on this host, with the skipped entries marked.
-    pub log: Arc<dyn Storage + Send + Sync>,
-    /// Submits writes.
-    pub writes: Writes,
-    /// Answers reads.
-    pub reads: Reads,
-    /// Begins subscriptions.
-    pub events: Events,
-    /// The calls that its module makes.
-    pub outgoing: Outgoing,
-    /// The machine's snapshots on this host.
-    pub snapshots: SnapshotFolder,
-    /// Sends inputs to the group's node.
-    pub node: NodeHandle,
-    /// The replica of the machine's group.
-    pub replica: Arc<Replica>,
-    /// Runs trials of modules.
-    pub trials: Arc<Trials>,
-    /// Checks whether all hosts have compiled a module.
-    pub readiness: Readiness,
-}
+/// What runs on top of the replicas of a host, such as backups or webhooks. A feature owns its state, and is told what happens to
+/// the machines. It keeps no `Machines` in that state, which would keep both alive.
+pub trait Feature: Send + Sync {
+    /// Starts the feature's tasks, once the directory runs.
+    fn start(self: Arc<Self>, _machines: &Arc<Machines>) {}
 
-thread_safe!(
-    Machine: host, group, origin, reader, log, writes, reads, events, outgoing, snapshots, node, replica, trials,
-    readiness
-);
+    /// A machine's replica has started, and calls cannot find it yet. Tasks that end with it go to [`Replica::add_task`], and
+    /// [`GroupState::watch_leadership`] tells them when it leads.
+    fn replica_starts(&self, _machine: &Arc<Machine>, _faults: &Faults) {}
 
-impl Machine {
-    /// See [`Replica::until_current`].
-    pub async fn until_current(&self, deadline: Instant) -> Result<(), Refusal> {
-        self.replica.until_current(&self.host, deadline).await
+    /// A machine's replica is about to be removed from this host, with its data. That waits for the result.
+    fn before_removal<'a>(&'a self, _machines: &'a Machines, _record: &'a MachineRecord) -> BoxFuture<'a, ()> {
+        Box::pin(std::future::ready(()))
     }
 
-    /// See [`setup::until_set_up`].
-    pub async fn until_set_up(&self, deadline: Instant) -> Result<(), Refusal> {
-        if self.reader.active().is_some() {
-            return Ok(());
-        }
-        let has_inherited = || inheritance::has_inherited(&self.host, &self.group, &self.reader);
-        Box::pin(setup::until_set_up(&self.host, &self.group, &self.reader, has_inherited, deadline)).await
+    /// Calls no longer find a machine's replica, and its tasks are about to end.
+    fn replica_stops(&self, _machine: &Machine) {}
+
+    /// The index after which the feature still needs a machine's log. Compaction waits for that, but not without bound.
+    fn needs_log_after(&self, _machine: &Machine) -> Option<Index> {
+        None
+    }
+
+    /// Adds what an operator should know now. `telegraft status` and the console show it. Must not read a file.
+    fn report(&self, _machines: &Machines, _problems: &mut Problems) {}
+
+    /// Adds the feature's metrics of the whole host.
+    fn metrics(&self, _machines: &Machines, _page: &mut Page) {}
+
+    /// The feature's metrics of one machine. All machines must have the same rows.
+    fn machine_metrics(&self, _machine: &Machine) -> Vec<Row> {
+        Vec::new()
     }
 }
 
@@ -188,11 +175,7 @@ pub struct Machines {
     read_threads: ReadThreads,
     /// The room for trials, in which backups are prepared too.
     pub trial_room: Arc<TrialRoom>,
-    /// The machines that have calls to send.
-    pub callers: Arc<Callers>,
     snapshot_turn: Arc<tokio::sync::Mutex<()>>,
-    /// Held by the SQL statement of a person, so that several of them never take all threads for reads.
-    sql_turn: tokio::sync::Mutex<()>,
     checkpoint_turn: checkpoints::Turn,
     /// The directory's replica, which runs as long as the host.
     directory: Arc<Replica>,
@@ -203,20 +186,27 @@ pub struct Machines {
     failed: Mutex<BTreeMap<u64, String>>,
     withheld: Arc<Withheld>,
     template_services: TemplateServices,
+    features: Vec<Arc<dyn Feature>>,
 }
 
 thread_safe!(
-    Machines: shared, logs, compiler, modules, read_threads, trial_room, callers, snapshot_turn, sql_turn,
-    checkpoint_turn, directory, running, some_are_elsewhere, failed, withheld, template_services
+    Machines: shared, logs, compiler, modules, read_threads, trial_room, snapshot_turn,
+    checkpoint_turn, directory, running, some_are_elsewhere, failed, withheld, template_services, features
 );
 
 impl Machines {
-    /// Starts the directory, and the machine `main` if the directory already knows it. Must be called within the runtime.
+    /// Starts the directory, the machine `main` if the directory already knows it, and the features. Must be called within the
+    /// runtime.
     ///
     /// # Errors
     ///
     /// Fails if data is damaged, or if the system lacks a resource.
-    pub fn start(shared: Shared, logs: Logs, compiler: Compiler) -> anyhow::Result<Arc<Self>> {
+    pub fn start(
+        shared: Shared,
+        logs: Logs,
+        compiler: Compiler,
+        features: Vec<Arc<dyn Feature>>,
+    ) -> anyhow::Result<Arc<Self>> {
         let read_threads = ReadThreads::start(&shared.host, &shared.faults)?;
         let trial_room = Arc::new(TrialRoom::new(&shared.host, compiler.clone())?);
         compiler.clear_leftovers();
@@ -231,9 +221,9 @@ impl Machines {
             modules: Arc::new(modules),
             read_threads,
             trial_room,
-            callers: Arc::default(),
+
             snapshot_turn: Arc::default(),
-            sql_turn: tokio::sync::Mutex::default(),
+
             checkpoint_turn: checkpoints::Turn::default(),
             directory,
             running: RwLock::default(),
@@ -241,6 +231,7 @@ impl Machines {
             failed: Mutex::default(),
             withheld,
             template_services: TemplateServices::default(),
+            features,
         };
         let state = machines.shared.host.directory.current();
         machines.clear_dropped(&state)?;
@@ -254,7 +245,9 @@ impl Machines {
             ensure!(!has_all() || machines.has_others_than_main(), error);
             machines.set_failed(main.group, chain(&*error));
         }
-        Ok(Arc::new(machines))
+        let machines = Arc::new(machines);
+        machines.features.iter().for_each(|feature| feature.clone().start(&machines));
+        Ok(machines)
     }
 
     /// Runs `prepare`, and then starts a machine, both on a thread that may block. Returns whether the machine runs.
@@ -317,9 +310,8 @@ impl Machines {
         let (machine, reader) = self.open_or_rebuild(record.group, &folder, &log, &options)?;
         drop(blame);
         let begins = (&*record.first_voters, given_up, record.resumption.clone());
-        let next_alarm = NextAlarm::of(reader.clone(), record.alarm_hold);
-        let (next_us, next_alarm) = (next_alarm.subscribe(), Some(next_alarm));
-        let replica = Replica::start(&self.shared, record.group, begins, log.clone(), Box::new(machine), next_alarm)?;
+
+        let replica = Replica::start(&self.shared, record.group, begins, log.clone(), Box::new(machine))?;
         let replica = Arc::new(replica);
         let (group, node, writes) = (replica.group.clone(), replica.node.clone(), replica.writes.clone());
         let reads = Reads::new(host.clone(), group.clone(), node.clone(), reader.clone(), self.read_threads.clone());
@@ -338,9 +330,9 @@ impl Machines {
             host: host.clone(),
             group: group.clone(),
             origin: host.origin(record.group),
-            events: Events::new(host.clone(), group.clone(), node.clone(), reader.clone(), reads.clone()),
+
             reads,
-            outgoing: Outgoing::new(reader.clone(), record, host.origin_number(record.group)),
+            hold: Hold::of(host, record),
             snapshots: SnapshotFolder::of(&folder),
             node,
             log: log.clone(),
@@ -350,18 +342,23 @@ impl Machines {
             writes: writes.clone(),
             reader: reader.clone(),
         };
-        let (hold, machine_reader) = (record.alarm_hold, reader.clone());
-        let firing =
-            Firing { host: host.clone(), group: group.clone(), machine: machine_reader, writes: writes.clone(), hold };
-        replica.add_task(spawn_task("alarms", faults.clone(), firing.run(next_us)));
-        replica.add_task(spawn_task("clock", faults.clone(), clock::watch(reader, group.watch_applied())));
+
+        replica.add_task(spawn_task("clock", faults.clone(), machine_time::watch(reader, group.watch_applied())));
         let checkpoints = checkpoints::propose_checkpoints(host.clone(), group, writes, self.checkpoint_turn.clone());
         replica.add_task(spawn_task("checkpoint", faults.clone(), checkpoints));
         self.failed.lock().remove(&record.group);
         let machine = Arc::new(machine);
-        self.running.write().insert(record.group, machine.clone());
-        self.callers.watch(record.group, &machine.reader);
+        self.features.iter().for_each(|feature| feature.replica_starts(&machine, faults));
+        self.running.write().insert(record.group, machine);
         Ok(())
+    }
+
+    /// Lets the features finish with a replica that is about to be removed, if the machine's record is known.
+    async fn before_removal(&self, record: Option<Arc<MachineRecord>>) {
+        let Some(record) = record else { return };
+        for feature in &self.features {
+            feature.before_removal(self, &record).await;
+        }
     }
 
     /// Stops a machine that was dropped, and removes its data.
@@ -376,7 +373,7 @@ impl Machines {
         let running = self.running.write().remove(&group);
         self.failed.lock().remove(&group);
         if let Some(machine) = running {
-            machine.events.close("the machine has stopped on this host");
+            self.features.iter().for_each(|feature| feature.replica_stops(&machine));
             self.shared.groups.remove(group);
             self.trial_room.forget(group);
             machine.replica.stop();
@@ -501,7 +498,8 @@ impl Machines {
         self.running_as(MAIN_NAME)
     }
 
-    fn main_group(&self) -> Option<u64> {
+    /// The group of the machine `main`.
+    pub fn main_group(&self) -> Option<u64> {
         self.shared.host.directory.current().machine(MAIN_NAME).map(|main| main.group)
     }
 
@@ -611,6 +609,23 @@ impl Machines {
         &self.shared
     }
 
+    /// What runs on top of the replicas.
+    pub fn features(&self) -> &[Arc<dyn Feature>] {
+        &self.features
+    }
+
+    /// What the features report now.
+    pub fn problems(&self) -> Problems {
+        let mut problems = Problems::default();
+        self.features.iter().for_each(|feature| feature.report(self, &mut problems));
+        problems
+    }
+
+    /// The compiler of this host.
+    pub fn compiler(&self) -> &Compiler {
+        &self.compiler
+    }
+
     /// The files of the directory's modules.
     pub fn module_files(&self) -> &ModuleFiles {
         &self.modules.files
@@ -622,14 +637,14 @@ fn start_directory(shared: &Shared, logs: &Logs, withheld: &Arc<Withheld>) -> an
     match logs {
         Logs::Durable(logs) => {
             let log = logs.group(DIRECTORY_GROUP)?;
-            let directory = Box::new(Machines::open_directory(&shared.host, withheld, &log)?);
+            let directory = Box::new(Machines::open_directory(shared, withheld, &log)?);
             directory.take_modules_from(&log)?;
-            Replica::start(shared, DIRECTORY_GROUP, (&founder, None, None), log, directory, None)
+            Replica::start(shared, DIRECTORY_GROUP, (&founder, None, None), log, directory)
         }
         Logs::Memory(logs) => {
             let log = logs.group(DIRECTORY_GROUP);
-            let directory = Box::new(Machines::open_directory(&shared.host, withheld, &log)?);
-            Replica::start(shared, DIRECTORY_GROUP, (&founder, None, None), log, directory, None)
+            let directory = Box::new(Machines::open_directory(shared, withheld, &log)?);
+            Replica::start(shared, DIRECTORY_GROUP, (&founder, None, None), log, directory)
         }
     }
 }

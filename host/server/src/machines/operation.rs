@@ -13,25 +13,30 @@ use telegraft_proto::{
         CreateMachine, DropMachine, MachineRecord, RenameMachine, begin_sealing::Change as Unnaming,
         directory_command::Body as Change,
     },
-    v1::{self, RestoreMachine},
+    v1::{
+        self, AwaitSettings, DescribeModule, RestoreMachine, modules_client::ModulesClient,
+        settings_client::SettingsClient,
+    },
 };
 use tonic::Code;
 
-use super::{Machines, beginning::Beginning, named::until_record, replacing, sealing, templates};
+use super::{
+    Machines, beginning::Beginning, inheritance::until_inherited, named::until_record, rebuild::COPY_TIME_MAX,
+    replacing, sealing,
+};
 use crate::{
     access::who::Who,
-    backup::{archive::rest::Archiver, restores::Restored},
+    backup::restores::Restored,
     host::state::HostState,
+    machines::levels::check_level,
     modules::changes::{check_restored_module, store_in_directory},
-    outgoing::state::check_level,
     refusal::{Applied, Cause, Refusal},
     replica::Replica,
+    transport::peers::{identity::introduced, refusals},
 };
 
 /// Interval at which a host checks whether a machine that was just created runs on it.
 const PAUSE: Duration = Duration::from_millis(10);
-/// Maximum time for which a client waits until data has been copied.
-pub(super) const COPY_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 /// How long a creation waits for the new machine's first leader. The machine exists without one too.
 const ELECTION_PATIENCE: Duration = Duration::from_secs(2);
 /// How long a restoration waits until the machine takes writes, if the client can follow that in the list.
@@ -41,8 +46,6 @@ const COPIES_PATIENCE: Duration = Duration::from_secs(5);
 pub struct Operation {
     /// The machines that run on this host.
     pub machines: Arc<Machines>,
-    /// Knows whether the writes of a dropped machine are archived.
-    pub archiver: Archiver,
     /// The caller.
     pub who: Who,
     /// The caller's time limit, which each step gets anew.
@@ -90,7 +93,7 @@ impl Operation {
         let (setup, done) = match (copied, Beginning::of_cluster(host)) {
             (Some(copied), _) => (format!("like {from}"), copied.apply(&self.machines, &created.name, timeout).await),
             _ if has_template => {
-                ("by its template".to_owned(), templates::until_followed(&self.machines, &created, timeout).await)
+                ("by its template".to_owned(), until_followed(&self.machines, &created, timeout).await)
             }
             (None, Some(defaults)) => {
                 ("with the default limits".to_owned(), defaults.apply(&self.machines, &created.name, timeout).await)
@@ -181,15 +184,6 @@ impl Operation {
     /// Drops or renames a machine, after those that lose their names are sealed. Returns the record of a renamed one, and
     /// warnings for people.
     pub async fn unname(self, change: Unnaming, force: bool) -> Result<(MachineRecord, Option<String>), Refusal> {
-        let (archiver, timeout) = (self.archiver.clone(), self.timeout);
-        let dropped = match &change {
-            Unnaming::Drop(dropped) => Some(dropped.name.clone()),
-            Unnaming::Rename(rename) if rename.replace => {
-                replacing::check(&self.machines, &rename.name).await?;
-                (rename.to != rename.name).then(|| rename.to.clone())
-            }
-            Unnaming::Rename(_) => None,
-        };
         let command = |change, sealed| match change {
             Unnaming::Drop(dropped) => Change::DropMachine(DropMachine { sealed, ..dropped }),
             Unnaming::Rename(rename) => Change::RenameMachine(RenameMachine { sealed, ..rename }),
@@ -206,10 +200,23 @@ impl Operation {
             }
             Ok((changed?, sealed.warning))
         };
-        let unnamed =
-            async { tokio::spawn(work).await.map_err(|e| Refusal::defect("the change panicked").caused_by(e))? };
-        let ((record, forced), unarchived) = archiver.check_after(unnamed, dropped.as_deref(), timeout).await?;
-        Ok((record, forced.into_iter().chain(unarchived).reduce(|one, other| format!("{one}; {other}"))))
+        tokio::spawn(work).await.map_err(|e| Refusal::defect("the change panicked").caused_by(e))?
+    }
+
+    /// The name of the machine that a change would drop, if any. Call this before [`Self::unname`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the change replaces a machine by one that cannot take its place yet.
+    pub async fn check_unnaming(&self, change: &Unnaming) -> Result<Option<String>, Refusal> {
+        Ok(match change {
+            Unnaming::Drop(dropped) => Some(dropped.name.clone()),
+            Unnaming::Rename(rename) if rename.replace => {
+                replacing::check(&self.machines, &rename.name).await?;
+                (rename.to != rename.name).then(|| rename.to.clone())
+            }
+            Unnaming::Rename(_) => None,
+        })
     }
 
     fn deadline(&self) -> Instant {
@@ -279,4 +286,27 @@ impl Operation {
             tokio::time::sleep(PAUSE).await;
         }
     }
+}
+
+/// Waits until a machine that was just created has what its templates give it, wherever it runs.
+async fn until_followed(
+    machines: &Machines,
+    created: &MachineRecord,
+    timeout: Option<Duration>,
+) -> Result<(), Refusal> {
+    let (host, machine) = (&machines.shared().host, created.name.clone());
+    let Some(peer) = machines.elsewhere(&machine, false) else {
+        let (machine, deadline) =
+            (machines.named_for_calls(&machine).await?, machines.directory.writes.deadline(timeout));
+        until_inherited(host, &machine.group, &machine.reader, deadline).await?;
+        return machine.until_set_up(deadline).await;
+    };
+    let waited = if created.takes_module {
+        let request = introduced(host, DescribeModule { machine }, timeout);
+        ModulesClient::new(peer.channel.clone()).max_decoding_message_size(usize::MAX).describe(request).await.map(drop)
+    } else {
+        let request = introduced(host, AwaitSettings { machine, version: 0 }, timeout);
+        SettingsClient::new(peer.channel.clone()).wait(request).await.map(drop)
+    };
+    waited.map_err(|status| refusals::for_client(&status))
 }

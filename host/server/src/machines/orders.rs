@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use anyhow::bail;
-use telegraft_machine::{CHECKPOINT_BYTES, MachineOptions, REMEMBERED, engine_name};
+use telegraft_machine::{CHECKPOINT_BYTES, Failpoint, MachineOptions, REMEMBERED, engine_name};
 use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::Index;
 
@@ -32,7 +32,7 @@ impl Machines {
             stands_in: stand_in.map(|by| by.after + 1..=by.through),
             commits_singly_through: if self.shared.crashes.was_in_commit(record.group) { last_index } else { 0 },
             session_entries: Simulated::at_start().session_entries.unwrap_or(REMEMBERED),
-            failpoint: Simulated::failpoint(),
+            failpoint: failpoint(),
             ..MachineOptions::default()
         })
     }
@@ -56,4 +56,10 @@ impl Machines {
         };
         self.start_after(record, stop).await
     }
+}
+
+/// The failpoint that tests simulate for a machine that starts now.
+fn failpoint() -> Option<Failpoint> {
+    let Simulated { crash_on, crash_by, .. } = Simulated::now();
+    Some(Failpoint { text: crash_on?, how: crash_by })
 }

@@ -3,10 +3,10 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use telegraft_directory::{DIRECTORY_GROUP, GroupMembers, MAIN_NAME, Permission, State, has_replica};
+use telegraft_directory::{GroupMembers, Permission, State};
 use telegraft_ports::FaultKind;
 use telegraft_proto::{
-    internal::{HostState as Standing, WebhookProgress},
+    internal::HostState as Standing,
     v1::{
         HostActivity, HostInfo, HostState as WireState, HostStatus, MachineActivity, MachineStatus, PeerStatus,
         ReplicaList, Role as WireRole,
@@ -14,19 +14,16 @@ use telegraft_proto::{
 };
 use telegraft_raft::{Index, NodeId, Role};
 
-use super::{Logs, Machine, Machines};
+use super::{
+    Machine, Machines,
+    problems::{OfMachine, Problems},
+};
 use crate::{
-    access::{expiry::Due, who::Who},
-    events::webhooks::requests::held_warnings,
-    host::{
-        checks::Check,
-        troubles::{alarms, failing_webhooks, stopped, troubles},
-    },
+    access::who::Who,
+    host::troubles::{alarms, troubles},
     membership::group_members::is_joining,
     modules::requests::module_info,
-    outgoing::backlog::{Backlog, Backlogs},
     refusal::Refusal,
-    rollouts,
     telemetry::{histogram::micros, http::process, meters::METERS},
 };
 
@@ -52,12 +49,6 @@ pub struct Overview {
     pub halted: u64,
     /// Number of those that fail a check.
     pub not_ready: u64,
-    /// Number of those that have parked alarms.
-    pub with_parked_alarms: u64,
-    /// Number of those that have alarms which wait for a release.
-    pub with_held_alarms: u64,
-    /// Their calls.
-    pub calls: Backlogs,
     /// Number of groups, with the directory, in which other hosts have contradicted this one.
     pub contradicted: u64,
     /// Number of machines that could not be started.
@@ -82,64 +73,20 @@ impl Machine {
         })?;
         computed.map_err(|fault| {
             if fault.kind == FaultKind::Damaged {
-                self.group.report_damage(&self.host, &fault);
+                self.group.report_damage(&fault);
             }
             Refusal::unread(fault)
         })
-    }
-
-    /// The machine's calls if this host leads it. All replicas have them, so only the leader describes them.
-    fn led_calls(&self) -> Option<Backlog> {
-        self.group.leads().then(|| self.outgoing.backlog(self.host.clock.now_us()))
-    }
-
-    /// Describes the machine's parked results.
-    fn parked_results(&self) -> Option<String> {
-        self.led_calls()?.trouble(|| self.host.machine_name(self.group.id))
-    }
-
-    /// The number of the machine's alarms that wait for a release.
-    pub fn held_alarms(&self) -> u64 {
-        if self.outgoing.summary().alarms_held { self.reader.alarm_summary().count } else { 0 }
-    }
-
-    /// Describes them, if this host leads the machine.
-    fn alarm_hold(&self) -> Option<String> {
-        let held = self.held_alarms();
-        (held > 0 && self.group.leads()).then(|| {
-            format!(
-                "the module's alarms ({held} set) are held since the restore: `telegraft machine calls release --machine {}` \
-                 lets them fire",
-                self.host.machine_name(self.group.id)
-            )
-        })
-    }
-
-    /// Describes the webhooks, the calls and the alarms that wait.
-    fn delays(&self) -> impl Iterator<Item = String> + use<> {
-        let calls = self.led_calls().and_then(|calls| calls.warning(|| self.host.machine_name(self.group.id)));
-        failing_webhooks(&self.host, &self.group).into_iter().chain(calls).chain(self.alarm_hold())
-    }
-
-    /// The logical size of the machine's data and its limit, in bytes. The limit is 0 while no module is active.
-    pub fn database_usage(&self) -> (u64, u64) {
-        (self.reader.data_bytes(), self.reader.active().map_or(0, |active| active.limits.database_bytes))
     }
 }
 
 impl Machines {
     /// Looks at all machines, and chooses at most `shown_max` of them.
-    pub fn overview(&self, shown_max: usize) -> Overview {
-        let (main, failed) = (self.main_group(), self.failed.lock().len() as u64);
+    pub fn overview(&self, problems: &Problems, shown_max: usize) -> Overview {
+        let (main, failed) = (self.main_group(), self.all_failed().len() as u64);
         let (mut all, mut ranked) = (Overview { failed, ..Overview::default() }, Vec::new());
         all.contradicted = self.replicas().iter().filter(|replica| replica.group.doubts.count() > 0).count() as u64;
-        let directory = self.shared.host.directory.current();
-        let fails = |progress: &WebhookProgress| progress.stopped || !progress.failure.is_empty();
-        let failing = directory.webhooks.values().flat_map(|webhook| directory.webhook_progress(webhook));
-        let (failing, now_us): (BTreeSet<u64>, _) = (
-            failing.filter(|(_, progress)| fails(progress)).map(|(machine, _)| machine.group).collect(),
-            self.shared.host.clock.now_us(),
-        );
+
         for machine in self.all() {
             let group = &machine.group;
             let (is_open, lag) = (group.files.are_open(), group.apply_lag());
@@ -155,13 +102,9 @@ impl Machines {
             all.not_ready += u64::from(not_ready);
             all.apply_lag_max = all.apply_lag_max.max(lag);
             all.database_usage_max = all.database_usage_max.max(usage);
-            let has_parked = machine.reader.alarm_summary().parked > 0;
-            all.with_parked_alarms += u64::from(has_parked);
-            let has_held = machine.held_alarms() > 0;
-            all.with_held_alarms += u64::from(has_held);
-            let has_warning = has_held || group.doubts.count() > 0 || !machine.reader.alarms().is_empty();
-            let is_delayed = all.calls.add(&machine.outgoing.backlog(now_us)) || failing.contains(&group.id);
-            let has_problem = not_ready || has_parked || is_delayed || usage > USAGE_NOTABLE || has_warning;
+            let has_warning = group.doubts.count() > 0 || !machine.reader.alarms().is_empty();
+            let has_problem =
+                not_ready || usage > USAGE_NOTABLE || has_warning || problems.of_machine(group.id).is_some();
             if let Some(rank) = [Some(group.id) == main, has_problem, is_open || lag > 0].iter().position(|is| *is) {
                 ranked.push((rank, machine));
             }
@@ -171,53 +114,6 @@ impl Machines {
         all.not_shown = ranked.len().saturating_sub(shown_max) as u64;
         all.shown = ranked.into_iter().take(shown_max).map(|(_, machine)| machine).collect();
         all
-    }
-
-    /// The checks of a machine on this host; `None` if no machine has this name.
-    pub fn checks(&self, name: &str) -> Option<Vec<Check>> {
-        let checks = self.checks_of_machine(name);
-        let Some(why) = self.directory_quarantine() else { return checks };
-        // Such a directory does not know which machines exist.
-        Some(checks.into_iter().flatten().chain([("directory", Some(why))]).collect())
-    }
-
-    /// If a machine's replicas are on other hosts, this one forwards its calls, and only knows whether it reaches them.
-    fn checks_of_machine(&self, name: &str) -> Option<Vec<Check>> {
-        let host = &self.shared.host;
-        let Some(record) = host.directory.current().machine(name).cloned() else {
-            return (name == MAIN_NAME).then(|| vec![("started", self.not_ready())]);
-        };
-        if let Some(machine) = self.of_group(record.group) {
-            return Some([("started", None)].into_iter().chain(machine.group.checks(host)).collect());
-        }
-        if has_replica(&record, host.id()) {
-            let why =
-                self.failed(record.group).unwrap_or_else(|| format!("the machine {} is being started", record.name));
-            return Some(vec![("started", Some(why))]);
-        }
-        let reached = record.voters.iter().filter(|id| !host.is_down(**id)).count();
-        let all = record.voters.len();
-        let why =
-            (reached <= all / 2).then(|| format!("{reached} of the machine's {all} hosts are connected to this one"));
-        Some(vec![("forwarding", why)])
-    }
-
-    /// Waits until a table of the log turns out to be damaged, and then has the logs checked: RocksDB does not say whose entries
-    /// the damaged block has.
-    pub async fn check_logs_after_damage(self: Arc<Self>) {
-        let host = &self.shared.host;
-        host.damage.until_in_log_table().await;
-        let directory = host.directory.current();
-        let replicas = directory.machines.values().filter_map(|record| self.replica(record.group));
-        replicas.for_each(|replica| replica.check_log(&self.shared));
-    }
-
-    /// The size of the logs of all groups, in bytes; 0 if they are in memory.
-    pub fn log_bytes(&self) -> u64 {
-        match &self.logs {
-            Logs::Durable(logs) => logs.group(DIRECTORY_GROUP).map_or(0, |log| log.stats().stored_bytes),
-            Logs::Memory(_) => 0,
-        }
     }
 }
 
@@ -229,9 +125,10 @@ impl Machines {
         let mut all = self.all();
         all.retain(|machine| who.may(host, Permission::Inspect, &host.machine_name(machine.group.id)));
         futures::future::join_all(all.iter().map(|machine| machine.group.refresh())).await;
+        let problems = self.problems();
         for machine in all {
             let digest = if with_digests { Some(machine.state_digest().await?) } else { None };
-            machines.push(self.machine_status(&machine, digest));
+            machines.push(self.machine_status(&machine, &problems, digest));
         }
         let failed = self.all_failed().into_iter().map(|(group, why)| self.failed_status(group, &why));
         let failed: Vec<_> = failed.filter(|failed| who.may(host, Permission::Inspect, &failed.machine)).collect();
@@ -244,7 +141,7 @@ impl Machines {
             directory_index: directory.index,
             vacancies: directory.vacancies().collect(),
             applicants: host.outsiders.applicants(&directory),
-            ..self.host_status(who, machines)
+            ..self.host_status(who, &problems, machines)
         })
     }
 
@@ -253,10 +150,11 @@ impl Machines {
         let permitted = names.iter().filter(|name| who.may(&self.shared.host, Permission::Inspect, name));
         let machines: Vec<_> = permitted.filter_map(|name| self.running_as(name)).collect();
         futures::future::join_all(machines.iter().map(|machine| machine.group.refresh())).await;
-        let status = machines.iter().map(|machine| self.machine_status(machine, None)).collect();
+        let problems = self.problems();
+        let status = machines.iter().map(|machine| self.machine_status(machine, &problems, None)).collect();
         ReplicaList {
-            status: Some(self.host_status(who, status)),
-            activity: machines.iter().map(|machine| of_machine(machine)).collect(),
+            status: Some(self.host_status(who, &problems, status)),
+            activity: machines.iter().map(|machine| of_machine(machine, &problems)).collect(),
         }
     }
 
@@ -290,22 +188,11 @@ impl Machines {
         hosts.collect()
     }
 
-    /// Describes the tokens that expire soon or have expired, the rollouts that have stopped, and the webhooks that are held. All
-    /// hosts know them, so only the directory's leader does.
-    fn of_directory(&self) -> Vec<String> {
-        let host = &self.shared.host;
-        if !self.replica(DIRECTORY_GROUP).is_some_and(|directory| directory.group.leads()) {
-            return Vec::new();
-        }
-        let state = host.directory.current();
-        let tokens = Due::of(&state.access, host.settings.access.expiry_alarm).alarms();
-        [tokens, rollouts::shown::warnings(&state), held_warnings(self, &state)].concat()
-    }
-
     /// The status of this host, as `who` may see it.
-    fn host_status(&self, who: &Who, machines: Vec<MachineStatus>) -> HostStatus {
+    fn host_status(&self, who: &Who, problems: &Problems, machines: Vec<MachineStatus>) -> HostStatus {
         let host = &self.shared.host;
         let lists_failed = machines.iter().any(|machine| machine.role() == WireRole::Unspecified);
+        let of_cluster = problems.of_cluster.iter().filter(|_| self.directory().group.leads()).cloned();
         let not_started = self.not_started().filter(|_| !lists_failed);
         HostStatus {
             cluster: host.member.cluster.clone(),
@@ -320,11 +207,11 @@ impl Machines {
             disk_free_bytes: host.space.free_bytes(),
             // They may name any machine.
             alarms: match who.may_everywhere(host, Permission::Inspect) {
-                true => alarms(host)
+                true => alarms(&self.shared, problems)
                     .into_iter()
                     .chain(not_started)
                     .chain(self.out_of_reach())
-                    .chain(self.of_directory())
+                    .chain(of_cluster)
                     .collect(),
                 false => Vec::new(),
             },
@@ -333,9 +220,9 @@ impl Machines {
     }
 
     /// The status of a machine. `digest` is its state digest with the index at which it holds, if it was asked for.
-    fn machine_status(&self, machine: &Machine, digest: Option<(Index, String)>) -> MachineStatus {
+    fn machine_status(&self, machine: &Machine, problems: &Problems, digest: Option<(Index, String)>) -> MachineStatus {
         let (group, reader) = (&machine.group, &machine.reader);
-        let leadership = group.leadership();
+        let (leadership, reported) = (group.leadership(), reported(machine, problems));
         // The two indexes are equal unless entries were applied between the two reads. A digest means nothing without
         // its index.
         let (effects_index, effects) = reader.effect_digest();
@@ -368,14 +255,13 @@ impl Machines {
             digest,
             halted: group.status.halted().map(|why| why.to_string()).unwrap_or_default(),
             changes_engine: group.status.now().waits_for_engine(),
-            calls: Some(machine.outgoing.summary()),
+            calls: Some(machine.call_summary()),
             effect_digest,
             verified_index: reader.verified_index(),
             engine: telegraft_machine::engine_name().into(),
-            alarms: group.doubts.warning().into_iter().chain(reader.alarms()).chain(machine.delays()).collect(),
-            troubles: troubles(&self.shared.host, group, reader)
+            alarms: group.doubts.warning().into_iter().chain(reader.alarms()).chain(reported.warnings).collect(),
+            troubles: troubles((&self.shared.host, &self.shared.damage), group, reader, reported.troubles)
                 .into_iter()
-                .chain(machine.parked_results())
                 .chain(self.directory_trouble(group))
                 .collect(),
         }
@@ -412,7 +298,8 @@ fn hexadecimal(bytes: &[u8]) -> String {
 
 /// What this host and its most notable machines have done so far.
 pub fn activity(machines: &Machines) -> HostActivity {
-    let (host, overview) = (&machines.shared().host, machines.overview(MACHINES_MAX));
+    let (host, problems) = (&machines.shared().host, machines.problems());
+    let overview = machines.overview(&problems, MACHINES_MAX);
     HostActivity {
         host_id: host.id(),
         uptime_us: micros(host.started.elapsed()),
@@ -428,11 +315,17 @@ pub fn activity(machines: &Machines) -> HostActivity {
         machines_running: overview.running,
         machines_leading: overview.leading,
         not_ready: machines.not_ready().unwrap_or_default(),
-        machines: overview.shown.iter().map(|machine| of_machine(machine)).collect(),
+        machines: overview.shown.iter().map(|machine| of_machine(machine, &problems)).collect(),
     }
 }
 
-fn of_machine(machine: &Machine) -> MachineActivity {
+/// What the features report of a machine, if this host leads it.
+fn reported(machine: &Machine, problems: &Problems) -> OfMachine {
+    problems.of_machine(machine.group.id).filter(|_| machine.group.leads()).cloned().unwrap_or_default()
+}
+
+fn of_machine(machine: &Machine, problems: &Problems) -> MachineActivity {
+    let OfMachine { troubles, warnings } = reported(machine, problems);
     let (group, positions) = (&machine.group, &machine.group.positions);
     let (database_bytes, database_bytes_max) = machine.database_usage();
     let module = machine.reader.active().map(|active| format!("{} {}", active.record.name, active.record.version));
@@ -448,10 +341,6 @@ fn of_machine(machine: &Machine) -> MachineActivity {
         database_bytes_max,
         failed_check: group.failed_check(&machine.host).map(|(name, _)| name.to_owned()).unwrap_or_default(),
         quiescent: group.is_quiescent(),
-        notices: stopped(&machine.host, group, &machine.reader)
-            .into_iter()
-            .chain(machine.parked_results())
-            .chain(machine.delays())
-            .collect(),
+        notices: [troubles, warnings].concat(),
     }
 }

@@ -15,12 +15,14 @@ use telegraft_proto::internal::MachineRecord;
 use telegraft_raft::{Index, Storage};
 use tokio::task::spawn_blocking;
 
-use super::{Logs, Machines, operation::COPY_TIME_MAX};
+use super::{Logs, Machines};
 use crate::{
     refusal::{Cause, Refusal},
     replica::status::ReplicaStatus,
 };
 
+/// Maximum time for which a client waits until data has been copied.
+pub(crate) const COPY_TIME_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Interval at which a request looks whether the data has been rebuilt.
 const INTERVAL: Duration = Duration::from_millis(10);
 
@@ -43,7 +45,7 @@ impl Machines {
         let (machine, reader, was_damaged) = open_or_rebuild(&self.compiler, folder, log.first_index(), options)
             .with_context(|| format!("cannot open the machine in {}", folder.display()))?;
         if was_damaged || is_lost {
-            self.shared.host.damage.repaired(group);
+            self.shared.damage.repaired(group);
         }
         Ok((machine, reader))
     }
@@ -52,7 +54,7 @@ impl Machines {
     /// machine runs again.
     pub(super) async fn rebuild(self: Arc<Self>, record: Arc<MachineRecord>) -> bool {
         let group = record.group;
-        let Some(trusted) = self.shared.host.damage.begin(group) else { return true };
+        let Some(trusted) = self.shared.damage.begin(group) else { return true };
         if let Some(replica) = self.replica(group) {
             // Reads that have begun must not be answered from older data.
             replica.group.status.halt_for_data(|| "the machine's data is being rebuilt on request".to_owned());
@@ -61,7 +63,7 @@ impl Machines {
         let _turn = self.snapshot_turn().await;
         let replace = move |machines: &Self, record: &MachineRecord| {
             machines.stop_one(group);
-            machines.replace_data(record, trusted).inspect_err(|_| machines.shared.host.damage.again(group, trusted))
+            machines.replace_data(record, trusted).inspect_err(|_| machines.shared.damage.again(group, trusted))
         };
         self.start_after(record, replace).await
     }
@@ -115,11 +117,13 @@ pub async fn rebuild_now(machines: &Arc<Machines>, name: &str, timeout: Option<D
                        that are down, or see docs/operating/repair/halted-machine.md";
         return Err(Refusal::new(Cause::NotChanged, message));
     }
-    host.damage.ask(group, trusted);
+    machines.shared.damage.ask(group, trusted);
     loop {
         let rebuilt = machines.of_group(group).filter(|machine| {
             let is_new = before.as_ref().is_none_or(|before| !Arc::ptr_eq(before, &machine.group));
-            is_new && !host.damage.concerns(group) && machine.group.status.waits_for() != Some(WaitsFor::Data)
+            is_new
+                && !machines.shared.damage.concerns(group)
+                && machine.group.status.waits_for() != Some(WaitsFor::Data)
         });
         if let Some(machine) = rebuilt {
             return Ok(machine.group.applied_index());

@@ -6,20 +6,19 @@ use telegraft_machine::{MachineReader, SelectError, Selected, sql_value};
 use telegraft_ports::{Cancellation, MachineFault};
 use telegraft_proto::v1::{Consistency, SelectRows, SelectedRows};
 use telegraft_raft::Index;
+use tokio::sync::Mutex;
 
-use super::{Machines, named::Named};
+use super::named::Named;
 use crate::refusal::{Cause, Refusal, STATEMENT_DENIED, STATEMENT_INVALID};
+
+/// Held by a statement, so that several of them never take all threads for reads.
+static TURN: Mutex<()> = Mutex::const_new(());
 
 /// The index of the state that was read, and the reply.
 type Answer = (Index, Result<SelectedRows, SelectError>);
 
 /// Runs a statement on one of the threads for reads, when no other one runs, or on an older state.
-pub async fn select(
-    machines: &Machines,
-    machine: Named,
-    asked: SelectRows,
-    timeout: Option<Duration>,
-) -> Result<SelectedRows, Refusal> {
+pub async fn select(machine: Named, asked: SelectRows, timeout: Option<Duration>) -> Result<SelectedRows, Refusal> {
     let deadline = machine.writes.deadline(timeout);
     let SelectRows { sql, schema, consistency, min_index, at_index, .. } = asked;
     let consistency = Consistency::try_from(consistency)
@@ -29,7 +28,7 @@ pub async fn select(
     }
     let sql = if schema { None } else { Some(sql) };
     let (index, selected) = if at_index == 0 {
-        let turn = tokio::time::timeout_at(deadline.into(), machines.sql_turn.lock()).await;
+        let turn = tokio::time::timeout_at(deadline.into(), TURN.lock()).await;
         let _turn = turn.map_err(|_| Refusal::new(Cause::Overloaded, "another statement is running on this host"))?;
         let reader = machine.reader.clone();
         let query = Box::new(move |canceled: &_| read(&reader, sql.as_deref(), canceled));

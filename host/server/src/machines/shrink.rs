@@ -16,8 +16,8 @@ use tokio::{runtime::Handle, task::spawn_blocking, time::timeout};
 
 use super::{Machine, Machines, named::Named};
 use crate::{
+    machines::levels::check_level,
     modules::trials::CancelOnDrop,
-    outgoing::state::check_level,
     refusal::{Cause, Refusal},
     snapshots::take,
     telemetry::histogram::micros,

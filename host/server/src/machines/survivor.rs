@@ -58,6 +58,6 @@ pub async fn describe(machines: &Machines, name: &str) -> Result<SurvivingReplic
         voters: members.voters,
         former_voters: members.voters_outgoing,
         unusable: unusable(&machine).unwrap_or_default(),
-        alarms_held: machine.outgoing.summary().alarms_held,
+        alarms_held: machine.call_summary().alarms_held,
     })
 }

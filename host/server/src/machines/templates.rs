@@ -1,23 +1,15 @@
 //! What operators do with templates, which are in the directory. Owns the permissions and the checks of a change.
 
-use std::time::Duration;
-
 use telegraft_directory::{Permission, REPLICAS_DEFAULT, State};
 use telegraft_machine::Limits;
 use telegraft_ports::{Digest, cut};
 use telegraft_proto::{
-    internal::{
-        self, ChangeTemplate, ClusterModule, DropTemplate, MachineRecord, TemplateRecord, directory_command::Body,
-    },
-    v1::{
-        self, AwaitSettings, ChangedTemplate, DescribeModule, ModuleInfo, SetTemplate, Template,
-        modules_client::ModulesClient, settings_client::SettingsClient,
-    },
+    internal::{self, ChangeTemplate, ClusterModule, DropTemplate, TemplateRecord, directory_command::Body},
+    v1::{self, ChangedTemplate, ModuleInfo, SetTemplate, Template},
 };
 
 use super::{
     Machines,
-    inheritance::until_inherited,
     limits::{checked, to_client},
     settings::permit_prefix,
 };
@@ -25,7 +17,6 @@ use crate::{
     access::requester::Requester,
     modules::cluster,
     refusal::{Cause, Refusal},
-    transport::peers::{identity::introduced, refusals},
 };
 
 /// Maximum length of a limit's name that a refusal repeats, in bytes.
@@ -108,29 +99,6 @@ pub async fn remove(machines: &Machines, by: &Requester<'_>, pattern: String) ->
     let known = directory.templates.get(&pattern).map(|template| shown(&directory, template));
     by.change_directory(Body::DropTemplate(DropTemplate { machines: pattern })).await?;
     Ok(known.unwrap_or_default())
-}
-
-/// Waits until a machine that was just created has what its templates give it, wherever it runs.
-pub(super) async fn until_followed(
-    machines: &Machines,
-    created: &MachineRecord,
-    timeout: Option<Duration>,
-) -> Result<(), Refusal> {
-    let (host, machine) = (&machines.shared().host, created.name.clone());
-    let Some(peer) = machines.elsewhere(&machine, false) else {
-        let (machine, deadline) =
-            (machines.named_for_calls(&machine).await?, machines.directory.writes.deadline(timeout));
-        until_inherited(host, &machine.group, &machine.reader, deadline).await?;
-        return machine.until_set_up(deadline).await;
-    };
-    let waited = if created.takes_module {
-        let request = introduced(host, DescribeModule { machine }, timeout);
-        ModulesClient::new(peer.channel.clone()).max_decoding_message_size(usize::MAX).describe(request).await.map(drop)
-    } else {
-        let request = introduced(host, AwaitSettings { machine, version: 0 }, timeout);
-        SettingsClient::new(peer.channel.clone()).wait(request).await.map(drop)
-    };
-    waited.map_err(|status| refusals::for_client(&status))
 }
 
 /// Describes the module of a template for clients.

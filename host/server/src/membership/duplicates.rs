@@ -13,10 +13,7 @@ use tokio::task::spawn_blocking;
 
 use super::{joining::keep, newcomer::Newcomer};
 use crate::{
-    host::{
-        identity::{Identity, replace_file},
-        state::HostState,
-    },
+    host::{files::replace_file, identity::Identity, state::HostState},
     process::faults::{Fault, Faults},
     refusal::ORIGINAL_KEY,
     transport::peers::{

@@ -11,7 +11,7 @@ use telegraft_node::Promised;
 use telegraft_ports::LogReader;
 use telegraft_raft::{Index, Term};
 
-use crate::host::identity::replace_file;
+use crate::host::files::replace_file;
 
 /// The folder of these files, in the data folder.
 pub const FOLDER: &str = "given-up";

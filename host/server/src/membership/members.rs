@@ -14,7 +14,7 @@ use telegraft_node::{ReadOutcome, WriteOutcome};
 use telegraft_raft::{Index, NodeId};
 use tokio::sync::SemaphorePermit;
 
-use super::moves::Paced;
+use super::moves::{Moves, Paced};
 use crate::{
     host::state::HostState,
     replica::{
@@ -64,7 +64,13 @@ pub async fn watch_directory(host: Arc<HostState>, groups: Groups) {
 }
 
 /// Changes a group's members while this host leads it. Runs as long as the group.
-pub async fn follow_directory(host: Arc<HostState>, group: Arc<GroupState>, node: NodeHandle, groups: Groups) {
+pub async fn follow_directory(
+    host: Arc<HostState>,
+    group: Arc<GroupState>,
+    node: NodeHandle,
+    groups: Groups,
+    moves: Arc<Moves>,
+) {
     let mut leadership = group.watch_leadership();
     // When the current move got its permit, and the permit while it counts.
     let mut moving = None;
@@ -78,10 +84,10 @@ pub async fn follow_directory(host: Arc<HostState>, group: Arc<GroupState>, node
                 continue;
             }
             None => {
-                let permit = Box::pin(begin_move(&host, &group)).await;
+                let permit = Box::pin(begin_move(&host, &group, &moves)).await;
                 moving = Some((Instant::now(), permit));
             }
-            Some(_) if shares_the_rate(&host, &group) => {}
+            Some(_) if shares_the_rate(&host, &group, &moves) => {}
             Some((begun, permit)) => drop(permit.take_if(|_| begun.elapsed() > MOVE_TIME_MAX)),
         }
         choose_pace(&host, &group, moving.as_ref().is_none_or(|(begun, _)| begun.elapsed() <= MOVE_TIME_MAX));
@@ -111,11 +117,9 @@ pub async fn follow_directory(host: Arc<HostState>, group: Arc<GroupState>, node
 }
 
 /// Whether a move may only be slow because the host's moves use their rate. A host without disk space is sent the same bytes again.
-fn shares_the_rate(host: &HostState, group: &GroupState) -> bool {
+fn shares_the_rate(host: &HostState, group: &GroupState, moves: &Moves) -> bool {
     let is_full = |id: &NodeId| host.peer(*id).is_some_and(|peer| peer.is_full());
-    group.change.paced().is_some()
-        && host.moves.are_sending(Instant::now())
-        && !group.members().learners.iter().any(is_full)
+    group.change.paced().is_some() && moves.are_sending(Instant::now()) && !group.members().learners.iter().any(is_full)
 }
 
 /// Publishes how a new voter gets its data. If no snapshot could be taken while the move `is_young`, it gets the log after all.
@@ -135,14 +139,14 @@ fn is_large(host: &HostState, group: &GroupState) -> bool {
 }
 
 /// Waits until a move may begin, and returns its permit.
-async fn begin_move<'h>(host: &'h HostState, group: &GroupState) -> Option<SemaphorePermit<'h>> {
+async fn begin_move<'m>(host: &HostState, group: &GroupState, moves: &'m Moves) -> Option<SemaphorePermit<'m>> {
     loop {
         // The group may have a learner already: from before a pause, or from an earlier leader.
         choose_pace(host, group, true);
         while is_paused(host, group) {
             tokio::time::sleep(URGENCY_INTERVAL).await;
         }
-        let permit = permit(host, group).await;
+        let permit = permit(host, group, moves).await;
         if !is_paused(host, group) {
             return permit;
         }
@@ -150,7 +154,7 @@ async fn begin_move<'h>(host: &'h HostState, group: &GroupState) -> Option<Semap
 }
 
 /// Waits until few enough other moves are under way.
-async fn permit<'h>(host: &'h HostState, group: &GroupState) -> Option<SemaphorePermit<'h>> {
+async fn permit<'m>(host: &HostState, group: &GroupState, moves: &'m Moves) -> Option<SemaphorePermit<'m>> {
     let until_urgent = async {
         while is_unhurried(host, group) {
             tokio::time::sleep(URGENCY_INTERVAL).await;
@@ -159,10 +163,10 @@ async fn permit<'h>(host: &'h HostState, group: &GroupState) -> Option<Semaphore
     tokio::select! {
         biased;
         () = until_urgent => {}
-        permit = host.moves.begin_paced() => return permit,
+        permit = moves.begin_paced() => return permit,
     }
     // The move may also have been canceled, or have another leader.
-    if gets_a_voter(host, group) { host.moves.begin_urgent().await } else { None }
+    if gets_a_voter(host, group) { moves.begin_urgent().await } else { None }
 }
 
 /// Whether this host leads a machine that is to get another voter, although it has as many as it should, and none that is

@@ -22,9 +22,7 @@ use tokio::task::spawn_blocking;
 use super::signature::Signed;
 use crate::{
     host::state::HostState,
-    machines::inheritance::until_inherited,
-    machines::named::Named,
-    outgoing::state::check_level,
+    machines::{inheritance::until_inherited, levels::check_level, named::Named},
     refusal::{Cause, ROLLBACK_NOTHING_BEFORE, Refusal},
     replica::start::module_files,
     routing::{reads::read_blocking, writes::Writes},

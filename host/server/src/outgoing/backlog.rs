@@ -7,6 +7,8 @@ use telegraft_config::settings::format_roughly;
 use telegraft_machine::ALARM_ATTEMPTS_MAX;
 use telegraft_proto::v1::CallSummary;
 
+use crate::machines::Machine;
+
 /// The time from which a pending call counts as stuck. With the default policy, six attempts have failed by then.
 const STUCK_AFTER: Duration = Duration::from_mins(1);
 
@@ -22,6 +24,13 @@ pub struct Backlog {
 }
 
 impl Backlog {
+    /// The calls of a machine now. Cheap.
+    pub fn of(machine: &Machine) -> Self {
+        let (calls, now_us) = (machine.call_summary(), machine.host.clock.now_us());
+        let waited = Duration::from_micros(if calls.pending == 0 { 0 } else { now_us.saturating_sub(calls.oldest_us) });
+        Self { calls, waited, lacks_room: machine.reader.lacks_room_for_results() }
+    }
+
     /// Whether calls wait for a release.
     pub fn is_held(&self) -> bool {
         self.calls.held && self.calls.pending > 0
@@ -78,14 +87,12 @@ pub struct Backlogs {
 }
 
 impl Backlogs {
-    /// Counts a machine. Returns whether it needs an operator.
-    pub fn add(&mut self, one: &Backlog) -> bool {
-        let (is_stuck, is_held, has_parked) = (one.is_stuck(), one.is_held(), one.calls.parked > 0);
+    /// Counts one machine.
+    pub fn add(&mut self, one: &Backlog) {
         self.pending += one.calls.pending;
-        self.waited_max = self.waited_max.max(if is_held { Duration::ZERO } else { one.waited });
-        self.stuck += u64::from(is_stuck);
-        self.held += u64::from(is_held);
-        self.parked += u64::from(has_parked);
-        is_stuck || is_held || has_parked
+        self.waited_max = self.waited_max.max(if one.is_held() { Duration::ZERO } else { one.waited });
+        self.stuck += u64::from(one.is_stuck());
+        self.held += u64::from(one.is_held());
+        self.parked += u64::from(one.calls.parked > 0);
     }
 }

@@ -12,6 +12,7 @@ use telegraft_machine::{Attempt, IDEMPOTENCY_KEY};
 use telegraft_proto::v1::{HttpHeader, HttpResponse, OutgoingCall, OutgoingHeader, outgoing_call::Target};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::state::Calls;
 use crate::{
     host::state::HostState,
     outside::{
@@ -61,7 +62,7 @@ impl Turns {
 }
 
 /// Sends a call of the machine with this name once.
-pub async fn attempt(host: &HostState, machine: &str, call: &OutgoingCall) -> Attempt {
+pub async fn attempt(host: &HostState, calls: &Calls, machine: &str, call: &OutgoingCall) -> Attempt {
     let Some(Target::Request(asked)) = &call.target else {
         return Attempt::Refused("the call is no request".to_owned());
     };
@@ -87,7 +88,7 @@ pub async fn attempt(host: &HostState, machine: &str, call: &OutgoingCall) -> At
         body: call.body.clone(),
         timeout: Duration::from_millis(asked.timeout_ms.into()),
     };
-    let failure = match permits::send(host, machine, &request).await {
+    let failure = match permits::send(host, (&calls.keys, &calls.http), machine, &request).await {
         Ok(Response { status, headers, body, retry_after }) => {
             let headers = headers.into_iter().map(|(name, value)| HttpHeader { name, value }).collect();
             return Attempt::Responded(

@@ -24,3 +24,82 @@ mod rounds;
 pub mod sending;
 mod shipping;
 pub mod state;
+
+use std::sync::Arc;
+
+pub use self::state::Calls;
+use self::{
+    backlog::{Backlog, Backlogs},
+    state::Outgoing,
+};
+use crate::{
+    machines::{Feature, Machine, Machines, problems::Problems},
+    process::faults::{Faults, spawn_task},
+    telemetry::page::{Page, Row},
+};
+
+impl Feature for Calls {
+    fn start(self: Arc<Self>, machines: &Arc<Machines>) {
+        let faults = &machines.shared().faults;
+        spawn_task("keys of secrets", faults.clone(), self.keys.clone().follow());
+        spawn_task("callers", faults.clone(), sending::follow_callers(self, machines.clone()));
+    }
+
+    fn replica_starts(&self, machine: &Arc<Machine>, _: &Faults) {
+        self.machines.insert(machine, Outgoing::default());
+        self.callers.watch(machine.group.id, &machine.reader);
+    }
+
+    fn replica_stops(&self, machine: &Machine) {
+        self.machines.remove(machine);
+    }
+
+    fn report(&self, machines: &Machines, problems: &mut Problems) {
+        let host = &machines.shared().host;
+        problems.of_host.extend(self.keys.current().lacking(&host.directory.current().rules));
+        for machine in machines.all() {
+            let (group, backlog) = (machine.group.id, Backlog::of(&machine));
+            if let Some(text) = backlog.trouble(|| host.machine_name(group)) {
+                problems.trouble(group, text);
+            }
+            if let Some(text) = backlog.warning(|| host.machine_name(group)) {
+                problems.warning(group, text);
+            }
+        }
+    }
+
+    fn metrics(&self, machines: &Machines, page: &mut Page) {
+        let mut all = Backlogs::default();
+        machines.all().iter().for_each(|machine| all.add(&Backlog::of(machine)));
+        page.rows([
+            (
+                "machines_with_stuck_calls",
+                "Machines that are not held, and have had a call pending for a minute.",
+                all.stuck,
+            ),
+            ("machines_with_held_calls", "Machines whose pending calls wait for a release.", all.held),
+            ("machines_with_parked_results", "Machines with results whose handlers have failed too often.", all.parked),
+            ("machines_calls_pending", "Calls of all modules that have no result yet.", all.pending),
+            (
+                "machines_oldest_call_seconds",
+                "Age of the oldest pending call of a machine that is not held; 0 if there is none.",
+                all.waited_max.as_secs(),
+            ),
+        ]);
+    }
+
+    fn machine_metrics(&self, machine: &Machine) -> Vec<Row> {
+        let Backlog { calls, waited, .. } = Backlog::of(machine);
+        vec![
+            ("module_calls_pending", "Calls of servers and machines that have no result yet.", calls.pending),
+            ("module_calls_oldest_seconds", "Age of the oldest pending call; 0 if there is none.", waited.as_secs()),
+            ("module_results_handling", "Results that their handlers get after a pause.", calls.handling),
+            (
+                "module_results_parked",
+                "Results whose handlers have failed too often, and wait for an operator.",
+                calls.parked,
+            ),
+            ("machine_held", "1 while the machine sends no calls until it is released.", u64::from(calls.held)),
+        ]
+    }
+}

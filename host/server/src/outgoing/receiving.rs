@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use telegraft_machine::{Declined, SHIPMENT_CALLS_MAX, answer_delivery, delivery_command};
 use telegraft_proto::internal::{DeliverReply, DeliverRequest};
 
+use super::state::{Calls, Outgoing};
 use crate::{
     machines::{Machine, Machines},
     refusal::{CAUSE_KEY, Cause, Refusal},
@@ -19,10 +20,10 @@ pub(super) fn unanswered(why: impl Into<String>) -> DeliverReply {
 }
 
 /// Has the calls applied in their order, as far as that is possible now.
-pub async fn receive(machines: &Machines, request: &DeliverRequest) -> DeliverReply {
+pub async fn receive(machines: &Machines, calls: &Calls, request: &DeliverRequest) -> DeliverReply {
     let host = &machines.shared().host;
     let record = host.directory.current().machines.get(&request.group).cloned();
-    let (Some(machine), Some(record)) = (machines.of_group(request.group), record) else {
+    let (Some((machine, outgoing)), Some(record)) = (calls.machines.of_group(request.group), record) else {
         return unanswered(format!("the receiver does not run on host {}", host.id()));
     };
     if !machine.group.leads() {
@@ -34,7 +35,7 @@ pub async fn receive(machines: &Machines, request: &DeliverRequest) -> DeliverRe
     if let Err(refusal) = machine.until_set_up(Instant::now() + TIME_MAX).await {
         return unanswered(refusal.told());
     }
-    let reply = apply(&machine, request).await;
+    let reply = apply(&machine, &outgoing, request).await;
     if request.epoch == record.epoch && machine.check_epoch(request.epoch).is_err() {
         // This ends a fence of which the directory knows nothing, as a client's call does.
         let _ = machines.named_for_calls(&record.name).await;
@@ -42,12 +43,12 @@ pub async fn receive(machines: &Machines, request: &DeliverRequest) -> DeliverRe
     reply
 }
 
-async fn apply(machine: &Machine, request: &DeliverRequest) -> DeliverReply {
+async fn apply(machine: &Machine, outgoing: &Outgoing, request: &DeliverRequest) -> DeliverReply {
     let (mut reply, begun) = (DeliverReply::default(), Instant::now());
     let mut rest = request.calls.get(..SHIPMENT_CALLS_MAX).unwrap_or(&request.calls).iter();
     while !rest.as_slice().is_empty() && begun.elapsed() < TIME_MAX {
         let commands = rest.clone().map(|delivery| delivery_command(request, delivery));
-        let answers = machine.outgoing.rounds.propose(&machine.group, &machine.writes, commands).await;
+        let answers = outgoing.rounds.propose(&machine.group, &machine.writes, commands).await;
         for (answer, delivery) in answers.into_iter().zip(&mut rest) {
             let outcome = match answer {
                 Some(Ok((_, bytes))) => Ok(bytes),

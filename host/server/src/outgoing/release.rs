@@ -8,7 +8,10 @@ use telegraft_proto::v1::{CallList, CallState, ListedCall, outgoing_call::Target
 
 use crate::{
     machines::named::Named,
-    outside::permits::{self, machine_caller},
+    outside::{
+        keys::KeyFile,
+        permits::{self, machine_caller},
+    },
     refusal::{Cause, Refusal},
     routing::reads::read_blocking,
 };
@@ -41,9 +44,9 @@ impl Need {
     }
 
     /// Why the machine with this name would be refused.
-    async fn causes(&self, of: &Named, name: &str) -> Result<Vec<String>, Refusal> {
+    async fn causes(&self, of: &Named, keys: &KeyFile, name: &str) -> Result<Vec<String>, Refusal> {
         match self {
-            Self::Server(url, secrets) => permits::lacking(&of.host, name, url, secrets).await,
+            Self::Server(url, secrets) => permits::lacking(&of.host, keys, name, url, secrets).await,
             Self::Machine(receiver) => match machine_caller(&of.host, name, receiver).await {
                 Err(Refusal { cause: Cause::Denied, message, .. }) => Ok(vec![message]),
                 allowed => allowed.map(|_| Vec::new()),
@@ -53,16 +56,16 @@ impl Need {
 }
 
 /// Refuses the release of a held machine whose pending calls are not all allowed.
-pub async fn check(of: &Named, deadline: Instant) -> Result<(), Refusal> {
+pub async fn check(of: &Named, keys: &KeyFile, deadline: Instant) -> Result<(), Refusal> {
     of.until_current(deadline).await?;
-    if !of.outgoing.summary().held {
+    if !of.call_summary().held {
         return Ok(());
     }
     if !of.group.until_visible(of.group.applied_ahead(), deadline).await {
         return Err(Refusal::new(Cause::NotCaughtUp, "the machine is busy"));
     }
     let name = of.host.machine_name(of.group.id);
-    let causes = causes(of, &name, deadline).await?;
+    let causes = causes(of, keys, &name, deadline).await?;
     if causes.is_empty() {
         return Ok(());
     }
@@ -77,7 +80,7 @@ pub async fn check(of: &Named, deadline: Instant) -> Result<(), Refusal> {
 }
 
 /// The first causes for which pending calls would be refused.
-async fn causes(of: &Named, name: &str, deadline: Instant) -> Result<Vec<String>, Refusal> {
+async fn causes(of: &Named, keys: &KeyFile, name: &str, deadline: Instant) -> Result<Vec<String>, Refusal> {
     let (mut checked, mut causes, mut after) = (BTreeSet::new(), Vec::new(), Some(0));
     while let Some(last) = after {
         let turn = of.host.ports.bounds.begin_inspection().await?;
@@ -95,7 +98,7 @@ async fn causes(of: &Named, name: &str, deadline: Instant) -> Result<Vec<String>
             if checked.contains(&need) {
                 continue;
             }
-            for cause in need.causes(of, name).await? {
+            for cause in need.causes(of, keys, name).await? {
                 if !causes.contains(&cause) {
                     causes.push(cause);
                 }

@@ -12,10 +12,10 @@ use telegraft_proto::{
     },
 };
 
-use super::state::check_level;
+use super::state::Calls;
 use crate::{
     access::requester::Requester,
-    machines::{Machines, named::Named},
+    machines::{Machines, levels::check_level, named::Named},
     refusal::Refusal,
     routing::reads::read_blocking,
     transport::peers::client::Call,
@@ -28,7 +28,13 @@ pub const PAGE_MAX: usize = 1_000;
 const DESTINATION_BYTES_MAX: usize = 8 << 10;
 
 /// A page of at most `limit` calls.
-pub async fn list(of: &Named, by: &Requester<'_>, asked: ListCalls, limit: usize) -> Result<CallList, Refusal> {
+pub async fn list(
+    all: &Calls,
+    of: &Named,
+    by: &Requester<'_>,
+    asked: ListCalls,
+    limit: usize,
+) -> Result<CallList, Refusal> {
     let filter = filter(asked.id, asked.state, &asked.destination)?;
     let after = match &*asked.page_token {
         "" => 0,
@@ -38,10 +44,10 @@ pub async fn list(of: &Named, by: &Requester<'_>, asked: ListCalls, limit: usize
     };
     of.check_not_halted()?;
     let turn = by.host.ports.bounds.begin_inspection().await?;
-    let CallSummary { held, alarms_held, .. } = of.outgoing.summary();
+    let CallSummary { held, alarms_held, .. } = of.call_summary();
     let mut list = CallList { held, alarms_held, ..read_blocking(|| of.reader.list_calls(&filter, after, limit))? };
     drop(turn);
-    list.lacks_attempts = add_attempts(of, &mut list.calls).await.is_none();
+    list.lacks_attempts = add_attempts(all, of, &mut list.calls).await.is_none();
     if !by.who.may(by.host, Permission::Sql, &asked.machine) {
         list.calls.iter_mut().for_each(remove_data);
     }
@@ -49,12 +55,12 @@ pub async fn list(of: &Named, by: &Requester<'_>, asked: ListCalls, limit: usize
 }
 
 /// Adds what the leader has tried with the pending calls. `None` if it does not answer.
-async fn add_attempts(of: &Named, calls: &mut [ListedCall]) -> Option<()> {
+async fn add_attempts(all: &Calls, of: &Named, calls: &mut [ListedCall]) -> Option<()> {
     let id_of =
         |listed: &ListedCall| listed.call.as_ref().filter(|_| listed.state() == CallState::Pending).map(|call| call.id);
     let ids: Vec<u64> = calls.iter().filter_map(id_of).collect();
     let told = match of.group.leader() {
-        leader if ids.is_empty() || leader == of.host.id() => of.outgoing.attempts(&ids),
+        leader if ids.is_empty() || leader == of.host.id() => all.attempts(of.group.id, &ids),
         leader => Call::to(&of.host, leader).attempts(AttemptsRequest { group: of.group.id, ids }).await.ok()?,
     };
     for CallAttempts { id, failures, failure, due_us, in_flight } in told.calls {
@@ -109,13 +115,13 @@ pub async fn amend(
 
 /// Lets a machine send its calls, and fire its alarms.
 pub async fn release(
-    machines: &Machines,
+    (machines, all): (&Machines, &Calls),
     of: &Named,
     by: &Requester<'_>,
     machine: &str,
 ) -> Result<ChangedCalls, Refusal> {
     of.check_not_halted()?;
-    Box::pin(super::release::check(of, by.deadline())).await?;
+    Box::pin(super::release::check(of, &all.keys, by.deadline())).await?;
     let detail = format!("for the origin {}", of.origin);
     change(machines, of, by, ("call.release", machine, &detail), Body::Release(Release {})).await
 }

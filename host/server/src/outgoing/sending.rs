@@ -27,6 +27,7 @@ use super::{
     failures,
     http::{self, Turns},
     shipping::{Leaders, ship},
+    state::{Calls, Outgoing},
 };
 use crate::{
     host::condition::clock_off,
@@ -43,24 +44,26 @@ const PAUSE: Duration = Duration::from_millis(500);
 type Changes = mpsc::UnboundedReceiver<Vec<(Index, CallChange)>>;
 
 /// Starts a task for each machine that has calls. Runs as long as the host.
-pub async fn follow_callers(machines: Arc<Machines>) {
+pub async fn follow_callers(calls: Arc<Calls>, machines: Arc<Machines>) {
     let turns = Arc::new(Turns::default());
     loop {
-        let groups = machines.callers.take().await;
-        for machine in groups.into_iter().filter_map(|group| machines.of_group(group)) {
-            if machine.outgoing.has_task.swap(true, Relaxed) {
+        let groups = calls.callers.take().await;
+        for (machine, outgoing) in groups.into_iter().filter_map(|group| calls.machines.of_group(group)) {
+            if outgoing.has_task.swap(true, Relaxed) {
                 continue;
             }
             let sending = Sending {
                 machines: Arc::downgrade(&machines),
+                calls: calls.clone(),
                 machine: machine.clone(),
+                outgoing,
                 turns: turns.clone(),
                 leaders: Leaders::default(),
             };
             let task = spawn_task("calls", machines.shared().faults.clone(), sending.run());
             machine.replica.add_task(task.clone());
             // The replica may have stopped before it had the task.
-            if machines.of_group(machine.group.id).is_none_or(|now| !Arc::ptr_eq(&now, &machine)) {
+            if calls.machines.of(&machine).is_none() {
                 task.abort();
             }
         }
@@ -77,7 +80,9 @@ enum Done {
 /// Sends the calls of one machine.
 struct Sending {
     machines: Weak<Machines>,
+    calls: Arc<Calls>,
     machine: Arc<Machine>,
+    outgoing: Arc<Outgoing>,
     turns: Arc<Turns>,
     leaders: Leaders,
 }
@@ -87,7 +92,7 @@ impl Sending {
         let mut leadership = self.machine.group.watch_leadership();
         loop {
             self.machine.reader.listen_to_calls(None);
-            *self.machine.outgoing.sender.lock() = None;
+            *self.outgoing.sender.lock() = None;
             let Ok(led) = leadership.wait_for(|now| now.role == Role::Leader).await.map(|now| *now) else { return };
             // Nothing that was found out in one term is proposed in another.
             tokio::select! {
@@ -103,16 +108,14 @@ impl Sending {
         loop {
             let (tell, mut changes) = mpsc::unbounded_channel();
             let mut told = self.machine.reader.listen_to_calls(Some(Box::new(move |changes| drop(tell.send(changes)))));
-            while matches!(
-                self.machine.outgoing.summary(),
-                CallSummary { pending: 0, .. } | CallSummary { held: true, .. }
-            ) {
+            while matches!(self.machine.call_summary(), CallSummary { pending: 0, .. } | CallSummary { held: true, .. })
+            {
                 told = changes.recv().await.and_then(|changes| Some(changes.last()?.0)).unwrap_or(told);
             }
             let from = *own_from.get_or_insert_with(|| block_in_place(|| first_of_term(&*self.machine.log, term)));
             match self.load(told, from).await {
                 Ok(sender) => {
-                    *self.machine.outgoing.sender.lock() = Some(Box::new(sender));
+                    *self.outgoing.sender.lock() = Some(Box::new(sender));
                     own_from = Some(self.send(changes).await + 1);
                 }
                 Err(refusal) => {
@@ -136,7 +139,7 @@ impl Sending {
         needed: Index,
         read: impl FnOnce(&MachineReader) -> Result<T, MachineFault> + Send + 'static,
     ) -> Result<T, Refusal> {
-        let Machine { host, group, writes, reader, .. } = &*self.machine;
+        let Machine { group, writes, reader, .. } = &*self.machine;
         // Asking has the machine commit, even if the entry is visible.
         if group.applied_index() < needed && !group.until_visible(needed, writes.deadline(None)).await {
             return Err(Refusal::new(Cause::NotCaughtUp, "the machine is busy"));
@@ -146,7 +149,7 @@ impl Sending {
         read.map_err(|e| Refusal::panicked("reading calls", e))?.map_err(|fault| {
             // No entry reads a call's body, so nothing else would move the leadership to a host that can send it.
             if fault.kind == FaultKind::Damaged {
-                group.report_damage(host, &fault);
+                group.report_damage(&fault);
             }
             Refusal::unread(fault)
         })
@@ -154,7 +157,7 @@ impl Sending {
 
     /// Carries out the sender's tasks until the machine's calls are replaced. Returns the index at which they are.
     async fn send(&self, mut changes: Changes) -> Index {
-        let Machine { host, outgoing, .. } = &*self.machine;
+        let (host, outgoing) = (&self.machine.host, &self.outgoing);
         let (mut work, mut clock_set) = (FuturesUnordered::new(), host.clock.when_set());
         let (mut told, mut done) = (Vec::new(), None);
         loop {
@@ -181,7 +184,7 @@ impl Sending {
                 sender.next_us()
             };
             let wait = next_us.map(|next_us| Duration::from_micros(next_us.saturating_sub(now_us)));
-            let look = (is_paused && outgoing.summary().pending > 0).then_some(PAUSE);
+            let look = (is_paused && self.machine.call_summary().pending > 0).then_some(PAUSE);
             let timer = wait.into_iter().chain(look).min().map(async |time| match time.is_zero() {
                 true => yield_now().await,
                 false => sleep(time).await,
@@ -198,9 +201,9 @@ impl Sending {
 
     /// Whether the machine's state and this host's clock can be trusted, and there is room for results.
     fn may_send(&self) -> bool {
-        let Machine { host, group, reader, outgoing, .. } = &*self.machine;
+        let Machine { host, group, reader, .. } = &*self.machine;
         matches!(group.status.now(), ReplicaStatus::Runs)
-            && !outgoing.summary().held
+            && !self.machine.call_summary().held
             && !reader.lacks_room_for_results()
             && clock_off(host, host.clock.now_us()).is_none()
             && host.directory.current().level >= CALLS_LEVEL
@@ -216,8 +219,7 @@ impl Sending {
             Task::Ship(mut shipment) => {
                 let shipped = Box::pin(self.ship(&mut shipment)).await;
                 let shipped = shipped.unwrap_or_else(|refusal| Shipped::Postponed(refusal.told()));
-                let before =
-                    shipment.slots.first().and_then(|slot| self.machine.outgoing.attempts(&[slot.id]).calls.pop());
+                let before = shipment.slots.first().and_then(|slot| self.outgoing.attempts(&[slot.id]).calls.pop());
                 failures::shipped(
                     self.machine.group.logger(),
                     &shipment,
@@ -231,13 +233,13 @@ impl Sending {
     }
 
     async fn request(&self, slot: Slot) -> Result<Attempt, Refusal> {
-        let Machine { host, group, outgoing, .. } = &*self.machine;
+        let Machine { host, group, .. } = &*self.machine;
         let call = self.filled(vec![slot]).await?.pop().and_then(|slot| slot.call);
         // It may have been canceled while it waited for its turn.
-        let call = call.and_then(|call| Some((outgoing.attempts(&[call.id]).calls.pop()?, call)));
+        let call = call.and_then(|call| Some((self.outgoing.attempts(&[call.id]).calls.pop()?, call)));
         Ok(match (call, host.machine_name(group.id)) {
             (Some((before, call)), name) if !name.is_empty() => {
-                let attempt = http::attempt(host, &name, &call).await;
+                let attempt = http::attempt(host, &self.calls, &name, &call).await;
                 failures::attempted(group.logger(), &call, &before, &attempt, host.clock.now_us());
                 attempt
             }
@@ -248,7 +250,7 @@ impl Sending {
     async fn ship(&self, shipment: &mut Shipment) -> Result<Shipped, Refusal> {
         shipment.slots = self.filled(shipment.slots.clone()).await?;
         let machines = self.machines.upgrade().ok_or_else(|| Refusal::new(Cause::Stopping, "this host is stopping"))?;
-        ship(&machines, &self.machine, &self.leaders, shipment).await
+        ship((&machines, &self.calls), &self.machine, &self.leaders, shipment).await
     }
 
     /// Reads the calls that the sender does not have at hand.
@@ -262,11 +264,11 @@ impl Sending {
 
     /// Proposes results in their order. Returns the first entry that is not known to be applied, and all after it.
     async fn propose(&self, mut entries: Vec<EndCalls>) -> Vec<EndCalls> {
-        let Machine { group, writes, outgoing, .. } = &*self.machine;
+        let Machine { group, writes, .. } = &*self.machine;
         while !entries.is_empty() {
             let commands =
                 entries.iter().map(|end| Command { body: Some(Body::EndCalls(end.clone())), ..Command::default() });
-            let answers = outgoing.rounds.propose(group, writes, commands).await;
+            let answers = self.outgoing.rounds.propose(group, writes, commands).await;
             // Each line costs a read, so a round has at most one.
             let failed = entries.iter().zip(&answers).find_map(|(entry, answer)| match answer {
                 Some(Err(Refusal { cause: Cause::Rejected(_), metadata, .. })) => {

@@ -9,7 +9,10 @@ use telegraft_ports::chain;
 use telegraft_proto::internal::{Command, DeliverReply, DeliverRequest, command::Body};
 use telegraft_raft::NodeId;
 
-use super::receiving::{receive, unanswered};
+use super::{
+    receiving::{receive, unanswered},
+    state::Calls,
+};
 use crate::{
     machines::{Machine, Machines},
     outside::permits::{machine_as_client, machine_caller},
@@ -23,7 +26,7 @@ pub struct Leaders(Mutex<BTreeMap<u64, NodeId>>);
 
 /// Takes the next step with a shipment of the machine `from`, whose slots are filled.
 pub async fn ship(
-    machines: &Machines,
+    (machines, calls): (&Machines, &Calls),
     from: &Machine,
     leaders: &Leaders,
     shipment: &Shipment,
@@ -38,7 +41,9 @@ pub async fn ship(
         other => other,
     };
     Ok(match step {
-        Step::Deliver(request) | Step::Recall(request) => Shipped::Sent(deliver(machines, leaders, request).await),
+        Step::Deliver(request) | Step::Recall(request) => {
+            Shipped::Sent(deliver(machines, calls, leaders, request).await)
+        }
         Step::Refuse(code, why) => Shipped::Refused(code, why),
         Step::Route(route) => {
             let command = Command { body: Some(Body::SetRoute(route)), ..Command::default() };
@@ -91,7 +96,7 @@ async fn step(from: &Machine, directory: &State, shipment: &Shipment) -> Result<
 }
 
 /// Takes a request to the leader of its group, wherever that is.
-async fn deliver(machines: &Machines, leaders: &Leaders, request: DeliverRequest) -> DeliverReply {
+async fn deliver(machines: &Machines, calls: &Calls, leaders: &Leaders, request: DeliverRequest) -> DeliverReply {
     let (host, group) = (&machines.shared().host, request.group);
     let any_voter = || {
         let mut voters = host.directory.current().machines.get(&group)?.voters.clone();
@@ -103,10 +108,10 @@ async fn deliver(machines: &Machines, leaders: &Leaders, request: DeliverRequest
     let Some(mut asked) = known.or(last).or_else(any_voter) else {
         return unanswered("no host of the receiver is connected");
     };
-    let mut reply = ask(machines, asked, &request).await;
+    let mut reply = ask(machines, calls, asked, &request).await;
     if reply.leader != 0 {
         asked = reply.leader;
-        reply = ask(machines, asked, &request).await;
+        reply = ask(machines, calls, asked, &request).await;
     }
     if known.is_none() && !reply.results.is_empty() {
         leaders.0.lock().insert(group, asked);
@@ -114,10 +119,10 @@ async fn deliver(machines: &Machines, leaders: &Leaders, request: DeliverRequest
     reply
 }
 
-async fn ask(machines: &Machines, id: NodeId, request: &DeliverRequest) -> DeliverReply {
+async fn ask(machines: &Machines, calls: &Calls, id: NodeId, request: &DeliverRequest) -> DeliverReply {
     let host = &machines.shared().host;
     if id == host.id() {
-        return receive(machines, request).await;
+        return receive(machines, calls, request).await;
     }
     let answer = Call::to(host, id).deliver(request.clone()).await;
     answer.unwrap_or_else(|failure| {

@@ -1,31 +1,25 @@
-//! What a machine has for its calls on this host, and which machines need a task for them. One that makes no calls has none.
+//! What this host and each machine have for calls, and which machines need a task for them. One that makes no calls has none.
 
 use std::{
     collections::BTreeSet,
     mem,
     sync::{Arc, atomic::AtomicBool},
-    time::Duration,
 };
 
 use parking_lot::Mutex;
-use telegraft_directory::CALLS_LEVEL;
-use telegraft_machine::{CallTotals, MachineReader, Sender};
-use telegraft_proto::{
-    internal::{AttemptsReply, MachineRecord},
-    v1::CallSummary,
-};
+use telegraft_machine::{MachineReader, Sender};
+use telegraft_proto::internal::AttemptsReply;
 use tokio::sync::Notify;
 
-use super::{backlog::Backlog, rounds::Rounds};
-use crate::refusal::{Cause, Refusal};
+use super::rounds::Rounds;
+use crate::{
+    machines::per_machine::PerMachine,
+    outside::{client::Client, keys::KeyFile},
+};
 
 /// The calls of one machine, and those that it gets.
+#[derive(Default)]
 pub struct Outgoing {
-    reader: MachineReader,
-    /// See [`HostState::origin_number`](crate::host::state::HostState::origin_number).
-    origin: u64,
-    is_restored: bool,
-    alarm_hold: Option<u64>,
     pub(super) rounds: Rounds,
     pub(super) has_task: AtomicBool,
     /// `None` unless this host leads, and has had calls to send in its term.
@@ -33,39 +27,31 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
-    /// Creates the state of a machine with this record and this origin.
-    pub fn new(reader: MachineReader, record: &MachineRecord, origin: u64) -> Self {
-        let (rounds, has_task, sender) = Default::default();
-        Self {
-            reader,
-            origin,
-            is_restored: !record.restored.is_empty(),
-            alarm_hold: record.alarm_hold,
-            rounds,
-            has_task,
-            sender,
-        }
-    }
-
-    /// The machine's calls as of its newest applied entry. Cheap.
-    pub fn summary(&self) -> CallSummary {
-        let totals @ CallTotals { pending, oldest_us, results, parked, .. } = self.reader.call_totals();
-        let (handling, held) = (results.saturating_sub(parked), totals.is_held(self.origin, self.is_restored));
-        let alarms_held = totals.holds_alarms(self.alarm_hold);
-        CallSummary { pending, oldest_us: oldest_us.unwrap_or(0), handling, parked, held, alarms_held }
-    }
-
-    /// The same, with how long they have waited at this time. Cheap.
-    pub fn backlog(&self, now_us: u64) -> Backlog {
-        let calls = self.summary();
-        let waited = Duration::from_micros(if calls.pending == 0 { 0 } else { now_us.saturating_sub(calls.oldest_us) });
-        Backlog { calls, waited, lacks_room: self.reader.lacks_room_for_results() }
-    }
-
     /// What this host has tried with pending calls, if it leads.
     pub fn attempts(&self, ids: &[u64]) -> AttemptsReply {
         let sender = self.sender.lock();
         AttemptsReply { calls: ids.iter().filter_map(|id| sender.as_ref()?.attempts(*id)).collect() }
+    }
+}
+
+/// The calls of all machines on this host.
+pub struct Calls {
+    /// The keys of the secrets that requests carry.
+    pub keys: Arc<KeyFile>,
+    pub(super) http: Arc<Client>,
+    pub(super) machines: PerMachine<Outgoing>,
+    pub(super) callers: Arc<Callers>,
+}
+
+impl Calls {
+    /// Creates the calls of a host that has no machines yet.
+    pub fn new(keys: Arc<KeyFile>, http: Arc<Client>) -> Arc<Self> {
+        Arc::new(Self { keys, http, machines: PerMachine::default(), callers: Arc::default() })
+    }
+
+    /// What this host has tried with pending calls of a group's machine, if it leads.
+    pub fn attempts(&self, group: u64, ids: &[u64]) -> AttemptsReply {
+        self.machines.of_group(group).map(|(_, outgoing)| outgoing.attempts(ids)).unwrap_or_default()
     }
 }
 
@@ -96,15 +82,4 @@ impl Callers {
         self.added.notified().await;
         mem::take(&mut self.groups.lock())
     }
-}
-
-/// Refuses what needs calls or settings in a cluster of this feature level, if not all of its hosts know them. `what` names it.
-pub fn check_level(level: u32, what: &str) -> Result<(), Refusal> {
-    if level >= CALLS_LEVEL {
-        return Ok(());
-    }
-    let message = format!(
-        "{what} needs the feature level {CALLS_LEVEL}, and the cluster has {level}: upgrade all hosts first (docs/operating/upgrade.md)"
-    );
-    Err(Refusal::new(Cause::NotChanged, message))
 }

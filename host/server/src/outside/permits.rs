@@ -7,8 +7,9 @@ use telegraft_directory::{Permission, State};
 use telegraft_proto::internal::{Actor, Caller, Identity, caller::Kind};
 
 use super::{
-    client::{Failure, Response},
+    client::{Client, Failure, Response},
     guarded::{Guard, Request},
+    keys::KeyFile,
 };
 use crate::{
     access::who::Who,
@@ -27,13 +28,18 @@ const UNCONFIRMED: &str = "no majority of hosts confirms this host's destination
 /// # Errors
 ///
 /// If it is not allowed, or has no complete response.
-pub async fn send(host: &HostState, machine: &str, request: &Request) -> Result<Response, Failure> {
+pub async fn send(
+    host: &HostState,
+    (keys, http): (&KeyFile, &Client),
+    machine: &str,
+    request: &Request,
+) -> Result<Response, Failure> {
     let allow = |directory: &State| {
-        let (keys, allows_loopback) = (host.secret_keys.current(), host.settings.destinations.loopback);
+        let (keys, allows_loopback) = (keys.current(), host.settings.destinations.loopback);
         Guard { machine, rules: &directory.rules, keys: &keys, allows_loopback }.allow(request)
     };
     let allowed = decide(host, allow).await.ok_or_else(|| Failure::NotNow(UNCONFIRMED.to_owned()))??;
-    allowed.send(&host.http).await
+    allowed.send(http).await
 }
 
 /// Why requests of the machine with this name would be refused, if they have this URL and these secrets. Sends nothing.
@@ -41,9 +47,15 @@ pub async fn send(host: &HostState, machine: &str, request: &Request) -> Result<
 /// # Errors
 ///
 /// If that cannot be decided now.
-pub async fn lacking(host: &HostState, machine: &str, url: &str, secrets: &[String]) -> Result<Vec<String>, Refusal> {
+pub async fn lacking(
+    host: &HostState,
+    keys: &KeyFile,
+    machine: &str,
+    url: &str,
+    secrets: &[String],
+) -> Result<Vec<String>, Refusal> {
     let check = |directory: &State| {
-        let (keys, allows_loopback) = (host.secret_keys.current(), host.settings.destinations.loopback);
+        let (keys, allows_loopback) = (keys.current(), host.settings.destinations.loopback);
         let causes = Guard { machine, rules: &directory.rules, keys: &keys, allows_loopback }.lacking(url, secrets);
         if causes.is_empty() { Ok(()) } else { Err(causes) }
     };

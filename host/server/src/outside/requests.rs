@@ -12,7 +12,7 @@ use telegraft_proto::{
 use super::{
     addresses::Network,
     destinations::{self, Pattern},
-    keys::{Keys, lacks_key},
+    keys::{KeyFile, Keys, lacks_key},
     redaction::MARK,
 };
 use crate::{
@@ -58,7 +58,12 @@ pub async fn list<T>(
 }
 
 /// Sets a secret, or replaces it.
-pub async fn set_secret(all: &Machines, by: &Requester<'_>, asked: NewSecret) -> Result<Secret, Refusal> {
+pub async fn set_secret(
+    all: &Machines,
+    keys: &Arc<KeyFile>,
+    by: &Requester<'_>,
+    asked: NewSecret,
+) -> Result<Secret, Refusal> {
     let NewSecret { machines, name, value, destinations } = asked;
     let (least, most) = SECRET_BYTES;
     let is_printable = value.bytes().all(|byte| (b' '..=b'~').contains(&byte)) && value.trim() == value;
@@ -81,7 +86,7 @@ pub async fn set_secret(all: &Machines, by: &Requester<'_>, asked: NewSecret) ->
         (destinations, replaces) = (known.destinations.clone(), Some(known.encrypted.clone()));
     }
     let rule = Rule { machines, name, destinations, set_us: by.host.clock.now_us(), ..Rule::default() };
-    let rule = encrypt(&*fresh_keys(by).await?, rule, &value)?;
+    let rule = encrypt(&*fresh_keys(keys).await?, rule, &value)?;
     by.change_rules(ChangeRules { replaces, ..putting(RuleKind::Secret, &rule) }).await?;
     Ok(secret(&rule))
 }
@@ -92,9 +97,9 @@ pub async fn remove_secret(by: &Requester<'_>, machines: String, name: String) -
 }
 
 /// Encrypts all secrets with this host's first key. Returns those that had another one.
-pub async fn reencrypt(all: &Machines, by: &Requester<'_>) -> Result<Vec<Secret>, Refusal> {
+pub async fn reencrypt(all: &Machines, keys: &Arc<KeyFile>, by: &Requester<'_>) -> Result<Vec<Secret>, Refusal> {
     let (directory, keys, mut changed) =
-        (all.current_directory(by.deadline()).await?, fresh_keys(by).await?, Vec::new());
+        (all.current_directory(by.deadline()).await?, fresh_keys(keys).await?, Vec::new());
     for old in directory.rules.list(RuleKind::Secret).filter(|old| Some(&*old.key_id) != keys.first_id()) {
         let value = keys.decrypt(old).ok_or_else(|| Refusal::new(Cause::NotChanged, lacks_key(old)))?;
         let new = encrypt(&keys, old.clone(), &value)?;
@@ -117,9 +122,9 @@ pub fn secret(rule: &Rule) -> Secret {
 }
 
 /// The keys that the file has now: an operator may have just changed it.
-async fn fresh_keys(by: &Requester<'_>) -> Result<Arc<Keys>, Refusal> {
-    by.host.secret_keys.reload().await.map_err(|error| Refusal::new(Cause::NotChanged, chain(&*error)))?;
-    Ok(by.host.secret_keys.current())
+async fn fresh_keys(keys: &Arc<KeyFile>) -> Result<Arc<Keys>, Refusal> {
+    keys.reload().await.map_err(|error| Refusal::new(Cause::NotChanged, chain(&*error)))?;
+    Ok(keys.current())
 }
 
 fn encrypt(keys: &Keys, secret: Rule, value: &str) -> Result<Rule, Refusal> {

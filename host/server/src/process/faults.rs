@@ -1,14 +1,9 @@
-//! Faults, which stop the host. Owns their kinds, and how threads and tasks are started so that none of them ends
+//! Faults, which stop the host. Owns their kinds, and how tasks are started so that none of them ends
 //! unnoticed.
 
-use std::{
-    panic::{AssertUnwindSafe, catch_unwind},
-    thread::{self, JoinHandle},
-};
+use std::panic::AssertUnwindSafe;
 
 use futures::FutureExt as _;
-use telegraft_machine::THREAD_STACK_BYTES;
-use telegraft_node::NodeFault;
 use telegraft_ports::{LogFault, MachineFault};
 use tokio::{sync::mpsc, task::AbortHandle};
 
@@ -23,7 +18,7 @@ pub enum Fault {
     Machine(#[from] MachineFault),
     /// The node cannot continue.
     #[error(transparent)]
-    Node(#[from] NodeFault),
+    Node(Box<dyn std::error::Error + Send + Sync>),
     /// The machine left entries unanswered although it has not halted.
     #[error("the machine answered {answered} of {entries} entries")]
     Unanswered {
@@ -45,25 +40,6 @@ pub enum Fault {
 
 /// The channel that receives faults. The first one stops the host.
 pub type Faults = mpsc::UnboundedSender<Fault>;
-
-/// Starts a thread. If it fails or panics, the host stops.
-pub fn spawn(
-    name: impl Into<String>,
-    faults: Faults,
-    body: impl FnOnce() -> Result<(), Fault> + Send + 'static,
-) -> std::io::Result<JoinHandle<()>> {
-    let name = name.into();
-    // Some of these threads run modules and their SQL, which need a large stack.
-    let thread = thread::Builder::new().name(format!("tg-{name}")).stack_size(THREAD_STACK_BYTES);
-    thread.spawn(move || {
-        let fault = match catch_unwind(AssertUnwindSafe(body)) {
-            Ok(Ok(())) => return,
-            Ok(Err(fault)) => fault,
-            Err(_) => Fault::Panic(format!("{name} thread")),
-        };
-        let _ = faults.send(fault);
-    })
-}
 
 /// Starts a task. If it panics, the host stops. The task runs until it is aborted or the host stops.
 pub fn spawn_task(name: &'static str, faults: Faults, body: impl Future<Output = ()> + Send + 'static) -> AbortHandle {

@@ -20,5 +20,6 @@ pub mod signals;
 pub mod simulated;
 pub mod systemd;
 pub mod thread_safe;
+pub mod threads;
 pub mod watched;
 pub mod work_queue;

@@ -5,7 +5,6 @@
 use std::{fs, num::NonZero, path::PathBuf, sync::LazyLock};
 
 use serde::Deserialize;
-use telegraft_machine::Failpoint;
 
 /// The environment variable with the file's path.
 const VARIABLE: &str = "TELEGRAFT_TEST_CONDITIONS";
@@ -18,7 +17,7 @@ pub struct Simulated {
     pub free_bytes: Option<u64>,
     /// Calls whose payload contains this text crash the host. Read when a machine starts.
     pub crash_on: Option<String>,
-    /// How they do; see [`Failpoint::how`].
+    /// How they do; see `Failpoint` in `telegraft-machine`.
     pub crash_by: String,
     /// Number of entries for which machines remember a session. This and the following are read [once](Self::at_start).
     pub session_entries: Option<u64>,
@@ -51,12 +50,6 @@ impl Simulated {
     /// The conditions as they are now. A file with mistakes simulates nothing.
     pub fn now() -> Self {
         read(file()).unwrap_or_default()
-    }
-
-    /// The failpoint of a machine that starts now.
-    pub fn failpoint() -> Option<Failpoint> {
-        let Self { crash_on, crash_by, .. } = Self::now();
-        Some(Failpoint { text: crash_on?, how: crash_by })
     }
 }
 

@@ -28,11 +28,11 @@ use super::{
     aside::aside,
     files::Asked,
     inbox::{Done, DoneSender, MachineWork},
+    observers::Observers,
     open::{OpenMachines, Place, Uncommitted},
     state::GroupState,
 };
 use crate::{
-    events::alarms::next::NextAlarm,
     process::{crashes::Work, faults::Fault},
     telemetry::{self, guests, histogram::micros, meters::METERS},
 };
@@ -58,11 +58,11 @@ pub async fn apply_loop(
     done: DoneSender,
     group: Arc<GroupState>,
     proposals: mpsc::Sender<Bytes>,
-    next_alarm: Option<NextAlarm>,
+    observers: Observers,
     (open, place): (OpenMachines, Option<Place>),
 ) -> Result<(), Fault> {
     let (backlog, commit_due) = (Backlog::default(), None);
-    let mut applier = Applier { machine, done, group, proposals, next_alarm, open, place, backlog, commit_due };
+    let mut applier = Applier { machine, done, group, proposals, observers, open, place, backlog, commit_due };
     let (group, mut inbox) = (applier.group.clone(), Inbox { returned: VecDeque::new(), receiver });
     loop {
         let work = tokio::select! {
@@ -156,8 +156,7 @@ struct Applier {
     done: DoneSender,
     group: Arc<GroupState>,
     proposals: mpsc::Sender<Bytes>,
-    /// `None` for the directory.
-    next_alarm: Option<NextAlarm>,
+    observers: Observers,
     open: OpenMachines,
     /// `None` while the machine's files are closed.
     place: Option<Place>,
@@ -263,9 +262,7 @@ impl Applier {
     fn publish(&mut self) {
         // Publish a halt before the index: a read that waits for the index must not see an untrusted state.
         self.group.status.observe(self.machine.as_ref());
-        if let Some(next_alarm) = &self.next_alarm {
-            next_alarm.observe();
-        }
+        self.observers.tell();
         self.group.positions.durable.set(self.machine.durable_index());
         let visible = self.machine.visible_index();
         if self.group.applied.send_if_modified(|now| mem::replace(now, visible) != visible) {

@@ -21,8 +21,9 @@ use super::{
 };
 use crate::{
     process::{
-        faults::{Fault, Faults, spawn},
+        faults::{Fault, Faults},
         priority,
+        threads::spawn,
     },
     telemetry::{entries, meters::METERS},
 };

@@ -20,6 +20,8 @@ pub mod groups;
 pub mod inbox;
 pub mod integrity;
 pub mod log;
+pub mod machine_time;
+pub mod observers;
 mod open;
 mod pool;
 mod positions;
@@ -47,20 +49,22 @@ use self::{
     groups::Groups,
     inbox::NodeHandle,
     integrity::{
-        checkpoints, damaged_log,
+        checkpoints,
+        damage::Damage,
+        damaged_log,
         forks::{self, Forks},
     },
     log::LogThread,
+    observers::Observers,
     open::OpenMachines,
     reader::GroupReader,
     state::GroupState,
     tasks::{Parts, Pools, Tasks},
 };
 use crate::{
-    events::alarms::next::NextAlarm,
     host::state::HostState,
     leadership::transfer::Transfers,
-    membership::{given_up::GivenUp, members},
+    membership::{given_up::GivenUp, members, moves::Moves},
     process::{
         crashes::Crashes,
         faults::{Faults, spawn_task},
@@ -87,6 +91,10 @@ pub struct Shared {
     pub faults: Faults,
     /// The crashes of this host's earlier processes.
     pub crashes: Arc<Crashes>,
+    /// The damage that was found in this host's data.
+    pub damage: Arc<Damage>,
+    /// The groups that this host leads, and in which a new voter is catching up.
+    pub moves: Arc<Moves>,
 }
 
 /// The replica of a group on this host.
@@ -101,6 +109,8 @@ pub struct Replica {
     pub transfers: Transfers,
     /// Compares the group's log with those of the other hosts.
     pub forks: Forks,
+    /// Look at the machine after each change.
+    pub observers: Observers,
     /// Where the log of an earlier replica on this host ended. This one is not up to date before that.
     behind_until: Index,
     log_reader: Arc<dyn telegraft_raft::Storage + Send + Sync>,
@@ -108,7 +118,7 @@ pub struct Replica {
     tasks: Mutex<Vec<AbortHandle>>,
 }
 
-thread_safe!(Replica: group, node, writes, transfers, forks, behind_until, log_reader, running, tasks);
+thread_safe!(Replica: group, node, writes, transfers, forks, observers, behind_until, log_reader, running, tasks);
 
 impl Replica {
     /// Starts the group `id`, whose first members are `first_voters`. `given_up` has the promises of an earlier replica on
@@ -123,11 +133,10 @@ impl Replica {
         (first_voters, given_up, resumption): (&[NodeId], Option<GivenUp>, Option<Resumption>),
         reader: S,
         mut machine: Box<dyn Machine>,
-        next_alarm: Option<NextAlarm>,
     ) -> anyhow::Result<Self> {
-        let Shared { host, groups, log, pools, forward, faults, .. } = shared;
+        let Shared { host, groups, log, pools, forward, faults, damage, moves, .. } = shared;
         let applied = machine.applied_index();
-        let group = GroupState::resumed(id, applied, resumption.unwrap_or_default());
+        let group = GroupState::resumed(id, applied, resumption.unwrap_or_default(), damage.clone());
         let promised = given_up.map(GivenUp::promised);
         let beginning = Beginning { first_voters, applied, restored_from: machine.restored_from(), promised };
         start::prepare_log(&reader, beginning, &mut |write| log.write_now(&group, write))?;
@@ -161,7 +170,16 @@ impl Replica {
         if place.is_none() {
             machine.close()?;
         }
-        let parts = Parts { node, log: log.clone(), machine, place, proposals, next_alarm };
+        let observers = Observers::default();
+        let parts = Parts {
+            node,
+            log: log.clone(),
+            machine,
+            place,
+            proposals,
+            observers: observers.clone(),
+            moves: moves.clone(),
+        };
         let (running, node) = Tasks::start(parts, pools, host.clone(), group.clone());
         groups.add(id, node.clone());
 
@@ -169,7 +187,8 @@ impl Replica {
         let transfers = Transfers::new(host.clone(), group.clone(), node.clone());
         let forks = Forks::new(host.clone(), group.clone(), log_reader.clone());
         let proposals = checkpoints::carry_proposals(host.clone(), writes.clone(), proposed);
-        let follow = members::follow_directory(host.clone(), group.clone(), node.clone(), groups.clone());
+        let follow =
+            members::follow_directory(host.clone(), group.clone(), node.clone(), groups.clone(), moves.clone());
         // Each group has these tasks, which wait almost always: they box what they rarely do, so that they are small.
         let tasks = vec![
             spawn_task("proposals", faults.clone(), proposals),
@@ -179,7 +198,8 @@ impl Replica {
         ];
         let behind_until = given_up.map_or(0, |old| old.log_index);
         let (running, tasks) = (Mutex::new(Some(running)), Mutex::new(tasks));
-        let replica = Self { group, node, writes, transfers, forks, behind_until, log_reader, running, tasks };
+        let replica =
+            Self { group, node, writes, transfers, forks, observers, behind_until, log_reader, running, tasks };
         if id != DIRECTORY_GROUP && !is_new {
             replica.check_log(shared);
         }

@@ -21,7 +21,8 @@ use nix::time::{ClockId, clock_gettime};
 use tokio::runtime::Handle;
 
 use crate::process::{
-    faults::{Fault, Faults, spawn},
+    faults::{Fault, Faults},
+    threads::spawn,
     work_queue::Queue,
 };
 

@@ -19,12 +19,16 @@ use telegraft_raft::{ConfState, Entry, Index, NodeId, Role, Term};
 use tokio::sync::watch;
 
 use super::{
-    engines, files::Files, gate::Gate, integrity::doubts::Doubts, positions::Positions, status::StatusWatch,
+    engines,
+    files::Files,
+    gate::Gate,
+    integrity::{damage::Damage, doubts::Doubts},
+    positions::Positions,
+    status::StatusWatch,
     visible::Ahead,
 };
 use crate::{
     admission::queue_time::QueueTime,
-    backup::archive::needs::Archive,
     host::state::HostState,
     membership::moves::MemberChange,
     process::{blame::Blame, crashes::Work, thread_safe::thread_safe},
@@ -80,8 +84,6 @@ pub struct GroupState {
     pub files: Files,
     /// The machine's newest snapshot.
     pub snapshots: Snapshots,
-    /// The archive of the machine's log.
-    pub archive: Archive,
     /// The change of the group's members that is under way.
     pub change: MemberChange,
     /// Whether the node's ticks are not stretched, because it must replace a leader whose host is gone.
@@ -89,22 +91,23 @@ pub struct GroupState {
     /// On the leader: the newest index known to be in each peer's log.
     match_indexes: Mutex<BTreeMap<NodeId, Index>>,
     logger: Logger,
+    damage: Arc<Damage>,
 }
 
 thread_safe!(
     GroupState: id, resumption, leadership, applied, ahead, status, replacement, gate, write_queue, read_queue,
-    quiescent, members, doubts, positions, files, snapshots, archive, change, is_electing, match_indexes, logger
+    quiescent, members, doubts, positions, files, snapshots, change, is_electing, match_indexes, logger, damage
 );
 
 impl GroupState {
-    /// Creates the state of a group whose machine has applied `applied`.
-    #[cfg(test)]
+    /// Creates the state of a group whose machine has applied `applied`, for tests.
+    #[doc(hidden)]
     pub fn new(id: u64, applied: Index) -> Arc<Self> {
-        Self::resumed(id, applied, Resumption::default())
+        Self::resumed(id, applied, Resumption::default(), Arc::default())
     }
 
-    /// The same for a machine with orders to resume.
-    pub fn resumed(id: u64, applied: Index, resumption: Resumption) -> Arc<Self> {
+    /// The same for a machine with orders to resume, whose damage is reported to `damage`.
+    pub fn resumed(id: u64, applied: Index, resumption: Resumption, damage: Arc<Damage>) -> Arc<Self> {
         Arc::new(Self {
             id,
             resumption,
@@ -122,11 +125,12 @@ impl GroupState {
             positions: Positions::default(),
             files: Files::default(),
             snapshots: Snapshots::default(),
-            archive: Archive::default(),
+
             change: MemberChange::default(),
             is_electing: AtomicBool::new(false),
             match_indexes: Mutex::default(),
             logger: Logger::of(id),
+            damage,
         })
     }
 
@@ -228,8 +232,8 @@ impl GroupState {
     }
 
     /// Halts the machine because its data is damaged, and has it rebuilt.
-    pub fn report_damage(&self, host: &HostState, fault: &MachineFault) {
-        self.status.halt_for_data(|| host.damage.report(self.id, fault));
+    pub fn report_damage(&self, fault: &MachineFault) {
+        self.status.halt_for_data(|| self.damage.report(self.id, fault));
     }
 
     /// Why no other host should be stopped now: the machine waits here, and is about to move to this host's engine.

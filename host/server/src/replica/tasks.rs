@@ -32,6 +32,7 @@ use super::{
     apply::apply_loop,
     inbox::{Bell, NodeHandle, Waiter, done_channel},
     log::LogThread,
+    observers::Observers,
     open::{OpenMachines, Place},
     pool::{Pool, Task},
     state::GroupState,
@@ -39,9 +40,8 @@ use super::{
     turn::{HostPorts, Turn},
 };
 use crate::{
-    events::alarms::next::NextAlarm,
     host::state::HostState,
-    membership::moves::Share,
+    membership::moves::{Moves, Share},
     process::{
         crashes::Work,
         faults::{Fault, Faults},
@@ -97,17 +97,15 @@ pub struct Parts<S: LogReader> {
     pub place: Option<Place>,
     /// Receives the machine's own proposals.
     pub proposals: mpsc::Sender<Bytes>,
-    /// Publishes when the machine's earliest alarm is due; `None` for the directory.
-    pub next_alarm: Option<NextAlarm>,
+    /// Look at the machine after each change.
+    pub observers: Observers,
+    /// The moves of all groups that this host leads.
+    pub moves: Arc<Moves>,
 }
 
 /// Runs a machine's task, whose crashes count against the machine. If the machine's data is damaged, only this machine halts. The directory has no other copy on this
 /// host, so its damage stops the host.
-async fn until_damaged(
-    task: impl Future<Output = Result<(), Fault>>,
-    host: Arc<HostState>,
-    group: Arc<GroupState>,
-) -> Result<(), Fault> {
+async fn until_damaged(task: impl Future<Output = Result<(), Fault>>, group: Arc<GroupState>) -> Result<(), Fault> {
     let mut task = std::pin::pin!(task);
     let blamed = std::future::poll_fn(|context| {
         let blame = (group.id != DIRECTORY_GROUP).then(|| group.blame(Work::Apply));
@@ -119,7 +117,7 @@ async fn until_damaged(
     });
     match blamed.await {
         Err(Fault::Machine(fault)) if fault.kind == FaultKind::Damaged && group.id != DIRECTORY_GROUP => {
-            group.report_damage(&host, &fault);
+            group.report_damage(&fault);
             Ok(())
         }
         ended => ended,
@@ -142,7 +140,7 @@ impl Tasks {
         host: Arc<HostState>,
         group: Arc<GroupState>,
     ) -> (Self, NodeHandle) {
-        let Parts { node, log, machine, place, proposals, next_alarm } = parts;
+        let Parts { node, log, machine, place, proposals, observers, moves } = parts;
         let stop = Arc::new(AtomicBool::new(false));
         let (handle, inboxes) = NodeHandle::new(group.clone());
         let bell = inboxes.bell.clone();
@@ -151,9 +149,9 @@ impl Tasks {
         // The Raft core bounds this queue: it hands out no more than its limit of unapplied bytes.
         let (to_machine, machine_inbox) = mpsc::unbounded_channel();
         let open = (pools.open.clone(), place);
-        let applying = apply_loop(machine, machine_inbox, done, group.clone(), proposals, next_alarm, open);
+        let applying = apply_loop(machine, machine_inbox, done, group.clone(), proposals, observers, open);
         let pool = if group.id == DIRECTORY_GROUP { &pools.directory } else { &pools.machines };
-        let apply = pool.run(until_damaged(Box::pin(applying), host.clone(), group.clone()));
+        let apply = pool.run(until_damaged(Box::pin(applying), group.clone()));
         let ports = HostPorts::new(host.clone(), group.id, log, to_machine);
         let turn = Turn {
             node,
@@ -166,6 +164,7 @@ impl Tasks {
             stop: stop.clone(),
             inbox: Vec::new(),
             members_since: None,
+            moves,
             share: Share::default(),
         };
         pools.clock.wake(&turn.group, &bell);

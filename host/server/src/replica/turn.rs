@@ -39,7 +39,7 @@ use super::{
 use crate::{
     host::{clock::since_boot, space::Level, state::HostState},
     leadership::successor,
-    membership::moves::{Paced, Share},
+    membership::moves::{Moves, Paced, Share},
     process::faults::Fault,
     telemetry::meters::METERS,
 };
@@ -152,6 +152,8 @@ pub struct Turn<S: LogReader> {
     pub members_since: Option<Index>,
     /// The group's use of the rate for moves.
     pub share: Share,
+    /// The moves of all groups that this host leads.
+    pub moves: Arc<Moves>,
 }
 
 impl<S: LogReader> Turn<S> {
@@ -224,7 +226,7 @@ impl<S: LogReader> Turn<S> {
             self.share = Share::default();
             return self.node.turn(lease_now, self.inbox.drain(..), &mut self.ports);
         };
-        let (pace, applied) = (self.host.moves.pace(), self.group.positions.applied_bytes.get());
+        let (pace, applied) = (self.moves.pace(), self.group.positions.applied_bytes.get());
         let bytes_max = pace.map_or(u64::MAX, |pace| self.share.available(pace, applied, now));
         self.node.limit_catch_up(Some(CatchUp { bytes_max, by_snapshot, is_paused }));
         let turned = self.node.turn(lease_now, self.inbox.drain(..), &mut self.ports);
@@ -238,7 +240,7 @@ impl<S: LogReader> Turn<S> {
     async fn after(&mut self, fault: NodeFault) -> Result<(), Fault> {
         let error = match fault {
             NodeFault::Core(error @ StorageError::Other(_)) if self.group.id != DIRECTORY_GROUP => error,
-            other => return Err(other.into()),
+            other => return Err(Fault::Node(other.into())),
         };
         damaged_log::quarantine(&self.host, &self.group, &error).await;
         self.leave_consensus();

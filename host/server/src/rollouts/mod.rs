@@ -13,7 +13,35 @@
 mod batches;
 pub mod driver;
 mod first;
+mod metrics;
 mod peers;
 pub mod requests;
 pub mod shown;
 pub mod tasks;
+
+use std::sync::Arc;
+
+use self::tasks::Worker;
+use crate::{
+    machines::{Feature, Machines, problems::Problems},
+    process::faults::spawn_task,
+    telemetry::page::Page,
+};
+
+/// The rollouts of the cluster.
+pub struct Rollouts;
+
+impl Feature for Rollouts {
+    fn start(self: Arc<Self>, machines: &Arc<Machines>) {
+        let worker = Worker { machines: machines.clone(), compiler: machines.compiler().clone() };
+        spawn_task("rollouts", machines.shared().faults.clone(), driver::drive_rollouts(worker));
+    }
+
+    fn report(&self, machines: &Machines, problems: &mut Problems) {
+        problems.of_cluster.extend(shown::warnings(&machines.shared().host.directory.current()));
+    }
+
+    fn metrics(&self, machines: &Machines, page: &mut Page) {
+        metrics::render(&machines.shared().host, page);
+    }
+}

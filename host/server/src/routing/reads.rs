@@ -31,11 +31,7 @@ use super::remote_reads;
 use crate::{
     admission::bounds::Bound,
     host::state::HostState,
-    process::{
-        faults::{self, Faults},
-        priority,
-        work_queue::Queue,
-    },
+    process::{faults::Faults, priority, threads::spawn, work_queue::Queue},
     refusal::{Cause, Refusal},
     replica::{
         inbox::{Answer, NodeHandle, Refused},
@@ -113,7 +109,7 @@ impl ReadThreads {
         let jobs = Arc::<Queue<Run>>::default();
         for number in 0..host.settings.machine.query_threads.max(1) {
             let jobs = jobs.clone();
-            faults::spawn(format!("read-{number}"), faults.clone(), move || {
+            spawn(format!("read-{number}"), faults.clone(), move || {
                 priority::become_patient();
                 loop {
                     jobs.pop()();
@@ -298,13 +294,13 @@ impl Reads {
         let (answer, mut receiver) = oneshot::channel();
         let waiting = Mutex::new(Some((Job { name, query, answer }, place)));
         let ticket = Arc::new(Ticket { waiting, cancellation: Cancellation::default(), begun: OnceLock::new() });
-        let (host, group, asked) = (self.host.clone(), self.group.clone(), CancelOnDrop(ticket.clone()));
+        let (group, asked) = (self.group.clone(), CancelOnDrop(ticket.clone()));
         self.threads.jobs.push(Box::new(move || {
             let (job, now) = (ticket.waiting.lock().take().map(|(job, _place)| job), Instant::now());
             let Some(job) = job.filter(|_| now < deadline) else { return };
             let _ = ticket.begun.set(now);
             if let Some(fault) = job.run(&group, &ticket.cancellation) {
-                group.report_damage(&host, &fault);
+                group.report_damage(&fault);
             }
         }));
         let settings = &self.host.settings;

@@ -230,7 +230,7 @@ impl Writes {
         if let Some(why) = unsettled.filter(|_| command.body.as_ref().is_some_and(Body::is_of_data)) {
             return Attempt::Halted(self.led(Refusal::new(Cause::Unsettled, why.to_string())));
         }
-        if let Some(why) = condition::lacks_space(&self.host, &self.group)
+        if let Some(why) = condition::lacks_space(&self.host, || self.group.members())
             && takes_space(self.group.id, &command)
         {
             return Attempt::Answered(Err(self.led(Refusal::new(Cause::DiskFull, why))));

@@ -2,6 +2,7 @@
 //! (`newest`), how its files leave (`send`), and how a follower gets one (`fetch`) and the directory's modules
 //! (`fetch_modules`).
 
+pub mod compactions;
 pub mod fetch;
 mod fetch_modules;
 pub mod newest;

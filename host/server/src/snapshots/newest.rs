@@ -10,6 +10,8 @@ use parking_lot::Mutex;
 use telegraft_raft::{Index, NodeId, Snapshot};
 use tokio::sync::Notify;
 
+use super::compactions::Compactions;
+
 /// How long a snapshot is kept after a part of it was sent, with the log after it. The receiver needs both until it has
 /// restored the state.
 const USE_LASTS: Duration = Duration::from_secs(900);
@@ -17,6 +19,8 @@ const USE_LASTS: Duration = Duration::from_secs(900);
 /// The newest snapshot of a machine, as the group's node and the rest of the host see it.
 #[derive(Debug, Default)]
 pub struct Snapshots {
+    /// The parts of the log that snapshots have replaced, and that are still there.
+    pub compactions: Compactions,
     newest: Mutex<Option<Snapshot>>,
     /// Whether a follower needs one that this host does not have.
     wanted: AtomicBool,

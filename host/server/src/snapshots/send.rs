@@ -22,10 +22,9 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
-    host::state::HostState,
     machines::{Machines, directory_data},
     refusal::{Cause, Refusal},
-    replica::state::GroupState,
+    replica::{Shared, state::GroupState},
 };
 
 /// Bytes of a file in one message.
@@ -48,7 +47,7 @@ pub async fn file(machines: &Machines, to: NodeId, asked: SnapshotRequest) -> Re
         Some(machine) => machine.snapshots.file(index, &name),
         None => module(machines, &name, offset).await?,
     };
-    send((replica.group.clone(), index, to), &path.ok_or_else(missing)?, offset, machines.shared().host.clone()).await
+    send((replica.group.clone(), index, to), &path.ok_or_else(missing)?, offset, machines.shared()).await
 }
 
 /// The file of a module that another host fetches. Checks it at first: damage must not spread.
@@ -74,7 +73,7 @@ async fn send(
     (group, index, to): (Arc<GroupState>, Index, NodeId),
     path: &Path,
     offset: u64,
-    host: Arc<HostState>,
+    shared: &Shared,
 ) -> Result<Parts, Refusal> {
     let gone = |e| {
         group.snapshots.withdraw(index);
@@ -84,9 +83,9 @@ async fn send(
     file.seek(SeekFrom::Start(offset)).await.map_err(gone)?;
     group.snapshots.sending(index, to);
     let (parts, queue) = mpsc::channel(PARTS_WAITING_MAX);
-    let path = path.to_owned();
+    let (path, moves, rate) = (path.to_owned(), shared.moves.clone(), shared.host.settings.snapshots.send_rate_max);
     tokio::spawn(async move {
-        let (begun, mut sent, rate) = (Instant::now(), 0_u64, host.settings.snapshots.send_rate_max);
+        let (begun, mut sent) = (Instant::now(), 0_u64);
         loop {
             let part = match read(&mut file).await {
                 Ok(part) if part.is_empty() => return withdraw_if_damaged(&group, index, path).await,
@@ -99,7 +98,7 @@ async fn send(
                 }
             };
             sent += part.len() as u64;
-            if let Some(pace) = host.moves.pace()
+            if let Some(pace) = moves.pace()
                 && group.change.paced().is_some()
                 && !group.members().voters.contains(&to)
             {

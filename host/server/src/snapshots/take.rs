@@ -145,7 +145,7 @@ async fn take_and_compact(machines: &Arc<Machines>, machine: &Machine) -> Result
         taken => taken,
     };
     if let Some(error) = taken.as_ref().err().filter(|error| error.kind == FaultKind::Damaged) {
-        machine.group.report_damage(&machine.host, error);
+        machine.group.report_damage(error);
     }
     let group = machine.group.id;
     if !machines.shared().host.directory.current().machines.contains_key(&group) {
@@ -281,7 +281,7 @@ async fn compact(machines: &Machines, machine: &Machine, kept: usize) -> Result<
         group.files.ask_to_save();
         tokio::time::sleep(SAVE_INTERVAL).await;
     }
-    group.archive.ask_to_compact(through);
+    group.snapshots.compactions.ask(through);
     compact_archived(machines, machine);
     Ok(())
 }
@@ -289,9 +289,13 @@ async fn compact(machines: &Machines, machine: &Machine, kept: usize) -> Result<
 /// Removes the entries that snapshots have replaced, unless they can wait for an archive that lacks them.
 fn compact_archived(machines: &Machines, machine: &Machine) {
     let (host, group) = (&machine.host, &machine.group);
-    let archives = host.settings.backups.archives();
-    let Some(through) = group.archive.take_compaction(archives && host.space.level() < Level::Low) else { return };
-    if archives && through > group.archive.through() {
+    let compactions = &group.snapshots.compactions;
+    if !compactions.are_waiting() {
+        return;
+    }
+    let needed_after = machines.features().iter().filter_map(|feature| feature.needs_log_after(machine)).min();
+    let Some(through) = compactions.take(needed_after.filter(|_| host.space.level() < Level::Low)) else { return };
+    if needed_after.is_some_and(|after| through > after) {
         tracing::warn!(group = group.id, through, "the log cannot wait for its archive, which may get a gap");
     }
     // The machine may have left this host meanwhile, and returned with a new log.

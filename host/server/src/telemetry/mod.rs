@@ -24,6 +24,7 @@ pub mod journal;
 pub mod meters;
 pub mod methods;
 pub mod outcomes;
+pub mod page;
 pub mod recent;
 mod ring;
 pub mod slow;

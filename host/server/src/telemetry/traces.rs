@@ -18,13 +18,13 @@ use opentelemetry_sdk::{
     Resource,
     trace::{SpanData, SpanEvents, SpanExporter as _, SpanLinks},
 };
+use telegraft_config::settings::TelemetrySettings;
 use tokio::sync::mpsc;
 
 use super::{
     context::{Context, Parent, Trace},
     meters::METERS,
 };
-use crate::host::state::HostState;
 
 /// Maximum number of spans that wait for their export. Further ones are dropped.
 const QUEUE_MAX: usize = 8_192;
@@ -53,8 +53,11 @@ pub fn are_on() -> bool {
 /// # Errors
 ///
 /// Fails if the exporter does not accept its settings.
-pub fn start(host: &HostState) -> anyhow::Result<Option<impl Future<Output = ()> + use<>>> {
-    let settings = &host.settings.telemetry;
+pub fn start(
+    settings: &TelemetrySettings,
+    cluster: &str,
+    host_id: u64,
+) -> anyhow::Result<Option<impl Future<Output = ()> + use<>>> {
     if settings.trace_endpoint.is_empty() {
         return Ok(None);
     }
@@ -62,8 +65,8 @@ pub fn start(host: &HostState) -> anyhow::Result<Option<impl Future<Output = ()>
     let mut exporter = exporter.with_timeout(EXPORT_TIMEOUT).build().context("traces cannot be exported")?;
     let attributes = [
         KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
-        KeyValue::new("service.namespace", host.member.cluster.clone()),
-        KeyValue::new("service.instance.id", host.id().to_string()),
+        KeyValue::new("service.namespace", cluster.to_owned()),
+        KeyValue::new("service.instance.id", host_id.to_string()),
     ];
     exporter.set_resource(&Resource::builder().with_service_name("telegraft").with_attributes(attributes).build());
     let (spans, queue) = mpsc::channel(QUEUE_MAX);

@@ -14,7 +14,6 @@ use std::{
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use parking_lot::Mutex;
 use telegraft_config::settings::{MachineSettings, Settings};
-use telegraft_machine::IDLE_READERS_MAX;
 
 use super::port_tls::{self, PortTls};
 use crate::admission::{bounds::Bounds, memory::Account};
@@ -102,6 +101,7 @@ impl Ports {
 
 /// Maximum number of idle connections for reads that each machine keeps open to its database.
 pub fn idle_readers(settings: &MachineSettings) -> usize {
+    const IDLE_READERS_MAX: usize = 8;
     settings.query_threads.min(IDLE_READERS_MAX)
 }
 

@@ -27,7 +27,7 @@ use crate::{
         front::admission::{account_of, arrived},
         request::{message_bytes_max, timeout},
     },
-    events::watch::OfMethod,
+    events::{Subscriptions, watch::OfMethod},
     machines::Machines,
     refusal::Refusal,
     transport::peers::identity::is_introduced,
@@ -49,6 +49,8 @@ const INDEX: &str = "telegraft-index";
 pub struct NativeService {
     /// The machines that run on this host.
     pub machines: Arc<Machines>,
+    /// Their subscriptions.
+    pub subscriptions: Arc<Subscriptions>,
 }
 
 impl NativeService {
@@ -86,9 +88,9 @@ impl NativeService {
         if is_query && calls.is_subscription(&method) {
             let end = timeout.and_then(|time| Instant::now().checked_add(time));
             let call = OfMethod { method, request: request.into_inner(), after: None, caller };
-            let (subscriber, field) = Box::pin(call.subscribe(&calls, timeout, weight)).await?;
+            let (subscriber, field) = Box::pin(call.subscribe(&self.subscriptions, &calls, timeout, weight)).await?;
             calls.check_name()?;
-            return Ok(respond(host, subscriber, Form::Payloads(field), end));
+            return Ok(respond(subscriber, Form::Payloads(field), end));
         }
         let machine = machine.to_owned();
         let reply = if is_query {

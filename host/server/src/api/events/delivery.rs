@@ -18,9 +18,9 @@ use crate::{
     access::guard::Permit,
     admission::{bounds::Bound, memory::Account},
     api::codec::frames::{Frames, put_frame},
-    events::ended,
+    events::Subscriptions,
     host::state::HostState,
-    refusal::{Cause, POSITION_KEY, Refusal},
+    refusal::{Cause, POSITION_KEY, Refusal, ended},
     transport::{listen::Stopped, peers::identity::RELAY_WINDOW_BYTES},
 };
 
@@ -35,7 +35,7 @@ const UNCOUNTED_MAX: Duration = Duration::from_millis(100);
 /// credentials, unless another host has forwarded the call, or this one needs none.
 pub fn complete<F: Future<Output = Refusal> + Send + 'static>(
     mut response: Response,
-    host: &Arc<HostState>,
+    (host, subscriptions): (&Arc<HostState>, &Subscriptions),
     revoked: impl FnOnce() -> Option<(F, Option<Permit>)>,
     stopped: &Stopped,
 ) -> Response {
@@ -43,7 +43,7 @@ pub fn complete<F: Future<Output = Refusal> + Send + 'static>(
     let begins = position_in(begins.as_bytes()).unwrap_or(Position::end_of(0));
     let mut response = match Streamed::take(response.extensions_mut()) {
         Some(body) => response.map(|_| body),
-        None => match host.subscribers.seat(&host.ports.bounds) {
+        None => match subscriptions.subscribers.seat(&host.ports.bounds) {
             Ok(seat) => {
                 let account = response.extensions_mut().remove::<Arc<Account>>();
                 response.map(|body| relayed(body, (host.clone(), account), seat, begins, stopped.clone()))

@@ -32,8 +32,9 @@ impl Events for Service {
         // Plain topics bypass the module's own checks.
         let permission = if asked.method.is_empty() { Permission::Sql } else { Permission::Read };
         let caller = who.calling(&self.host, permission, &asked.machine)?;
-        let subscriber = watch::begin(&self.machines, asked, caller, timeout, weight).await?;
-        Ok(respond::<()>(&self.host, subscriber, Form::Events, end).map(|()| tokio_stream::empty()))
+        let subscriber =
+            watch::begin((&self.machines, &self.features.subscriptions), asked, caller, timeout, weight).await?;
+        Ok(respond::<()>(subscriber, Form::Events, end).map(|()| tokio_stream::empty()))
     }
 
     async fn settings(&self, request: Request<GetEventSettings>) -> Result<Response<EventSettings>, Status> {
@@ -72,7 +73,7 @@ impl Alarms for Service {
 impl Webhooks for Service {
     async fn create(&self, request: Request<NewWebhook>) -> Result<Response<Webhook>, Status> {
         let (by, asked) = self.open(request);
-        Ok(Response::new(webhooks::create(&self.machines, &by, asked).await?))
+        Ok(Response::new(webhooks::create(&self.machines, &self.features.subscriptions, &by, asked).await?))
     }
 
     async fn list(&self, request: Request<ListWebhooks>) -> Result<Response<WebhookList>, Status> {

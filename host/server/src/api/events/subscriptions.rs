@@ -20,7 +20,6 @@ use tonic::{Response, Status};
 use crate::{
     api::codec::frames::{PLAIN, put_frame},
     events::{Event, Subscriber},
-    host::state::HostState,
     refusal::{Cause, POSITION_KEY, Refusal},
 };
 
@@ -52,12 +51,7 @@ impl Streamed {
 }
 
 /// The response to a subscription. `end` is the client's deadline.
-pub fn respond<T: Default>(
-    host: &Arc<HostState>,
-    subscriber: Subscriber,
-    form: Form,
-    end: Option<Instant>,
-) -> Response<T> {
+pub fn respond<T: Default>(subscriber: Subscriber, form: Form, end: Option<Instant>) -> Response<T> {
     let (mut response, position) = (Response::new(T::default()), subscriber.position());
     let first = v1::Event { origin: subscriber.origin(), ..v1::Event::default() };
     for (key, value) in [(POSITION_METADATA, &position.to_string()), (ORIGIN_METADATA, &first.origin)] {
@@ -66,9 +60,9 @@ pub fn respond<T: Default>(
         }
     }
     let first = (form == Form::Events).then(|| Frame::data(message(&first.encode_to_vec(), EVENT_POSITION, position)));
-    let next = move |state: Option<(Subscriber, Arc<HostState>, Vec<Event>)>| async move {
+    let next = move |state: Option<(Subscriber, Vec<Event>)>| async move {
         // Events count for `events.memory_max` until the transport has taken their frames.
-        let (mut subscriber, host, sent) = state?;
+        let (mut subscriber, sent) = state?;
         drop(sent);
         let events = match end {
             None => subscriber.next().await,
@@ -76,14 +70,13 @@ pub fn respond<T: Default>(
         };
         Some(match events {
             Ok(events) => {
-                host.subscribers.count_sent(events.len());
-                (frames(&events, form, subscriber.position()), Some((subscriber, host, events)))
+                subscriber.count_sent(events.len());
+                (frames(&events, form, subscriber.position()), Some((subscriber, events)))
             }
             Err(refusal) => (vec![trailers(refusal)], None),
         })
     };
-    let frames = stream::iter(first)
-        .chain(stream::unfold(Some((subscriber, host.clone(), Vec::new())), next).flat_map(stream::iter));
+    let frames = stream::iter(first).chain(stream::unfold(Some((subscriber, Vec::new())), next).flat_map(stream::iter));
     let body = Body::new(StreamBody::new(frames.map(Ok::<_, Infallible>)));
     response.extensions_mut().insert(Streamed(Arc::new(Mutex::new(Some(body)))));
     response

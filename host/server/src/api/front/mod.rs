@@ -20,7 +20,7 @@ use super::{
     relay::outgoing,
     request::{explain_oversize, message_bytes_max},
 };
-use crate::{access::guard::Guard, machines::Machines, transport::listen::Stopped};
+use crate::{access::guard::Guard, events::Subscriptions, machines::Machines, transport::listen::Stopped};
 
 /// The beginnings of the paths that may belong to the host's own services.
 const OWN: [&str; 2] = ["/telegraft.", "/grpc."];
@@ -34,9 +34,15 @@ pub struct Front(Arc<dyn Fn(http::Request<Body>) -> Answer + Send + Sync>);
 
 impl Front {
     /// The front of a member of a cluster. `own` has the host's own services.
-    pub fn new(own: Routes, guard: Guard, machines: Arc<Machines>, stopped: Stopped) -> Self {
+    pub fn new(
+        own: Routes,
+        guard: Guard,
+        machines: Arc<Machines>,
+        subscriptions: Arc<Subscriptions>,
+        stopped: Stopped,
+    ) -> Self {
         observed::add_own_methods();
-        let native = NativeService { machines: machines.clone() };
+        let native = NativeService { machines: machines.clone(), subscriptions };
         let of_modules = native.clone();
         let of_modules = move |request| async move { of_modules.serve(request).await };
         let own = Routes::from(own.into_axum_router().fallback(of_modules)).prepare();
@@ -76,7 +82,11 @@ impl Steps {
     fn admit(&self, request: Request) -> impl Future<Output = Response> + Send {
         let inflated = message_bytes_max(&self.machines.shared().host.settings) as u64;
         admission::admit(inflated, request, |request| {
-            outgoing::forward((&self.guard, &self.machines, &self.stopped), request, |request| self.serve(request))
+            outgoing::forward(
+                (&self.guard, &self.machines, &self.native.subscriptions, &self.stopped),
+                request,
+                |request| self.serve(request),
+            )
         })
     }
 

@@ -19,7 +19,7 @@ use telegraft_proto::internal::{
 };
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Services, front::admission::account_of};
+use super::{front::admission::account_of, services::Services};
 use crate::{
     admission::memory::CALL_BYTES,
     leadership::transfer::Transferred,
@@ -136,16 +136,14 @@ impl Peer for Services {
     async fn deliver(&self, request: Request<DeliverRequest>) -> Result<Response<DeliverReply>, Status> {
         identify(request.metadata(), &self.host)?;
         let _charge = account_of(request.extensions())?.charge(CALL_BYTES + request.get_ref().encoded_len() as u64)?;
-        Ok(Response::new(receiving::receive(&self.machines, request.get_ref()).await))
+        Ok(Response::new(receiving::receive(&self.machines, &self.features.calls, request.get_ref()).await))
     }
 
     async fn attempts(&self, request: Request<AttemptsRequest>) -> Result<Response<AttemptsReply>, Status> {
         identify(request.metadata(), &self.host)?;
         let AttemptsRequest { group, mut ids } = request.into_inner();
         ids.truncate(PAGE_MAX);
-        Ok(Response::new(
-            self.machines.of_group(group).map(|machine| machine.outgoing.attempts(&ids)).unwrap_or_default(),
-        ))
+        Ok(Response::new(self.features.calls.attempts(group, &ids)))
     }
 
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {

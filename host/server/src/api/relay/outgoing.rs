@@ -21,6 +21,7 @@ use crate::{
             naming,
         },
     },
+    events::Subscriptions,
     host::state::HostState,
     machines::Machines,
     modules::descriptors,
@@ -46,7 +47,7 @@ const AGAIN: &str = "telegraft-forwarded-again";
 
 /// Forwards a call that the guard admits, if this host does not answer those of its machine.
 pub async fn forward<F: Future<Output = Response>>(
-    (guard, machines, stopped): (&Guard, &Arc<Machines>, &Stopped),
+    (guard, machines, subscriptions, stopped): (&Guard, &Arc<Machines>, &Subscriptions, &Stopped),
     mut request: Request,
     next: impl FnOnce(Request) -> F,
 ) -> Response {
@@ -72,7 +73,7 @@ pub async fn forward<F: Future<Output = Response>>(
         };
         (revoked, permit)
     };
-    delivery::complete(response, &machines.shared().host, || proven.map(revoked), stopped)
+    delivery::complete(response, (&machines.shared().host, subscriptions), || proven.map(revoked), stopped)
 }
 
 async fn answer<F: Future<Output = Response>>(

@@ -2,7 +2,6 @@
 //! backups. Hosts that share the location need no agreement, because committed entries are the same everywhere: each writes
 //! what it has and does not find there. `rest.rs` does so once more before a replica ends.
 
-pub mod needs;
 pub mod rest;
 
 use std::{
@@ -24,9 +23,9 @@ use telegraft_ports::{Digest, chain};
 use telegraft_raft::Index;
 use tokio::task::spawn_blocking;
 
-use super::place::Place;
+use super::{needs::Archive, place::Place, state::Backups};
 use crate::{
-    machines::{Machine, Machines},
+    machines::{Machine, Machines, per_machine::Entry},
     replica::status::ReplicaStatus,
 };
 
@@ -62,7 +61,7 @@ struct Progress {
 }
 
 /// Archives the entries that are due, as long as the host runs.
-pub(super) async fn write_to(location: &Location, machines: &Machines) {
+pub(super) async fn write_to(all: &Backups, location: &Location, machines: &Machines) {
     let host = &machines.shared().host;
     if !host.settings.backups.archives() {
         return;
@@ -70,68 +69,85 @@ pub(super) async fn write_to(location: &Location, machines: &Machines) {
     let mut known = BTreeMap::<u64, Progress>::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        host.backups.archives.begin_round();
+        all.status.archives.begin_round();
         let mut due = Vec::new();
-        for machine in machines.all() {
+        for (machine, archive) in all.archives.all() {
             if known.get(&machine.group.id).is_none_or(|progress| progress.is_due(&machine)) {
-                due.push(known.remove(&machine.group.id).unwrap_or_default().attempt(location, machines, machine));
+                due.push(known.remove(&machine.group.id).unwrap_or_default().attempt(
+                    all,
+                    location,
+                    machines,
+                    (machine, archive),
+                ));
             }
         }
         known.extend(futures::stream::iter(due).buffer_unordered(MACHINES_AT_ONCE).collect::<Vec<_>>().await);
         known.retain(|group, _| machines.of_group(*group).is_some());
-        host.backups.archives.keep_only(|group| known.contains_key(&group));
-        host.backups.archives.log_failures();
+        all.status.archives.keep_only(|group| known.contains_key(&group));
+        all.status.archives.log_failures();
     }
 }
 
 impl Progress {
     fn is_due(&self, machine: &Machine) -> bool {
         self.pause.is_none_or(|(begun, pause)| begun.elapsed() >= pause)
-            || (self.works && machine.group.archive.is_awaited())
+            || (self.works && machine.group.snapshots.compactions.are_waiting())
     }
 
     /// Archives a machine's new entries, and publishes the outcome. Returns the machine's group, and what is known now.
-    async fn attempt(mut self, location: &Location, machines: &Machines, machine: Arc<Machine>) -> (u64, Self) {
+    async fn attempt(
+        mut self,
+        all: &Backups,
+        location: &Location,
+        machines: &Machines,
+        (machine, archive): Entry<Archive>,
+    ) -> (u64, Self) {
         let (host, group) = (&machine.host, machine.group.id);
         let Some(record) = host.directory.current().machines.get(&group).cloned() else { return (group, self) };
         let replica = Arc::downgrade(&machine);
         if !self.of.0.ptr_eq(&replica) || self.of.1 != record.name {
             if self.of.0.ptr_eq(&replica) {
-                machine.group.archive.forget_requests();
+                archive.forget_requests();
             }
             self = Self { of: (replica, record.name.clone()), ..Self::default() };
-            machine.group.archive.through.store(0, Relaxed);
+            archive.through.store(0, Relaxed);
         }
         let (begun, now) = (Instant::now(), SystemTime::now());
-        let outcome = self.catch_up(&Place::of(location, host, &record), machines, &machine).await;
+        let outcome = self.catch_up(&Place::of(location, host, &record), machines, &machine, &archive).await;
         // What it has applied is archived, but later entries will not be. Waiting for another host's state is no failure.
         let outcome = match machine.group.status.now() {
             ReplicaStatus::Runs | ReplicaStatus::Unsettled(_) | ReplicaStatus::Waits(..) => outcome,
             _ => Err(anyhow!("the machine is halted on this host")),
         };
         self.works = matches!(outcome, Ok(true));
-        let failure = if self.works { self.gap(&machine) } else { outcome.err().map(|error| chain(&*error)) };
+        let failure = if self.works { self.gap(&machine, &archive) } else { outcome.err().map(|error| chain(&*error)) };
         // Hosts that were started together should not write the same entries at the same moment.
         let pause = host.settings.backups.log_interval / 100 * rand::random_range(75..=100_u32);
         let is_current = self.works && failure.is_none();
         self.pause = Some((begun, if is_current { pause } else { pause.min(RETRY_PAUSE_MAX) }));
-        host.backups.archives.set(group, &record.name, is_current.then_some(now), failure);
+        all.status.archives.set(group, &record.name, is_current.then_some(now), failure);
         (group, self)
     }
 
     /// Writes the applied entries that the archive lacks. Returns `false` if there is no backup yet that they could follow.
-    async fn catch_up(&mut self, place: &Place, machines: &Machines, machine: &Arc<Machine>) -> anyhow::Result<bool> {
+    async fn catch_up(
+        &mut self,
+        place: &Place,
+        machines: &Machines,
+        machine: &Arc<Machine>,
+        archive: &Archive,
+    ) -> anyhow::Result<bool> {
         let group = &machine.group;
         ensure!(!group.status.has_forked(), "this host's log has forked or is damaged");
         group.refresh().await;
-        let (applied, through) = (group.applied_index(), group.archive.through());
+        let (applied, through) = (group.applied_index(), archive.through());
         if through.min(self.restorable) >= applied {
             return Ok(true);
         }
         let Some((oldest, newest)) = place.backed_up().await? else {
             // Not at the first attempt: a machine that replaces another one has its name only for a moment.
             if self.pause.is_some() {
-                group.archive.ask_for_backup(1);
+                archive.ask_for_backup(1);
             }
             return Ok(false);
         };
@@ -141,7 +157,7 @@ impl Progress {
         let mut segments = segments_after(&place.archive(), through.min(self.restorable)).await?;
         loop {
             through = end_of(&segments, through);
-            group.archive.through.store(through, Relaxed);
+            archive.through.store(through, Relaxed);
             if through >= applied {
                 break;
             }
@@ -152,27 +168,32 @@ impl Progress {
             segments.insert(later, write((place, &draft), machines, machine, through + 1..=last).await?);
         }
         self.restorable = end_of(&segments, self.restorable);
-        self.ask_after_engine_change(machine, applied).await.map(|()| true)
+        self.ask_after_engine_change(machine, archive, applied).await.map(|()| true)
     }
 
     /// Asks for a backup after the newest change of the engine. Its digest confirms a replay of the old engine's entries, and
     /// later points need no such replay.
-    async fn ask_after_engine_change(&mut self, machine: &Machine, applied: Index) -> anyhow::Result<()> {
+    async fn ask_after_engine_change(
+        &mut self,
+        machine: &Machine,
+        archive: &Archive,
+        applied: Index,
+    ) -> anyhow::Result<()> {
         // Such a change counts as an activation.
         let activated = machine.reader.active().map_or(0, |active| active.record.activated_index).min(applied);
         if activated != self.activated {
             let reader = machine.reader.clone();
             let history = spawn_blocking(move || reader.history(usize::MAX)).await??;
             let change = history.iter().find(|line| line.what == Happened::EngineChanged.as_str());
-            machine.group.archive.ask_for_backup(change.map_or(0, |line| line.index));
+            archive.ask_for_backup(change.map_or(0, |line| line.index));
             self.activated = activated;
         }
         Ok(())
     }
 
     /// Describes the gap, and asks for a backup, if the newest one does not lead to the end of the archive.
-    fn gap(&mut self, machine: &Machine) -> Option<String> {
-        let (archive, interval) = (&machine.group.archive, machine.host.settings.backups.log_interval);
+    fn gap(&mut self, machine: &Machine, archive: &Archive) -> Option<String> {
+        let interval = machine.host.settings.backups.log_interval;
         self.gap_since = (self.restorable < archive.through()).then(|| self.gap_since.unwrap_or_else(Instant::now));
         // Until then, another host may write the entries.
         if self.gap_since?.elapsed() < interval {

@@ -8,19 +8,16 @@ use std::{
 
 use anyhow::{anyhow, bail, ensure};
 use futures::StreamExt as _;
-use telegraft_backup::{
-    Location,
-    names::{end_of, segments_after},
-};
+use telegraft_backup::names::{end_of, segments_after};
 use telegraft_ports::chain;
-use telegraft_proto::internal::MachineRecord;
+use telegraft_proto::internal::{MachineRecord, begin_sealing::Change as Unnaming};
 use telegraft_raft::Index;
 use tokio::time::timeout_at;
 
 use super::Progress;
 use crate::{
-    backup::{place::Place, recorder, source::Source},
-    machines::{Machine, Machines},
+    backup::{place::Place, recorder, source::Source, state::Backups},
+    machines::{Machine, Machines, operation::Operation},
     process::backoff::Backoff,
     refusal::Refusal,
 };
@@ -40,18 +37,17 @@ const LOOK_PAUSES: Backoff = Backoff::new(Duration::from_millis(10), Duration::f
 const NO_BACKUP: &str = "it has no backup yet, which its log could follow";
 const TOO_SLOW: &str = "backups.folder does not answer, or is too slow";
 
-/// Archives the rest of the logs of this host's machines. Cheap to clone.
-#[derive(Clone)]
-pub struct Archiver {
-    machines: Arc<Machines>,
-    /// The location of all machines; `None` unless this host archives logs.
-    location: Option<Location>,
+/// Archives the rest of the logs of this host's machines.
+#[derive(Clone, Copy)]
+pub struct Archiver<'a> {
+    all: &'a Backups,
+    machines: &'a Machines,
 }
 
-impl Archiver {
-    /// Creates the archiver of a host. `location` is the one that `backups.folder` names.
-    pub fn new(machines: Arc<Machines>, location: Option<Location>) -> Self {
-        Self { location: location.filter(|_| machines.shared().host.settings.backups.archives()), machines }
+impl<'a> Archiver<'a> {
+    /// The archiver of a host.
+    pub fn new(all: &'a Backups, machines: &'a Machines) -> Self {
+        Self { all, machines }
     }
 
     /// Archives the rest of all logs, and writes the cluster's records. The host must not take writes from clients any more.
@@ -66,23 +62,25 @@ impl Archiver {
     }
 
     async fn record(&self, deadline: Instant) {
-        let Some(location) = &self.location else { return };
-        let written = timeout_at(deadline.into(), recorder::write_rest(location, &self.machines)).await;
+        let Some(location) = &self.all.archives_in else { return };
+        let written = timeout_at(deadline.into(), recorder::write_rest(self.all, location, self.machines)).await;
         if let Err(error) = written.unwrap_or_else(|_| Err(anyhow!(TOO_SLOW))) {
             tracing::warn!(error = chain(&*error), "backups.folder may lack the newest records of the cluster");
         }
     }
 
-    /// Archives the rest of the log of a machine whose replica is about to be removed, if its record is known.
-    pub async fn before_removal(&self, record: Option<Arc<MachineRecord>>) {
-        if let Some(record) = record {
-            self.archive_rest(&record, Instant::now() + REMOVAL_TIME_MAX).await;
-        }
+    /// Archives the rest of the log of a machine whose replica is about to be removed.
+    pub async fn before_removal(self, record: &MachineRecord) {
+        self.archive_rest(record, Instant::now() + REMOVAL_TIME_MAX).await;
     }
 
     /// Archives the committed entries of a machine that runs here. Logs those that are left at the deadline.
     async fn archive_rest(&self, record: &MachineRecord, deadline: Instant) {
-        let (Some(location), Some(machine)) = (&self.location, self.machines.of_group(record.group)) else { return };
+        let (Some(location), Some((machine, archived))) =
+            (&self.all.archives_in, self.all.archives.of_group(record.group))
+        else {
+            return;
+        };
         let (group, place) = (&machine.group, Place::of(location, &machine.host, record));
         let committed = || group.positions.commit.get().max(group.applied_ahead());
         let mut progress = Progress { draft_suffix: format!("-{:08x}", rand::random::<u32>()), ..Progress::default() };
@@ -91,27 +89,40 @@ impl Archiver {
             // Writes that were under way may be committed during the first pass.
             for _ in 0..2 {
                 last = committed();
-                if group.archive.through() >= last {
+                if archived.through() >= last {
                     break;
                 }
                 ensure!(Instant::now() < deadline, TOO_SLOW);
                 group.until_visible(last, Instant::now() + CATCH_UP_TIME_MAX).await;
-                ensure!(progress.catch_up(&place, &self.machines, &machine).await?, NO_BACKUP);
+                ensure!(progress.catch_up(&place, self.machines, &machine, &archived).await?, NO_BACKUP);
             }
-            ensure!(group.archive.through() >= last, "this host has not applied all of them");
+            ensure!(archived.through() >= last, "this host has not applied all of them");
             Ok(())
         };
-        let archived = timeout_at(deadline.into(), archive).await.unwrap_or_else(|_| Err(anyhow!(TOO_SLOW)));
-        if let Err(error) = archived {
-            let (name, first) = (&record.name, group.archive.through() + 1);
+        let ended = timeout_at(deadline.into(), archive).await.unwrap_or_else(|_| Err(anyhow!(TOO_SLOW)));
+        if let Err(error) = ended {
+            let (name, first) = (&record.name, archived.through() + 1);
             let why = chain(&*error);
             tracing::warn!("this host has not archived the entries {first} to {last} of the machine {name}: {why}");
         }
     }
 
+    /// Renames or drops a machine; see [`Operation::unname`]. The warning also says if the writes of a dropped one are not archived.
+    pub async fn unname(
+        &self,
+        operation: Operation,
+        change: Unnaming,
+        force: bool,
+    ) -> Result<(MachineRecord, Option<String>), Refusal> {
+        let (dropped, timeout) = (operation.check_unnaming(&change).await?, operation.timeout);
+        let ((record, forced), unarchived) =
+            self.check_after(operation.unname(change, force), dropped.as_deref(), timeout).await?;
+        Ok((record, forced.into_iter().chain(unarchived).reduce(|one, other| format!("{one}; {other}"))))
+    }
+
     /// Runs a change of the directory that drops the machine `name`, if there is one, and waits until the hosts have archived its
     /// writes. Returns the change's result, and a warning if they have not done so within the client's `timeout`.
-    pub async fn check_after<T>(
+    async fn check_after<T>(
         &self,
         change: impl Future<Output = Result<T, Refusal>>,
         name: Option<&str>,
@@ -119,9 +130,9 @@ impl Archiver {
     ) -> Result<(T, Option<String>), Refusal> {
         let (host, begun, timeout) = (&self.machines.shared().host, Instant::now(), timeout.unwrap_or(Duration::MAX));
         let record = name.and_then(|name| host.directory.current().machine(name).cloned());
-        let (Some(location), Some(record)) = (&self.location, record) else { return Ok((change.await?, None)) };
+        let (Some(location), Some(record)) = (&self.all.archives_in, record) else { return Ok((change.await?, None)) };
         let here = self.machines.of_group(record.group);
-        let before = newest_write(&self.machines, &record, begun + CATCH_UP_TIME_MAX.min(timeout / 4)).await;
+        let before = newest_write(self.machines, &record, begun + CATCH_UP_TIME_MAX.min(timeout / 4)).await;
         let changed = change.await?;
         // Such as the `main` of a new cluster, which a restore replaces. It can have no data.
         let is_blank = |machine: &Arc<Machine>| machine.reader.module_digests().is_empty();

@@ -28,7 +28,7 @@ pub async fn list(calls: &Named, by: &Requester<'_>, asked: ListAlarms, limit: u
     calls.check_not_halted()?;
     let _turn = by.host.ports.bounds.begin_inspection().await?;
     let mut list = read_blocking(|| page(&calls.reader, after, limit))?;
-    list.held = calls.outgoing.summary().alarms_held;
+    list.held = calls.call_summary().alarms_held;
     // Payloads are the module's data.
     if !by.who.may(by.host, Permission::Sql, &asked.machine) {
         list.alarms.iter_mut().for_each(|alarm| alarm.payload = Bytes::new());

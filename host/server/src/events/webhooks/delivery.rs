@@ -26,6 +26,7 @@ use super::{
 };
 use crate::{
     machines::{Machine, Machines},
+    outside::client::Client,
     process::backoff::Backoff,
     refusal::Refusal,
 };
@@ -38,8 +39,8 @@ const BATCH_PAUSE: Duration = Duration::from_millis(50);
 const WINDOW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What all deliveries of this host share.
-#[derive(Default)]
 pub struct Deliveries {
+    http: Arc<Client>,
     /// The progress that the directory does not have yet, by its id and its group.
     pub(super) unreported: watch::Sender<BTreeMap<(u64, u64), WebhookProgress>>,
     /// Held while a batch is read, so that webhooks never take all threads for reads.
@@ -47,6 +48,11 @@ pub struct Deliveries {
 }
 
 impl Deliveries {
+    /// Creates the deliveries of a host, which send with this client.
+    pub fn new(http: Arc<Client>) -> Self {
+        Self { http, unreported: watch::Sender::default(), read_turn: Mutex::default() }
+    }
+
     /// Reads a state with all entries that the machine has applied.
     async fn read<T: Send + 'static>(
         &self,
@@ -83,7 +89,7 @@ impl Deliveries {
 /// out the webhooks of prefixes.
 pub(super) fn is_held(machines: &Machines, machine: &Machine, record: &MachineRecord, webhook: &WebhookRecord) -> bool {
     let is_new = record.restored.is_empty() && !webhook.machines.is_empty();
-    let holds = |machine: &Machine| machine.outgoing.summary().held;
+    let holds = |machine: &Machine| machine.call_summary().held;
     webhook.is_restored && (holds(machine) || (is_new && machines.main().is_none_or(|main| holds(&main))))
 }
 
@@ -306,7 +312,7 @@ impl Delivery {
 
     async fn post(&self, request: &Request) -> Result<(), Failure> {
         let headers = signatures::headers(&self.webhook, &request.body, self.machine.host.clock.now_us());
-        endpoints::post(&self.machine.host.http, &self.webhook.url, headers, request.body.clone()).await
+        endpoints::post(&self.all.http, &self.webhook.url, headers, request.body.clone()).await
     }
 
     /// What to do about a single event whose request of `bytes` is too large for the endpoint.

@@ -8,11 +8,13 @@
 //! | `size` | how large a request may be |
 //! | `signatures` | the headers that identify and sign a request |
 //! | `endpoints` | one attempt of a request, and what its failure means |
+//! | `metrics` | the metrics of all webhooks |
 //! | `requests` | how operators create, update and remove webhooks |
 
 mod batch;
 mod delivery;
 mod endpoints;
+mod metrics;
 pub mod requests;
 mod signatures;
 mod size;
@@ -23,7 +25,7 @@ use std::{
     time::Duration,
 };
 
-use telegraft_directory::{State, command};
+use telegraft_directory::{State, command, lag_us};
 use telegraft_ports::chain;
 use telegraft_proto::internal::{ReportWebhooks, WebhookProgress, directory_command::Body};
 use telegraft_raft::{Role, Term};
@@ -31,9 +33,11 @@ use tokio::{sync::Semaphore, task::AbortHandle, time::sleep};
 
 use self::delivery::{Deliveries, Delivery, is_held};
 use crate::{
-    machines::{Machine, Machines},
+    machines::{Feature, Machine, Machines, problems::Problems},
+    outside::client::Client,
     process::faults::spawn_task,
     routing::writes::Writes,
+    telemetry::page::Page,
 };
 
 /// Interval at which to look which machines with webhooks this host leads.
@@ -66,10 +70,51 @@ impl Drop for Running {
     }
 }
 
-/// Delivers webhooks, as long as the host runs.
-pub async fn deliver(machines: Arc<Machines>, directory: Writes) {
-    let deliveries = Arc::new(Deliveries::default());
-    tokio::join!(follow_leadership(&machines, &deliveries), report(&deliveries, &directory));
+/// The webhooks of the cluster.
+pub struct Webhooks(Arc<Deliveries>);
+
+impl Webhooks {
+    /// Creates the webhooks of a host, which send with this client.
+    pub fn new(http: Arc<Client>) -> Arc<Self> {
+        Arc::new(Self(Arc::new(Deliveries::new(http))))
+    }
+}
+
+impl Feature for Webhooks {
+    fn start(self: Arc<Self>, machines: &Arc<Machines>) {
+        let (faults, machines) = (machines.shared().faults.clone(), machines.clone());
+        spawn_task("webhooks", faults, async move {
+            tokio::join!(follow_leadership(&machines, &self.0), report(&self.0, &machines.directory().writes));
+        });
+    }
+
+    fn report(&self, machines: &Machines, problems: &mut Problems) {
+        let host = &machines.shared().host;
+        let directory = host.directory.current();
+        problems.of_cluster.extend(requests::held_warnings(machines, &directory));
+        for webhook in directory.webhooks.values() {
+            let name = &webhook.name;
+            for (machine, progress) in directory.webhook_progress(webhook) {
+                if progress.stopped {
+                    let text = format!(
+                        "the webhook {name} has stopped, and its endpoint misses events: `telegraft webhook list` says what to do"
+                    );
+                    problems.trouble(machine.group, text);
+                } else if !progress.failure.is_empty() {
+                    let lag = Duration::from_secs(lag_us(progress, host.clock.now_us()) / 1_000_000);
+                    let text = format!(
+                        "the webhook {name} fails, and its events have waited for {}: `telegraft webhook list` says why",
+                        humantime::format_duration(lag)
+                    );
+                    problems.warning(machine.group, text);
+                }
+            }
+        }
+    }
+
+    fn metrics(&self, machines: &Machines, page: &mut Page) {
+        metrics::render(&machines.shared().host, page);
+    }
 }
 
 async fn follow_leadership(machines: &Machines, deliveries: &Arc<Deliveries>) {

@@ -15,8 +15,9 @@ use telegraft_proto::{
 use super::delivery::is_held;
 use crate::{
     access::requester::Requester,
+    events::{Events, Subscriptions},
     host::state::HostState,
-    machines::{Machine, Machines},
+    machines::Machines,
     refusal::{Cause, Refusal},
 };
 
@@ -24,7 +25,12 @@ use crate::{
 const TROUBLED_MAX: usize = 10;
 
 /// Creates a webhook.
-pub async fn create(machines: &Machines, by: &Requester<'_>, asked: NewWebhook) -> Result<Webhook, Refusal> {
+pub async fn create(
+    machines: &Machines,
+    subscriptions: &Subscriptions,
+    by: &Requester<'_>,
+    asked: NewWebhook,
+) -> Result<Webhook, Refusal> {
     let NewWebhook { machine, name, url, topics, prefixes, after, secret, request_bytes, omit_oversized } = asked;
     if request_bytes > 0 || omit_oversized {
         check_level(machines, by).await?;
@@ -51,7 +57,7 @@ pub async fn create(machines: &Machines, by: &Requester<'_>, asked: NewWebhook) 
         (record.group, record.machines, record.since_us) = (DIRECTORY_GROUP, machine, by.host.clock.now_us());
     } else {
         let machine = machines.named_for_calls(&machine).await?;
-        let Position { index, number } = first_position(&machine, &after, by.deadline()).await?;
+        let Position { index, number } = first_position(&*subscriptions.of(&machine)?, &after, by.deadline()).await?;
         machine.check_name()?;
         (record.group, record.progress) =
             (machine.group.id, Some(WebhookProgress { index, number, ..Default::default() }));
@@ -194,10 +200,10 @@ pub fn urls(text: &str) -> Result<(String, String), Refusal> {
 }
 
 /// The position after which a new webhook begins. It is checked like that of a subscription.
-async fn first_position(machine: &Machine, after: &str, deadline: Instant) -> Result<Position, Refusal> {
-    let Some(after) = machine.events.position(after, deadline).await? else {
-        return machine.events.newest(deadline).await;
+async fn first_position(events: &Events, after: &str, deadline: Instant) -> Result<Position, Refusal> {
+    let Some(after) = events.position(after, deadline).await? else {
+        return events.newest(deadline).await;
     };
-    machine.events.subscribe(Subscription::of_topics(Vec::new(), Vec::new(), after), None, deadline).await?;
+    events.subscribe(Subscription::of_topics(Vec::new(), Vec::new(), after), None, deadline).await?;
     Ok(after)
 }

@@ -91,7 +91,7 @@ fn done_with(machine: Halting, work: impl IntoIterator<Item = MachineWork>) -> R
         done,
         group.clone(),
         proposals,
-        None,
+        Observers::default(),
         (OpenMachines::new(1), None),
     ));
     let applied = done_inbox.iter().filter_map(|done| match done {
@@ -133,8 +133,15 @@ fn a_machine_that_waits_for_another_engine_continues_from_another_host_s_state()
     let (to_machine, inbox) = mpsc::unbounded_channel();
     let machine = Box::new(Halting { applied: 0, at: Some(4), says_so: true, waits: true, lacks: 0 });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-    let running =
-        apply_loop(machine, inbox, done, group.clone(), mpsc::channel(8).0, None, (OpenMachines::new(1), None));
+    let running = apply_loop(
+        machine,
+        inbox,
+        done,
+        group.clone(),
+        mpsc::channel(8).0,
+        Observers::default(),
+        (OpenMachines::new(1), None),
+    );
     let reported = async |last: Index| {
         let mut all = Vec::new();
         while all.last() != Some(&last) {
@@ -174,8 +181,15 @@ fn a_machine_that_lacks_a_module_applies_the_rest_when_it_is_there() {
     to_machine.send(entries(1..=6)).unwrap();
     let machine = Box::new(Halting { applied: 0, at: Some(4), says_so: false, waits: false, lacks: 3 });
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-    let running =
-        apply_loop(machine, inbox, done, group.clone(), mpsc::channel(8).0, None, (OpenMachines::new(1), None));
+    let running = apply_loop(
+        machine,
+        inbox,
+        done,
+        group.clone(),
+        mpsc::channel(8).0,
+        Observers::default(),
+        (OpenMachines::new(1), None),
+    );
     runtime.block_on(async {
         let mut applied = group.watch_applied();
         tokio::select! {
@@ -276,6 +290,8 @@ async fn a_long_entry_leaves_the_thread_to_other_tasks() {
         has_run.send(())
     });
     let machine = Box::new(Migrating { applied: 0, has_stopped: false, other_has_run });
-    apply_loop(machine, inbox, done, group.clone(), proposals, None, (OpenMachines::new(1), None)).await.unwrap();
+    apply_loop(machine, inbox, done, group.clone(), proposals, Observers::default(), (OpenMachines::new(1), None))
+        .await
+        .unwrap();
     assert!(group.applied_index() == 1 && !group.is_migrating());
 }

@@ -18,6 +18,7 @@ use telegraft_ports::chain;
 use telegraft_raft::{Index, Storage, StorageError};
 use tokio::{sync::Semaphore, task::spawn_blocking, time::sleep};
 
+use super::damage::Damage;
 use crate::{host::state::HostState, replica::state::GroupState};
 
 /// The name of the file that records damage, before the group's number.
@@ -37,8 +38,8 @@ fn record_file(data_dir: &Path, group: u64) -> PathBuf {
 }
 
 /// Describes a damaged table of the log, which concerns the whole host.
-pub fn trouble(host: &HostState) -> Option<String> {
-    let found = host.damage.of_log_table()?;
+pub fn trouble(damage: &Damage) -> Option<String> {
+    let found = damage.of_log_table()?;
     Some(format!(
         "a table of this host's log is damaged ({found}). Machines whose entries can be read continue, but the log no longer \
          frees its disk space, and gets slower. While the host still runs, save the machines that have no other replica with \

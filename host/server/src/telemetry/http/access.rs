@@ -1,13 +1,30 @@
-//! Metrics of the cluster's tokens, and of the keys that this host fetches from the issuers of JWTs.
+//! Warnings and metrics of the cluster's tokens, and of the keys that this host fetches from the issuers of JWTs.
 
-use super::page::{Page, labels};
-use crate::{access::expiry::Due, host::state::HostState};
+use std::sync::Arc;
 
-/// Adds the metrics to a page.
-pub fn render(host: &HostState, page: &mut Page) {
-    let directory = host.directory.current();
-    let due = Due::of(&directory.access, host.settings.access.expiry_alarm);
-    page.rows([
+use crate::{
+    access::{expiry::Due, issuers::Issuers},
+    machines::{Feature, Machines, problems::Problems},
+    telemetry::page::{Page, labels},
+};
+
+/// Reports tokens that expire, and issuers that fail.
+pub struct Access(pub Arc<Issuers>);
+
+impl Feature for Access {
+    fn report(&self, machines: &Machines, problems: &mut Problems) {
+        let host = &machines.shared().host;
+        problems.of_host.extend(self.0.alarms());
+        problems
+            .of_cluster
+            .extend(Due::of(&host.directory.current().access, host.settings.access.expiry_alarm).alarms());
+    }
+
+    fn metrics(&self, machines: &Machines, page: &mut Page) {
+        let host = &machines.shared().host;
+        let directory = host.directory.current();
+        let due = Due::of(&directory.access, host.settings.access.expiry_alarm);
+        page.rows([
         (
             "tokens_expiring",
             "Tokens of the cluster that expire within access.expiry_alarm, and are in the last quarter of their life.",
@@ -15,12 +32,13 @@ pub fn render(host: &HostState, page: &mut Page) {
         ),
         ("tokens_expired", "Tokens of the cluster that have expired, and were not revoked.", due.expired.len() as u64),
     ]);
-    let failing = host.issuers.fetched().map(|(issuer, failure)| {
-        (labels(&[("issuer", &issuer.issuer), ("audience", &issuer.audience)]), u64::from(failure.is_some()))
-    });
-    page.many(
-        "telegraft_issuer_failing",
-        "1 if the newest attempt to fetch an issuer's keys has failed; `telegraft status` says why.",
-        failing,
-    );
+        let failing = self.0.fetched().map(|(issuer, failure)| {
+            (labels(&[("issuer", &issuer.issuer), ("audience", &issuer.audience)]), u64::from(failure.is_some()))
+        });
+        page.many(
+            "telegraft_issuer_failing",
+            "1 if the newest attempt to fetch an issuer's keys has failed; `telegraft status` says why.",
+            failing,
+        );
+    }
 }

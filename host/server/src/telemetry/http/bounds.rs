@@ -1,7 +1,9 @@
 //! The metrics of the bounds against overload (docs/operating/overload.md).
 
-use super::page::{Page, labels};
-use crate::admission::bounds::Bounds;
+use crate::{
+    admission::bounds::Bounds,
+    telemetry::page::{Page, labels},
+};
 
 /// Adds the metrics to a page.
 pub fn render(bounds: &Bounds, page: &mut Page) {

@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
-use super::page::{Labels, Page, labels};
 use crate::{
     machines::{Machines, overview::Overview},
     telemetry::{
         meters::{Ending, METERS},
         methods::{CODES, METHODS, Method},
+        page::{Labels, Page, labels},
     },
 };
 
@@ -37,25 +37,6 @@ fn of_machines(all: &Overview, page: &mut Page) {
         ("machines_not_ready", "Machines that fail a check of /readyz on this host.", all.not_ready),
         ("machines_not_started", "Machines that this host has failed to start. It keeps trying.", all.failed),
         ("machines_not_shown", "Machines whose metrics are left out (telemetry.metrics_machines_max).", all.not_shown),
-        ("machines_with_parked_alarms", "Machines with alarms that have failed too often.", all.with_parked_alarms),
-        ("machines_with_held_alarms", "Machines whose alarms wait for a release.", all.with_held_alarms),
-        (
-            "machines_with_stuck_calls",
-            "Machines that are not held, and have had a call pending for a minute.",
-            all.calls.stuck,
-        ),
-        ("machines_with_held_calls", "Machines whose pending calls wait for a release.", all.calls.held),
-        (
-            "machines_with_parked_results",
-            "Machines with results whose handlers have failed too often.",
-            all.calls.parked,
-        ),
-        ("machines_calls_pending", "Calls of all modules that have no result yet.", all.calls.pending),
-        (
-            "machines_oldest_call_seconds",
-            "Age of the oldest pending call of a machine that is not held; 0 if there is none.",
-            all.calls.waited_max.as_secs(),
-        ),
         ("machines_apply_lag_max", "The most committed entries that a machine has yet to apply.", all.apply_lag_max),
     ]);
     let help = "The largest part of its limit database_bytes that the data of a machine takes.";

@@ -6,16 +6,12 @@ use telegraft_directory::DIRECTORY_GROUP;
 use telegraft_machine::MachineReader;
 use telegraft_raft::Role;
 
-use super::{
-    access, bounds, meters,
-    page::{Page, Row, labels},
-    process, rollouts, tls, webhooks,
-};
+use super::{bounds, meters, process, tls};
 use crate::{
-    host::{clock, state::HostState},
+    host::state::HostState,
     machines::{Machine, Machines},
-    outgoing::backlog::Backlog,
-    replica::state::GroupState,
+    replica::{Shared, machine_time, state::GroupState},
+    telemetry::page::{Page, Row, labels},
     transport::connections::Port,
 };
 
@@ -23,11 +19,13 @@ use crate::{
 pub fn render(all: &Machines) -> String {
     let (host, directory) = (&*all.shared().host, all.replica(DIRECTORY_GROUP));
     let directory = directory.as_ref().map(|replica| &*replica.group);
-    let overview = all.overview(host.settings.telemetry.metrics_machines_max);
+    let overview = all.overview(&all.problems(), host.settings.telemetry.metrics_machines_max);
     let rows = |machine: &Arc<Machine>| {
         let (group, reader) = (&machine.group, &machine.reader);
         let rows = consensus(group).into_iter().chain(work(group)).chain(verification(group, reader));
-        let rows = rows.chain(sizes(all, machine)).chain(alarms(machine)).chain(calls(machine));
+        let rows = rows
+            .chain(sizes(all, machine))
+            .chain(all.features().iter().flat_map(|feature| feature.machine_metrics(machine)));
         (host.machine_name(group.id), rows.collect::<Vec<Row>>())
     };
     let counts = [
@@ -38,7 +36,7 @@ pub fn render(all: &Machines) -> String {
             host.peers.stretch().into(),
         ),
     ];
-    let counts = counts.into_iter().chain(condition(host)).chain(in_directory(host, directory));
+    let counts = counts.into_iter().chain(condition(all.shared())).chain(in_directory(host, directory));
     // A machine that has just been dropped has no name, and two of them would have the same labels.
     let machines: Vec<(String, Vec<Row>)> =
         overview.shown.iter().map(rows).filter(|(name, _)| !name.is_empty()).collect();
@@ -52,12 +50,10 @@ pub fn render(all: &Machines) -> String {
         page.many(&format!("telegraft_{name}"), help, values);
     }
     render_connections(host, &mut page);
-    webhooks::render(host, &mut page);
-    rollouts::render(host, &mut page);
-    access::render(host, &mut page);
+
     tls::render(&host.ports, &mut page);
     bounds::render(&host.ports.bounds, &mut page);
-    page.rows(host.subscribers.metrics());
+    all.features().iter().for_each(|feature| feature.metrics(all, &mut page));
     page.0
 }
 
@@ -72,7 +68,7 @@ fn in_directory(host: &HostState, group: Option<&GroupState>) -> [Row; 2] {
 }
 
 /// Metrics of the free disk space, the clock, the backups and damaged data.
-fn condition(host: &HostState) -> [Row; 9] {
+fn condition(Shared { host, damage, .. }: &Shared) -> [Row; 5] {
     let help = "How little disk space is free. 1: less than disk.free_alarm; 2: less than disk.free_min; 3: less than a \
                 quarter of that.";
     [
@@ -84,26 +80,14 @@ fn condition(host: &HostState) -> [Row; 9] {
             host.clock.offset_us(host.clock.origin(host.clock.now_us())).unsigned_abs() / 1_000_000,
         ),
         (
-            "backup_age_seconds",
-            "Age of the most outdated backup that this host writes at intervals; 0 if it writes none.",
-            host.backups.scheduled.age().map_or(0, |age| age.as_secs()),
-        ),
-        ("backups_failed", "Machines whose backup is due and could not be written.", host.backups.failed() as u64),
-        (
-            "archive_age_seconds",
-            "Time since the most outdated log archive had all entries of this host; 0 if it archives none.",
-            host.backups.archives.age().map_or(0, |age| age.as_secs()),
-        ),
-        ("archives_failed", "Machines whose log could not be archived.", host.backups.archives.failed() as u64),
-        (
             "machines_damaged",
             "Machines whose data was damaged on this host since its start. The host rebuilds it.",
-            host.damage.count() as u64,
+            damage.count() as u64,
         ),
         (
             "log_damaged",
             "1 if a table of the log is damaged, so that the log no longer frees its disk space. Replace the host.",
-            u64::from(host.damage.of_log_table().is_some()),
+            u64::from(damage.of_log_table().is_some()),
         ),
     ]
 }
@@ -190,38 +174,6 @@ fn sizes(all: &Machines, machine: &Machine) -> [Row; 6] {
     ]
 }
 
-/// Metrics of the alarms that the machine's module has set.
-fn alarms(machine: &Machine) -> [Row; 3] {
-    let alarms = machine.reader.alarm_summary();
-    let next_us = alarms.next_us.filter(|_| machine.held_alarms() == 0);
-    let late_us = next_us.map_or(0, |due_us| machine.host.clock.now_us().saturating_sub(due_us));
-    [
-        ("module_alarms", "Alarms that have not fired, including the parked ones.", alarms.count),
-        ("module_alarms_parked", "Alarms that have failed too often, and wait for an operator.", alarms.parked),
-        (
-            "module_alarms_late_seconds",
-            "Time since the earliest alarm became due; 0 if none is due, or if they are held.",
-            late_us / 1_000_000,
-        ),
-    ]
-}
-
-/// Metrics of the calls that the machine's module has made.
-fn calls(machine: &Machine) -> [Row; 5] {
-    let Backlog { calls, waited, .. } = machine.outgoing.backlog(machine.host.clock.now_us());
-    [
-        ("module_calls_pending", "Calls of servers and machines that have no result yet.", calls.pending),
-        ("module_calls_oldest_seconds", "Age of the oldest pending call; 0 if there is none.", waited.as_secs()),
-        ("module_results_handling", "Results that their handlers get after a pause.", calls.handling),
-        (
-            "module_results_parked",
-            "Results whose handlers have failed too often, and wait for an operator.",
-            calls.parked,
-        ),
-        ("machine_held", "1 while the machine sends no calls until it is released.", u64::from(calls.held)),
-    ]
-}
-
 /// Metrics of the machine's health: halts, comparisons of replicas, clock, warnings.
 fn verification(group: &GroupState, machine: &MachineReader) -> [Row; 5] {
     let warnings = machine.alarms().len() as u64 + u64::from(group.doubts.count() > 0);
@@ -244,7 +196,7 @@ fn verification(group: &GroupState, machine: &MachineReader) -> [Row; 5] {
         (
             "machine_time_ahead_seconds",
             "Seconds by which the machine's time is ahead of this host's clock.",
-            clock::ahead(machine).as_secs(),
+            machine_time::ahead(machine).as_secs(),
         ),
         ("alarms", "Warnings about the machine; `telegraft status` lists them.", warnings),
     ]

@@ -1,17 +1,14 @@
 //! HTTP without gRPC: `/metrics`, `/livez` and `/readyz`, and the way to the console.
 
-mod access;
+pub mod access;
 mod bounds;
 mod console;
 mod meters;
 pub mod metrics;
-mod page;
 pub mod process;
 pub mod ready;
-mod rollouts;
 pub mod samples;
 mod tls;
-mod webhooks;
 
 use std::sync::Arc;
 

@@ -12,10 +12,13 @@ use nix::sys::{
     time::TimeValLike as _,
 };
 
-use super::page::{Page, labels};
 use crate::{
     host::state::HostState,
-    telemetry::{histogram::seconds, stderr::dropped_lines},
+    telemetry::{
+        histogram::seconds,
+        page::{Page, labels},
+        stderr::dropped_lines,
+    },
 };
 
 /// The CPU time of this process, in microseconds.

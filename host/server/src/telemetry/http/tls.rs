@@ -2,8 +2,10 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::page::{Page, labels};
-use crate::transport::{connections::Ports, port_tls::PortTls};
+use crate::{
+    telemetry::page::{Page, labels},
+    transport::{connections::Ports, port_tls::PortTls},
+};
 
 /// A metric of each port: name, help text and value.
 type Row = (&'static str, &'static str, fn(&PortTls) -> Option<u64>);

@@ -67,7 +67,7 @@ impl Peers {
     }
 
     /// Adds a peer that gets no Raft messages, for tests.
-    #[cfg(test)]
+    #[doc(hidden)]
     pub fn add(&self, id: NodeId, channel: tonic::transport::Channel) -> Arc<PeerState> {
         let address = telegraft_config::settings::HostAddress { id, client: String::new(), peer: String::new() };
         let peer = Arc::new(PeerState::new(address, 0, channel.clone(), channel));

@@ -2,8 +2,7 @@
 
 use telegraft_proto::internal::rollout_record::State as Standing;
 
-use super::page::Page;
-use crate::host::state::HostState;
+use crate::{host::state::HostState, telemetry::page::Page};
 
 /// Renders the metrics of the cluster's open rollouts.
 pub fn render(host: &HostState, page: &mut Page) {

@@ -3,8 +3,13 @@
 use telegraft_directory::lag_us;
 use telegraft_proto::internal::WebhookProgress;
 
-use super::page::{Page, labels};
-use crate::{host::state::HostState, telemetry::histogram::seconds};
+use crate::{
+    host::state::HostState,
+    telemetry::{
+        histogram::seconds,
+        page::{Page, labels},
+    },
+};
 
 /// Renders the metrics of all webhooks of the cluster.
 pub fn render(host: &HostState, page: &mut Page) {

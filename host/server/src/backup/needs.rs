@@ -1,0 +1,45 @@
+//! What the archive of one machine's log needs: the entries that it lacks, and sometimes a backup.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+
+use telegraft_raft::Index;
+
+/// The archive of a machine's log, as this host knows it.
+#[derive(Debug, Default)]
+pub struct Archive {
+    /// The index up to which the archive needs no entries from this host; 0 until that is known.
+    pub(super) through: AtomicU64,
+    /// A backup is due at once if the newest one is before this index: later states cannot be restored from that.
+    backup_from: AtomicU64,
+    /// Whether that index has risen since the backups were last looked at.
+    asks: AtomicBool,
+}
+
+impl Archive {
+    /// The index up to which the archive needs no entries from this host.
+    pub fn through(&self) -> Index {
+        self.through.load(Relaxed)
+    }
+
+    /// Asks for a backup now, unless there is one at this index or later.
+    pub fn ask_for_backup(&self, index: Index) {
+        if self.backup_from.fetch_max(index, Relaxed) < index {
+            self.asks.store(true, Relaxed);
+        }
+    }
+
+    /// Forgets which backups were asked for, because the machine has another place now.
+    pub fn forget_requests(&self) {
+        self.backup_from.store(0, Relaxed);
+    }
+
+    /// Whether a newer backup was asked for since the last call.
+    pub fn takes_request(&self) -> bool {
+        self.asks.swap(false, Relaxed)
+    }
+
+    /// The lowest index that the newest backup should have.
+    pub fn backup_from(&self) -> Index {
+        self.backup_from.load(Relaxed)
+    }
+}
